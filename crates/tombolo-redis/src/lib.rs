@@ -17,12 +17,18 @@ pub mod rdb;
 pub mod spec;
 mod table;
 
-pub use commands::{EVENT_CHANNELS, OWN_TOPICS, SHARD_TOPICS, check_publish};
-pub use commands::{LEASE_ROWS, check_flush_mode, pong};
-pub use execute::{Announces, Errand, Manners, Ticket, Waiters, Yields, notification};
+pub use commands::{
+    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_publish,
+};
+pub use commands::{LEASE_COMMANDS, check_flush_mode, pong};
 pub use execute::{
-    Answer, Call, Called, Ended, Executor, Header, Host, Message, Notes, PIPELINE_REPLIES,
-    PROCEDURE, Portions, Refusal, Replies, Source, serve,
+    AclDenial, Call, CallHeader, CallResponse, ChunkedRemoval, CommandOutcome, CommandOutcomes,
+    Executor, ExecutorHost, MAX_PIPELINE_REPLY_BYTES, MonitoredCommand, PROCEDURE, PendingMessage,
+    ScriptSource, SideEffects, serve,
+};
+pub use execute::{
+    ClientContext, NotificationMode, WaitQueueUpdate, WaitQueues, WaitTicket, YieldPolicy,
+    notification,
 };
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;

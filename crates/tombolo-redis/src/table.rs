@@ -3,13 +3,13 @@
 use crate::{
     commands::GROUPS,
     protocol::{Args, Failure, Reply, quoted},
-    spec::{Run, Spec, WITH_WORDS, WRAPS},
+    spec::{Run, Spec, WRAPPER_ARG_COUNT, WRAPS},
 };
 
 /// Maximum length of a command name.
-const NAME_LIMIT: usize = 20;
-const SLOTS: usize = 1024;
-const EMPTY: u16 = u16::MAX;
+const MAX_NAME_LEN: usize = 20;
+const INDEX_SLOTS: usize = 1024;
+const EMPTY_SLOT: u16 = u16::MAX;
 /// The bit in which a letter differs from its capital, in each of eight bytes.
 const CASE_BITS: u64 = 0x2020_2020_2020_2020;
 
@@ -17,7 +17,7 @@ const CASE_BITS: u64 = 0x2020_2020_2020_2020;
 pub struct CommandTable {
     specs: Vec<Spec>,
     /// Open-addressing hash table from the names of commands to their numbers.
-    index: [Slot; SLOTS],
+    index: [Slot; INDEX_SLOTS],
 }
 
 /// Up to 16 bytes of a name; from [`digest_of`].
@@ -28,7 +28,7 @@ type Digest = [u64; 2];
 struct Slot {
     /// The [digest](digest_of) of the command's name.
     digest: Digest,
-    /// The number of the command, or [`EMPTY`].
+    /// The number of the command, or [`EMPTY_SLOT`].
     number: u16,
     /// The length of the name, if no other string of that length has its digest, case aside. That
     /// is so for names of up to 16 letters, which then need no further comparison.
@@ -39,8 +39,8 @@ impl CommandTable {
     /// Builds the table from the rows of this crate and those of the server. The row of a
     /// subcommand follows that of its command, and inherits its categories.
     pub fn new(server: impl IntoIterator<Item = Spec>) -> CommandTable {
-        let empty = Slot { digest: [0; 2], number: EMPTY, unique_length: None };
-        let mut table = CommandTable { specs: Vec::new(), index: [empty; SLOTS] };
+        let empty = Slot { digest: [0; 2], number: EMPTY_SLOT, unique_length: None };
+        let mut table = CommandTable { specs: Vec::new(), index: [empty; INDEX_SLOTS] };
         for (group, rows) in GROUPS {
             for mut spec in rows.iter().copied() {
                 spec.group = *group;
@@ -48,8 +48,8 @@ impl CommandTable {
             }
         }
         for (position, mut spec) in server.into_iter().enumerate() {
-            if let Run::Server(own) = &mut spec.run {
-                *own = position;
+            if let Run::Server(server_index) = &mut spec.run {
+                *server_index = position;
             }
             table.add(spec);
         }
@@ -58,7 +58,7 @@ impl CommandTable {
 
     fn add(&mut self, mut spec: Spec) {
         // The loop in `find` ends at an empty slot, so the index must never be full.
-        assert!(self.specs.len() < SLOTS / 2, "the index is too small for quick look-ups");
+        assert!(self.specs.len() < INDEX_SLOTS / 2, "the index is too small for quick look-ups");
         assert!(self.named(spec.name.as_bytes()).is_none(), "{} has two rows", spec.name);
         spec.number = self.specs.len() as u16;
         if let Some((name, _)) = spec.name.split_once('|') {
@@ -69,12 +69,12 @@ impl CommandTable {
             assert_eq!(command.number + command.subcommands, spec.number, "{}", spec.name);
             spec.categories = spec.categories.or(command.categories);
         } else {
-            assert!(spec.name.len() <= NAME_LIMIT);
+            assert!(spec.name.len() <= MAX_NAME_LEN);
             let name = spec.name.as_bytes();
             let digest = digest_of(name);
             let mut slot = slot_of(digest);
-            while self.index[slot].number != EMPTY {
-                slot = (slot + 1) % SLOTS;
+            while self.index[slot].number != EMPTY_SLOT {
+                slot = (slot + 1) % INDEX_SLOTS;
             }
             let is_unique =
                 name.len() <= size_of::<Digest>() && name.iter().all(u8::is_ascii_lowercase);
@@ -108,7 +108,7 @@ impl CommandTable {
     /// Finds a command by its name in any case, mostly with one probe.
     #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&Spec> {
-        if name.len() > NAME_LIMIT {
+        if name.len() > MAX_NAME_LEN {
             return None;
         }
         let wanted = digest_of(name);
@@ -121,7 +121,7 @@ impl CommandTable {
             {
                 return Some(spec);
             }
-            slot = (slot + 1) % SLOTS;
+            slot = (slot + 1) % INDEX_SLOTS;
         }
     }
 
@@ -152,7 +152,7 @@ impl CommandTable {
     /// other itself.
     #[inline]
     pub fn checked_as<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
-        if !spec.has(WRAPS) || !spec.takes(args.len()) {
+        if !spec.has(WRAPS) || !spec.accepts_arity(args.len()) {
             return (spec, args);
         }
         self.wrapped(spec, args)
@@ -160,21 +160,21 @@ impl CommandTable {
 
     #[cold]
     fn wrapped<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
-        let inner = args.inner(WITH_WORDS);
-        let found = self.find(inner.at(0)).filter(|found| found.takes(inner.len()));
+        let inner = args.inner(WRAPPER_ARG_COUNT);
+        let found = self.find(inner.at(0)).filter(|found| found.accepts_arity(inner.len()));
         found.map_or((spec, args), |found| (found, inner))
     }
 
     fn find_subcommand(&self, spec: &Spec, name: &[u8]) -> Option<&Spec> {
         let mut subcommands = self.subcommands(spec).iter();
-        subcommands.find(|sub| sub.own_name().as_bytes().eq_ignore_ascii_case(name))
+        subcommands.find(|sub| sub.short_name().as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// Finds a command by its name, or a subcommand by a name such as `config|get`.
     pub fn named(&self, name: &[u8]) -> Option<&Spec> {
         let mut parts = name.splitn(2, |byte| *byte == b'|');
         let spec = self.find(parts.next()?)?;
-        parts.next().map_or(Some(spec), |own| self.find_subcommand(spec, own))
+        parts.next().map_or(Some(spec), |server_index| self.find_subcommand(spec, server_index))
     }
 
     /// Replies to the subcommand HELP, whose row is `spec`, in Redis's format.
@@ -185,7 +185,7 @@ impl CommandTable {
         reply.array(1 + 2 * subcommands.len());
         reply.simple(&format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
         for sub in subcommands {
-            let line = format!("{} {}", sub.own_name().to_ascii_uppercase(), sub.usage);
+            let line = format!("{} {}", sub.short_name().to_ascii_uppercase(), sub.usage);
             reply.simple(line.trim_end());
             reply.simple(&format!("    {}", sub.summary));
         }

@@ -8,7 +8,7 @@ use crate::{
 
 /// ACL rules on commands, oldest first. The last matching rule decides about a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Commands {
+pub(super) struct CommandRules {
     /// True if commands that match no rule are allowed.
     all: bool,
     rules: Vec<Rule>,
@@ -34,8 +34,8 @@ impl Target {
         match self {
             Target::Category(category) => spec.is_in(*category),
             Target::Command(name) => covers(name, spec.name),
-            Target::Argument(name, word) => {
-                let same = |given: &[u8]| given.eq_ignore_ascii_case(word.as_bytes());
+            Target::Argument(name, first_arg) => {
+                let same = |given: &[u8]| given.eq_ignore_ascii_case(first_arg.as_bytes());
                 name == spec.name && argument.is_some_and(same)
             }
         }
@@ -57,9 +57,9 @@ fn covers(name: &str, command: &str) -> bool {
     command.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
 }
 
-impl Commands {
+impl CommandRules {
     pub(super) fn allow_all(&mut self, all: bool) {
-        *self = Commands { all, rules: Vec::new() };
+        *self = CommandRules { all, rules: Vec::new() };
     }
 
     /// True if every command is allowed.
@@ -90,7 +90,7 @@ impl Commands {
             Some(name) => {
                 Target::Category(Category::find(name.as_bytes()).ok_or(RuleError::Unknown)?)
             }
-            None => command(allows, text, table)?,
+            None => parse_target(allows, text, table)?,
         };
         // Drop the rules that the new rule overrides, so that the list does not grow with each
         // change.
@@ -111,7 +111,7 @@ impl Commands {
             match target {
                 Target::Category(category) => text.extend(["@", category.name()]),
                 Target::Command(name) => text += name,
-                Target::Argument(name, word) => text.extend([name, "|", word]),
+                Target::Argument(name, first_arg) => text.extend([name, "|", first_arg]),
             }
         }
         text
@@ -119,9 +119,9 @@ impl Commands {
 }
 
 /// Parses the name of a command, which may have a subcommand or an allowed first argument.
-fn command(allows: bool, text: &str, table: &CommandTable) -> Result<Target, RuleError> {
+fn parse_target(allows: bool, text: &str, table: &CommandTable) -> Result<Target, RuleError> {
     let name = text.to_ascii_lowercase();
-    let known = table.named(name.as_bytes()).is_some() || foreign::is_known(&name);
+    let known = table.named(name.as_bytes()).is_some() || foreign::is_redis_only(&name);
     if known {
         return Ok(Target::Command(name));
     }
@@ -143,14 +143,14 @@ fn command(allows: bool, text: &str, table: &CommandTable) -> Result<Target, Rul
 mod tests {
     use proptest::{prelude::*, sample::select};
 
-    use super::Commands;
+    use super::CommandRules;
     use crate::{
         spec::Category,
         table::tests::{TABLE, named},
     };
 
-    fn commands(rules: &str) -> Commands {
-        let mut commands = Commands::default();
+    fn commands(rules: &str) -> CommandRules {
+        let mut commands = CommandRules::default();
         for rule in rules.split_whitespace() {
             commands.add(rule.starts_with('+'), &rule.as_bytes()[1..], &TABLE).unwrap();
         }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_rules_are_refused_in_the_words_of_redis() {
+    fn wrong_rules_are_refused_with_the_errors_of_redis() {
         let cases = [
             ("+nonsense", "Unknown command or category name in ACL"),
             ("-select|0", "Unknown command or category name in ACL"),
@@ -202,7 +202,7 @@ mod tests {
         ];
         for (rule, text) in cases {
             let refused =
-                Commands::default().add(rule.starts_with('+'), &rule.as_bytes()[1..], &TABLE);
+                CommandRules::default().add(rule.starts_with('+'), &rule.as_bytes()[1..], &TABLE);
             assert_eq!(refused.unwrap_err().to_string(), text, "{rule}");
         }
     }

@@ -1,7 +1,7 @@
 //! Commands that only Redis has. Rules may name them, so that ACL files of Redis work unchanged.
 
 /// The commands and subcommands of Redis 7 that this server lacks, in alphabetical order.
-const NAMES: &[&str] = &[
+const REDIS_ONLY_COMMANDS: &[&str] = &[
     "bgrewriteaof",
     "bgsave",
     "command|getkeysandflags",
@@ -34,20 +34,20 @@ const NAMES: &[&str] = &[
 ];
 
 /// True for a command of Redis that this server lacks, or a subcommand of it.
-pub(super) fn is_known(name: &str) -> bool {
-    let has = |name| NAMES.binary_search(&name).is_ok();
+pub(super) fn is_redis_only(name: &str) -> bool {
+    let has = |name| REDIS_ONLY_COMMANDS.binary_search(&name).is_ok();
     has(name) || name.split_once('|').is_some_and(|(command, _)| has(command))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NAMES, is_known};
+    use super::{REDIS_ONLY_COMMANDS, is_redis_only};
     use crate::table::tests::named;
 
     #[test]
     fn no_command_of_this_server_is_listed() {
-        assert!(NAMES.is_sorted());
-        assert_eq!(NAMES.iter().find(|name| named(name.as_bytes()).is_some()), None);
-        assert!(is_known("debug|sleep") && is_known("debug") && !is_known("get"));
+        assert!(REDIS_ONLY_COMMANDS.is_sorted());
+        assert_eq!(REDIS_ONLY_COMMANDS.iter().find(|name| named(name.as_bytes()).is_some()), None);
+        assert!(is_redis_only("debug|sleep") && is_redis_only("debug") && !is_redis_only("get"));
     }
 }

@@ -10,5 +10,5 @@ mod selector;
 mod user;
 
 pub use request::{Denied, Request, RuleError, has_spaces};
-pub use selector::{OWN_TABLES, Selector};
+pub use selector::{INTERNAL_TABLE_PREFIX, Selector};
 pub use user::{Hash, ID, RulesError, User, hash};

@@ -3,7 +3,7 @@
 use tombolo_core::glob;
 
 use super::{
-    commands::Commands,
+    commands::CommandRules,
     request::{Denied, Request, RuleError, has_spaces},
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 
 /// Name prefix of Tombolo's internal tables. A user who can write these tables can change the
 /// rights and scripts of other users.
-pub const OWN_TABLES: &str = "tombolo:";
+pub const INTERNAL_TABLE_PREFIX: &str = "tombolo:";
 
 /// Allowed names: either all, or only those that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ struct KeyPattern {
 /// A set of rights. A single selector of the user must allow the whole request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    commands: Commands,
+    commands: CommandRules,
     keys: Allowed<KeyPattern>,
     channels: Allowed<Vec<u8>>,
     /// Numbers of databases, and patterns for the names of tables.
@@ -68,7 +68,7 @@ impl Default for Selector {
     /// A selector that allows nothing. It is valid in all databases, as in Redis.
     fn default() -> Selector {
         Selector {
-            commands: Commands::default(),
+            commands: CommandRules::default(),
             keys: Allowed::NOTHING,
             channels: Allowed::NOTHING,
             databases: Allowed::All,
@@ -79,7 +79,7 @@ impl Default for Selector {
 impl Selector {
     /// Returns a selector that allows everything.
     pub(super) fn unrestricted() -> Selector {
-        let mut commands = Commands::default();
+        let mut commands = CommandRules::default();
         commands.allow_all(true);
         Selector { commands, keys: Allowed::All, channels: Allowed::All, databases: Allowed::All }
     }
@@ -122,13 +122,13 @@ impl Selector {
             }
             [b'&', ..] if self.channels.all() => Err(RuleError::AfterAllChannels),
             [b'&', pattern @ ..] => {
-                self.channels.add(checked(pattern)?);
+                self.channels.add(checked_pattern(pattern)?);
                 Ok(())
             }
             // `db=` is a Tombolo extension that limits the selector to the named databases.
             [b'd' | b'D', b'b' | b'B', b'=', names @ ..] if !names.is_empty() => {
                 let names = names.split(|byte| *byte == b',');
-                names.map(checked).try_for_each(|name| {
+                names.map(checked_pattern).try_for_each(|name| {
                     self.databases.add(name?);
                     Ok(())
                 })
@@ -138,7 +138,7 @@ impl Selector {
     }
 
     fn add_keys(&mut self, access: Access, pattern: &[u8]) -> Result<(), RuleError> {
-        let pattern = checked(pattern)?;
+        let pattern = checked_pattern(pattern)?;
         // `%R~a` and `%W~a` together are the same as `~a`.
         if let Allowed::Only(known) = &mut self.keys
             && let Some(known) = known.iter_mut().find(|known| known.pattern == pattern)
@@ -171,8 +171,8 @@ impl Selector {
             return Err(Denied::Database);
         }
         let [first, others] = spec.access(args);
-        for (place, at) in spec.key_positions(args).enumerate() {
-            let needed = if place == 0 { first } else { others };
+        for (index, at) in spec.key_positions(args).enumerate() {
+            let needed = if index == 0 { first } else { others };
             if !self.allows_key(args.at(at), needed) {
                 return Err(Denied::Key(at));
             }
@@ -222,7 +222,7 @@ impl Selector {
     /// True if a table is allowed. `database` returns the name of the table for a database number.
     pub fn allows_table(&self, name: &str, database: &dyn Fn(u8) -> String) -> bool {
         // Internal tables hold users and scripts, so no pattern may grant access to them.
-        if name.starts_with(OWN_TABLES) {
+        if name.starts_with(INTERNAL_TABLE_PREFIX) {
             return self.is_unrestricted();
         }
         let fits = |allowed: &Vec<u8>| {
@@ -311,7 +311,7 @@ fn parse_access(text: &[u8]) -> Option<(Access, &[u8])> {
 }
 
 /// Refuses patterns that would break the lines of the ACL file.
-fn checked(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
+fn checked_pattern(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
     match pattern {
         _ if has_spaces(pattern) => Err(RuleError::Syntax),
         // Rules are stored and sent as text, where this would end a selector too early.

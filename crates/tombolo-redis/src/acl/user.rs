@@ -31,7 +31,7 @@ pub struct User {
     /// True if clients can authenticate as this user.
     is_on: bool,
     /// True if any password is accepted (`nopass`).
-    is_open: bool,
+    is_nopass: bool,
     /// The flag `skip-sanitize-payload`, which has no effect: RESTORE always checks its payload.
     skips_sanitizing: bool,
     passwords: Vec<Hash>,
@@ -65,7 +65,7 @@ impl RulesError {
 }
 
 /// Formats a rule for an error message and redacts any password, because clients log their errors.
-fn shown(rule: &[u8]) -> String {
+fn redacted(rule: &[u8]) -> String {
     let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
     match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
         Some(at) => format!("{}(redacted)", String::from_utf8_lossy(&rule[..=at])),
@@ -76,14 +76,14 @@ fn shown(rule: &[u8]) -> String {
 impl User {
     /// The user that may do everything without a password.
     pub fn unrestricted() -> User {
-        User { is_on: true, is_open: true, root: Selector::unrestricted(), ..User::default() }
+        User { is_on: true, is_nopass: true, root: Selector::unrestricted(), ..User::default() }
     }
 
     /// Applies rules in order. After an error, the rules before the failing one remain applied.
     pub fn apply_all(&mut self, rules: &[&[u8]], table: &CommandTable) -> Result<(), RulesError> {
-        for rule in joined(rules)? {
+        for rule in join_selectors(rules)? {
             self.apply(&rule, table)
-                .map_err(|error| RulesError::Rule { rule: shown(&rule), error })?;
+                .map_err(|error| RulesError::Rule { rule: redacted(&rule), error })?;
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl User {
     pub fn parse(text: &[u8], table: &CommandTable) -> User {
         let mut user = User::default();
         let rules: Vec<&[u8]> = text.split(|byte| *byte == b' ').collect();
-        for rule in joined(&rules).unwrap_or_default() {
+        for rule in join_selectors(&rules).unwrap_or_default() {
             let _ = user.apply(&rule, table);
         }
         let id = rules.first().and_then(|first| first.strip_prefix(ID.as_bytes()));
@@ -102,8 +102,8 @@ impl User {
     }
 
     /// Returns this user with the credentials of one user and the rights of another.
-    pub fn with_credentials_and_rights(&self, credentials: &User, rights: &User) -> User {
-        let User { root, others, .. } = rights.clone();
+    pub fn with_credentials_and_permissions(&self, credentials: &User, permissions: &User) -> User {
+        let User { root, others, .. } = permissions.clone();
         User { id: self.id, root, others, ..credentials.clone() }
     }
 
@@ -115,11 +115,11 @@ impl User {
             b"skip-sanitize-payload" => self.skips_sanitizing = true,
             b"sanitize-payload" => self.skips_sanitizing = false,
             b"nopass" => {
-                self.is_open = true;
+                self.is_nopass = true;
                 self.passwords.clear();
             }
             b"resetpass" => {
-                self.is_open = false;
+                self.is_nopass = false;
                 self.passwords.clear();
             }
             b"clearselectors" => self.others.clear(),
@@ -153,7 +153,7 @@ impl User {
             self.passwords.push(hash);
         }
         // Adding a password clears `nopass`, as in Redis.
-        self.is_open = false;
+        self.is_nopass = false;
     }
 
     fn remove_password(&mut self, hash: Hash) -> Result<(), RuleError> {
@@ -170,7 +170,7 @@ impl User {
 
     /// True if clients can act as this user without a password.
     pub fn needs_no_password(&self) -> bool {
-        self.is_on && self.is_open
+        self.is_on && self.is_nopass
     }
 
     /// True if clients can authenticate as this user.
@@ -188,7 +188,7 @@ impl User {
         // Every hash is compared, so that the time does not tell which one was right.
         let compared = self.passwords.iter().map(|known| bool::from(known.ct_eq(given)));
         let is_right = compared.fold(false, |any, same| any | same);
-        self.is_on && (self.is_open || is_right)
+        self.is_on && (self.is_nopass || is_right)
     }
 
     fn selectors(&self) -> impl Iterator<Item = &Selector> {
@@ -225,13 +225,13 @@ impl User {
     }
 
     /// True if the user may listen to a channel, or to all that match a pattern.
-    pub fn may_hear(&self, channel: &[u8], is_pattern: bool) -> bool {
+    pub fn may_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
     /// Returns the user's rights in one table, as rules for the node that executes a transaction or
     /// script. The result is empty for an unrestricted user.
-    pub fn rights_in(&self, table: &str, database: &dyn Fn(u8) -> String) -> Vec<u8> {
+    pub fn permissions_in(&self, table: &str, database: &dyn Fn(u8) -> String) -> Vec<u8> {
         if self.is_unrestricted() {
             return Vec::new();
         }
@@ -247,7 +247,7 @@ impl User {
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
         let flags = [
             Some(if self.is_on { "on" } else { "off" }),
-            self.is_open.then_some("nopass"),
+            self.is_nopass.then_some("nopass"),
             Some(if self.skips_sanitizing { "skip-sanitize-payload" } else { "sanitize-payload" }),
         ];
         flags.into_iter().flatten()
@@ -282,7 +282,7 @@ impl User {
 
     /// All rules as text, in the format of the ACL file.
     pub fn describe(&self) -> Vec<u8> {
-        [self.describe_credentials(), self.describe_rights()].join(&b' ')
+        [self.describe_credentials(), self.describe_permissions()].join(&b' ')
     }
 
     /// Returns the flags and the hashes of the passwords as rules.
@@ -292,7 +292,7 @@ impl User {
     }
 
     /// Returns the selectors as rules.
-    pub fn describe_rights(&self) -> Vec<u8> {
+    pub fn describe_permissions(&self) -> Vec<u8> {
         let others = self.others.iter().map(|it| [&b"("[..], &it.describe()[..], b")"].concat());
         std::iter::once(self.root.describe()).chain(others).collect::<Vec<_>>().join(&b' ')
     }
@@ -304,14 +304,14 @@ impl User {
 }
 
 /// Joins the words of selectors in brackets, which may have been given one by one.
-fn joined(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, RulesError> {
+fn join_selectors(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, RulesError> {
     let mut rules = Vec::new();
     let mut open: Option<Vec<u8>> = None;
-    for word in words {
+    for arg in args {
         let rule = match open.take() {
             // The rules of a selector stand in parentheses, which may span several words.
-            Some(begun) => [&begun[..], word].join(&b' '),
-            None => word.to_vec(),
+            Some(begun) => [&begun[..], arg].join(&b' '),
+            None => arg.to_vec(),
         };
         if rule.starts_with(b"(") && !rule.ends_with(b")") {
             open = Some(rule);
@@ -323,7 +323,7 @@ fn joined(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, RulesError> {
         None => Ok(rules),
         Some(begun) => {
             let first = begun.split(|byte| *byte == b' ').next().unwrap_or_default();
-            Err(RulesError::Parenthesis(shown(first)))
+            Err(RulesError::Parenthesis(redacted(first)))
         }
     }
 }
@@ -415,13 +415,13 @@ mod tests {
     }
 
     #[test]
-    fn rights_travel_to_another_node() {
+    fn permissions_can_be_sent_to_another_node() {
         let database = |_| String::new();
         let user = user("on >secret ~a +get db=orders (~b +set)");
-        assert_eq!(User::unrestricted().rights_in("t", &database), b"");
-        let there = String::from_utf8(user.rights_in("t", &database)).unwrap();
+        assert_eq!(User::unrestricted().permissions_in("t", &database), b"");
+        let there = String::from_utf8(user.permissions_in("t", &database)).unwrap();
         assert_eq!(there, "off (~b resetchannels -@all +set)");
-        let there = User::parse(&user.rights_in("orders", &database), &TABLE);
+        let there = User::parse(&user.permissions_in("orders", &database), &TABLE);
         assert_eq!(there.others().len(), 2);
         assert!(!there.is_on() && there.passwords().len() == 0);
     }

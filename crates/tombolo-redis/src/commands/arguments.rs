@@ -3,7 +3,7 @@
 use crate::protocol::{Args, Command, DATABASES, Failure, parse_i64};
 
 /// Error of an increment whose result would be infinite.
-pub(super) const NO_NUMBER: &str = "ERR increment would produce NaN or Infinity";
+pub(super) const NOT_FINITE_ERROR: &str = "ERR increment would produce NaN or Infinity";
 
 /// Parses a count that must not be negative.
 pub(super) fn parse_count(text: &[u8]) -> Result<usize, Failure> {
@@ -45,8 +45,8 @@ pub(super) fn parse_keys(args: Args<'_>, first: usize) -> Result<(Vec<&[u8]>, us
 
 /// Parses the option COUNT, which may be given once.
 pub(super) fn parse_pop_count(args: Args<'_>, from: usize) -> Result<usize, Failure> {
-    let Some(word) = args.get(from) else { return Ok(1) };
-    let is_option = word.eq_ignore_ascii_case(b"count") && args.len() == from + 2;
+    let Some(arg) = args.get(from) else { return Ok(1) };
+    let is_option = arg.eq_ignore_ascii_case(b"count") && args.len() == from + 2;
     let count = args.get(from + 1).filter(|_| is_option).ok_or(Failure::Syntax)?;
     let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
@@ -61,24 +61,24 @@ pub(super) fn parse_intercard(args: Args<'_>) -> Result<(usize, usize), Failure>
     if keys > args.len() - 2 {
         return Err(Failure::other("ERR Number of keys can't be greater than number of args"));
     }
-    let mut most = usize::MAX;
-    let mut words = args.from(2 + keys);
-    while let Some(word) = words.next() {
-        if !word.eq_ignore_ascii_case(b"limit") {
+    let mut max = usize::MAX;
+    let mut remaining = args.from(2 + keys);
+    while let Some(arg) = remaining.next() {
+        if !arg.eq_ignore_ascii_case(b"limit") {
             return Err(Failure::Syntax);
         }
-        let limit = parse_i64(words.next().ok_or(Failure::Syntax)?);
+        let limit = parse_i64(remaining.next().ok_or(Failure::Syntax)?);
         let limit = limit.and_then(|limit| usize::try_from(limit).ok());
         let limit = limit.ok_or_else(|| Failure::other("ERR LIMIT can't be negative"))?;
         // As in Redis, a LIMIT of 0 means no limit.
-        most = if limit == 0 { usize::MAX } else { limit };
+        max = if limit == 0 { usize::MAX } else { limit };
     }
-    Ok((keys, most))
+    Ok((keys, max))
 }
 
 /// Parses the number of a database.
-pub(crate) fn parse_database(word: &[u8]) -> Result<u8, Failure> {
-    let number = parse_i64(word).ok_or(Failure::NotInteger)?;
+pub(crate) fn parse_database(arg: &[u8]) -> Result<u8, Failure> {
+    let number = parse_i64(arg).ok_or(Failure::NotInteger)?;
     let number = u8::try_from(number).ok().filter(|number| *number < DATABASES);
     number.ok_or_else(|| Failure::other("ERR DB index is out of range"))
 }
@@ -90,13 +90,13 @@ pub(super) struct Keyword {
 }
 
 impl Keyword {
-    /// Converts `word`. One that is too long for the name of an option becomes empty.
+    /// Converts `arg`. One that is too long for the name of an option becomes empty.
     #[inline]
-    pub(super) fn of(word: &[u8]) -> Keyword {
+    pub(super) fn of(arg: &[u8]) -> Keyword {
         let mut bytes = [0; 16];
-        let word = if word.len() <= bytes.len() { word } else { &[] };
-        bytes.iter_mut().zip(word).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
-        Keyword { bytes, len: word.len() }
+        let arg = if arg.len() <= bytes.len() { arg } else { &[] };
+        bytes.iter_mut().zip(arg).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
+        Keyword { bytes, len: arg.len() }
     }
 
     #[inline]

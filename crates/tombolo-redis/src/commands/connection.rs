@@ -5,39 +5,39 @@ use tombolo_data::Transaction;
 use crate::{
     protocol::{Args, Failure, Reply, parse_i64},
     spec::{
-        Channels, Done, FAST, LISTENING, MAY_REPLICATE, NONE, ONE,
+        Channels, CommandResult, FAST, MAY_REPLICATE, NONE, ONE,
         Run::{Data, Ping, Publish, Select},
-        Scope, Spec, WHILE_JOINING, row,
+        Scope, Spec, WHILE_JOINING, WHILE_SUBSCRIBED, command,
     },
 };
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Spec] = &[
-    row("ping", -1, FAST | LISTENING | WHILE_JOINING, NONE, "[message]",
+pub(super) const COMMANDS: &[Spec] = &[
+    command("ping", -1, FAST | WHILE_SUBSCRIBED | WHILE_JOINING, NONE, "[message]",
         "Replies with PONG, or with the given message.", Ping),
-    row("echo", 2, FAST | WHILE_JOINING, NONE, "message", "Replies with the message.", Data(echo)),
-    row("select", 2, FAST | WHILE_JOINING, NONE, "index|table",
+    command("echo", 2, FAST | WHILE_JOINING, NONE, "message", "Replies with the message.", Data(echo)),
+    command("select", 2, FAST | WHILE_JOINING, NONE, "index|table",
         "Selects a table by its database number or its name.", Select).scope(select_scope),
 ];
 
 #[rustfmt::skip]
-pub(super) const PUBSUB_ROWS: &[Spec] = &[
-    row("publish", 3, FAST | MAY_REPLICATE, NONE, "channel message",
+pub(super) const PUBSUB_COMMANDS: &[Spec] = &[
+    command("publish", 3, FAST | MAY_REPLICATE, NONE, "channel message",
         "Sends a message to the subscribers of a channel, on all nodes.",
         Publish { is_shard: false }).channels(Channels::First),
-    row("spublish", 3, FAST | MAY_REPLICATE, ONE, "shardchannel message",
+    command("spublish", 3, FAST | MAY_REPLICATE, ONE, "shardchannel message",
         "Sends a message to the subscribers of a shard channel, on all nodes.",
         Publish { is_shard: true }).channels(Channels::First),
 ];
 
 /// Prefix of the channels on which a node tells its clients of cluster events, such as `down n1`.
-pub const EVENT_CHANNELS: &str = "__tombolo__:";
+pub const EVENT_CHANNEL_PREFIX: &str = "__tombolo__:";
 
 /// Prefix of the topics that nodes use among themselves. No client can use these topics.
-pub const OWN_TOPICS: &[u8] = b"\0tombolo:";
+pub const INTERNAL_TOPIC_PREFIX: &[u8] = b"\0tombolo:";
 
 /// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
-pub const SHARD_TOPICS: &[u8] = b"\0shard:";
+pub const SHARD_TOPIC_PREFIX: &[u8] = b"\0shard:";
 
 /// Checks the channel of a PUBLISH or SPUBLISH. Programs act on the events of the cluster, for
 /// example by cleaning up after a node that is down, so no client may forge such an event.
@@ -45,10 +45,11 @@ pub const SHARD_TOPICS: &[u8] = b"\0shard:";
 /// # Errors
 ///
 /// If only the server may publish on the channel.
-pub fn check_publish(channel: &[u8]) -> Done {
+pub fn check_publish(channel: &[u8]) -> CommandResult {
     // A message on such a topic reaches the subscribers of the shard channel behind the prefix.
-    let name = channel.strip_prefix(SHARD_TOPICS).unwrap_or(channel);
-    if name.starts_with(EVENT_CHANNELS.as_bytes()) || name.starts_with(OWN_TOPICS) {
+    let name = channel.strip_prefix(SHARD_TOPIC_PREFIX).unwrap_or(channel);
+    if name.starts_with(EVENT_CHANNEL_PREFIX.as_bytes()) || name.starts_with(INTERNAL_TOPIC_PREFIX)
+    {
         return Err(Failure::other(
             "ERR this channel is reserved for the server's own events, so clients cannot publish \
              on it; choose another name",
@@ -62,7 +63,7 @@ pub fn check_publish(channel: &[u8]) -> Done {
 /// # Errors
 ///
 /// If it has more than one argument.
-pub fn pong(args: Args<'_>, reply: &mut Reply) -> Done {
+pub fn pong(args: Args<'_>, reply: &mut Reply) -> CommandResult {
     match (args.get(1), args.len()) {
         (None, _) => reply.simple("PONG"),
         (Some(message), 2) => reply.bulk(message),
@@ -71,7 +72,7 @@ pub fn pong(args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn echo(_: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+fn echo(_: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.bulk(args.at(1));
     Ok(())
 }

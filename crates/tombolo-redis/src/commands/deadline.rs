@@ -6,18 +6,18 @@ use super::arguments::Keyword;
 use crate::protocol::{Args, Failure, parse_i64};
 
 /// Converts a time to milliseconds since the Unix epoch.
-pub(super) fn millis(at: SystemTime) -> u64 {
-    tombolo_data::time::millis_at(at).0
+pub(super) fn millis(time: SystemTime) -> u64 {
+    tombolo_data::time::millis_at(time).0
 }
 
 /// Converts milliseconds since the Unix epoch to a time.
-pub(super) fn moment(millis: u64) -> SystemTime {
+pub(super) fn from_unix_millis(millis: u64) -> SystemTime {
     tombolo_data::time::moment(tombolo_core::Millis(millis))
 }
 
 /// Unit and base of an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expiry {
+pub(super) enum ExpiryUnit {
     /// Seconds from now.
     Seconds,
     /// Milliseconds from now.
@@ -28,20 +28,20 @@ pub(super) enum Expiry {
     UnixMillis,
 }
 
-impl Expiry {
+impl ExpiryUnit {
     /// Parses the option name that SET and GETEX use.
-    pub(super) fn from_word(word: &[u8]) -> Option<Expiry> {
-        match Keyword::of(word).as_slice() {
-            b"ex" => Some(Expiry::Seconds),
-            b"px" => Some(Expiry::Millis),
-            b"exat" => Some(Expiry::UnixSeconds),
-            b"pxat" => Some(Expiry::UnixMillis),
+    pub(super) fn from_arg(arg: &[u8]) -> Option<ExpiryUnit> {
+        match Keyword::of(arg).as_slice() {
+            b"ex" => Some(ExpiryUnit::Seconds),
+            b"px" => Some(ExpiryUnit::Millis),
+            b"exat" => Some(ExpiryUnit::UnixSeconds),
+            b"pxat" => Some(ExpiryUnit::UnixMillis),
             _ => None,
         }
     }
 
     /// Parses a client's `time` as an expiry. Refuses times of 0 and below, as SET does.
-    pub(super) fn positive(
+    pub(super) fn parse_positive(
         self,
         time: &[u8],
         now: SystemTime,
@@ -50,7 +50,7 @@ impl Expiry {
         let time = parse_i64(time).ok_or(Failure::NotInteger)?;
         let when = if time > 0 { self.resolve(time, now) } else { None };
         when.and_then(|when| u64::try_from(when).ok())
-            .map(moment)
+            .map(from_unix_millis)
             .ok_or_else(|| Failure::ExpireTime(args.name()))
     }
 
@@ -59,10 +59,10 @@ impl Expiry {
     pub(super) fn express(self, when: SystemTime, now: SystemTime, rounding: u64) -> i64 {
         let left = millis(when).saturating_sub(millis(now));
         let time = match self {
-            Expiry::Seconds => left.saturating_add(rounding) / 1000,
-            Expiry::Millis => left,
-            Expiry::UnixSeconds => millis(when).saturating_add(rounding) / 1000,
-            Expiry::UnixMillis => millis(when),
+            ExpiryUnit::Seconds => left.saturating_add(rounding) / 1000,
+            ExpiryUnit::Millis => left,
+            ExpiryUnit::UnixSeconds => millis(when).saturating_add(rounding) / 1000,
+            ExpiryUnit::UnixMillis => millis(when),
         };
         i64::try_from(time).unwrap_or(i64::MAX)
     }
@@ -71,35 +71,37 @@ impl Expiry {
     pub(super) fn resolve(self, time: i64, now: SystemTime) -> Option<i64> {
         let base = i64::try_from(millis(now)).ok()?;
         match self {
-            Expiry::Seconds => time.checked_mul(1000)?.checked_add(base),
-            Expiry::Millis => time.checked_add(base),
-            Expiry::UnixSeconds => time.checked_mul(1000),
-            Expiry::UnixMillis => Some(time),
+            ExpiryUnit::Seconds => time.checked_mul(1000)?.checked_add(base),
+            ExpiryUnit::Millis => time.checked_add(base),
+            ExpiryUnit::UnixSeconds => time.checked_mul(1000),
+            ExpiryUnit::UnixMillis => Some(time),
         }
     }
 }
 
 /// Conditions of EXPIRE: the options NX, XX, GT and LT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Conditions {
+pub(super) struct ExpireConditions {
     if_none: bool,
     if_some: bool,
     if_later: bool,
     if_earlier: bool,
 }
 
-impl Conditions {
-    pub(super) fn parse<'a>(words: impl Iterator<Item = &'a [u8]>) -> Result<Conditions, Failure> {
-        let mut given = Conditions::default();
-        for word in words {
-            match Keyword::of(word).as_slice() {
+impl ExpireConditions {
+    pub(super) fn parse<'a>(
+        option_args: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<ExpireConditions, Failure> {
+        let mut given = ExpireConditions::default();
+        for arg in option_args {
+            match Keyword::of(arg).as_slice() {
                 b"nx" => given.if_none = true,
                 b"xx" => given.if_some = true,
                 b"gt" => given.if_later = true,
                 b"lt" => given.if_earlier = true,
                 _ => {
-                    let word = String::from_utf8_lossy(word);
-                    return Err(Failure::other(format!("ERR Unsupported option {word}")));
+                    let arg = String::from_utf8_lossy(arg);
+                    return Err(Failure::other(format!("ERR Unsupported option {arg}")));
                 }
             }
         }
@@ -116,7 +118,7 @@ impl Conditions {
 
     /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
     /// late.
-    pub(super) fn hold(self, when: i64, current: Option<SystemTime>) -> bool {
+    pub(super) fn are_met(self, when: i64, current: Option<SystemTime>) -> bool {
         // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
         // `i64`.
         let later = || current.is_some_and(|it| i128::from(when) > i128::from(millis(it)));
@@ -130,12 +132,12 @@ impl Conditions {
 
 #[cfg(test)]
 mod tests {
-    use super::{Conditions, Expiry};
-    use crate::commands::deadline::moment;
+    use super::{ExpireConditions, ExpiryUnit};
+    use crate::commands::deadline::from_unix_millis;
     use crate::protocol::{Failure, with_args};
 
-    fn parse(line: &str) -> Result<Conditions, Failure> {
-        with_args(line, |args| Conditions::parse(args.from(3)))
+    fn parse(line: &str) -> Result<ExpireConditions, Failure> {
+        with_args(line, |args| ExpireConditions::parse(args.from(3)))
     }
 
     #[test]
@@ -153,9 +155,13 @@ mod tests {
             ("lt", Some(11), true),
             ("xx lt", None, false),
         ];
-        for (words, current, expected) in cases {
-            let conditions = parse(&format!("expire k 10 {words}")).unwrap();
-            assert_eq!(conditions.hold(10, current.map(moment)), expected, "{words} {current:?}");
+        for (option_args, current, expected) in cases {
+            let conditions = parse(&format!("expire k 10 {option_args}")).unwrap();
+            assert_eq!(
+                conditions.are_met(10, current.map(from_unix_millis)),
+                expected,
+                "{option_args} {current:?}"
+            );
         }
     }
 
@@ -175,10 +181,10 @@ mod tests {
 
     #[test]
     fn overflowing_times_are_refused() {
-        assert_eq!(Expiry::Seconds.resolve(i64::MAX / 1000, moment(1_000)), None);
-        assert_eq!(Expiry::Seconds.resolve(i64::MIN, moment(1_000)), None);
-        assert_eq!(Expiry::Millis.resolve(i64::MAX, moment(1)), None);
-        assert_eq!(Expiry::Seconds.resolve(-3, moment(1_000)), Some(-2_000));
-        assert_eq!(Expiry::UnixMillis.resolve(i64::MAX, moment(1)), Some(i64::MAX));
+        assert_eq!(ExpiryUnit::Seconds.resolve(i64::MAX / 1000, from_unix_millis(1_000)), None);
+        assert_eq!(ExpiryUnit::Seconds.resolve(i64::MIN, from_unix_millis(1_000)), None);
+        assert_eq!(ExpiryUnit::Millis.resolve(i64::MAX, from_unix_millis(1)), None);
+        assert_eq!(ExpiryUnit::Seconds.resolve(-3, from_unix_millis(1_000)), Some(-2_000));
+        assert_eq!(ExpiryUnit::UnixMillis.resolve(i64::MAX, from_unix_millis(1)), Some(i64::MAX));
     }
 }

@@ -11,17 +11,18 @@ use tombolo_data::{Text, Transaction};
 use crate::{
     protocol::{Args, Failure, Reply},
     spec::{
-        ALL, Access, Done, FAST, LEADER, MAY_REPLICATE, ONE, READ, Run::Data, Spec, WRITE, row,
+        ALL, Access, CommandResult, FAST, LEADER, MAY_REPLICATE, ONE, READ, Run::Data, Spec, WRITE,
+        command,
     },
 };
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Spec] = &[
-    row("pfadd", -2, WRITE | FAST | LEADER, ONE, "key [element [element ...]]",
+pub(super) const COMMANDS: &[Spec] = &[
+    command("pfadd", -2, WRITE | FAST | LEADER, ONE, "key [element [element ...]]",
         "Adds elements to a HyperLogLog.", Data(pfadd)),
-    row("pfcount", -2, READ | MAY_REPLICATE, ALL, "key [key ...]",
+    command("pfcount", -2, READ | MAY_REPLICATE, ALL, "key [key ...]",
         "Estimates the number of distinct elements.", Data(pfcount)),
-    row("pfmerge", -2, WRITE | LEADER, ALL, "destkey [sourcekey [sourcekey ...]]",
+    command("pfmerge", -2, WRITE | LEADER, ALL, "destkey [sourcekey [sourcekey ...]]",
         "Adds the elements of other HyperLogLogs.", Data(pfmerge))
         .needs(Access::BOTH, Access::READ),
 ];
@@ -136,14 +137,14 @@ impl Registers {
     /// The estimate of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog
     /// sketches", 2017.
     fn count(&self) -> u64 {
-        let most = (64 - INDEX_BITS) as usize;
-        let mut histogram = vec![0_u32; most + 2];
+        let max = (64 - INDEX_BITS) as usize;
+        let mut histogram = vec![0_u32; max + 2];
         // Clients can write strings whose registers have greater values than any element gives.
         histogram[0] = (REGISTERS - self.0.len()) as u32;
-        self.0.iter().for_each(|(_, count)| histogram[usize::from(*count).min(most + 1)] += 1);
+        self.0.iter().for_each(|(_, count)| histogram[usize::from(*count).min(max + 1)] += 1);
         let size = REGISTERS as f64;
-        let mut z = size * tau((size - f64::from(histogram[most + 1])) / size);
-        for count in histogram[1..=most].iter().rev() {
+        let mut z = size * tau((size - f64::from(histogram[max + 1])) / size);
+        for count in histogram[1..=max].iter().rev() {
             z = 0.5 * (z + f64::from(*count));
         }
         z += size * sigma(f64::from(histogram[0]) / size);
@@ -248,25 +249,25 @@ fn murmur(text: &[u8]) -> u64 {
 
 /// Returns the registers under a key with its expiry. `None` if there is no such key.
 fn registers(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<(Registers, Option<SystemTime>)>, Failure> {
     let parse = |text: Text<'_>| {
         let parsed = Registers::parse(text.bytes()).ok_or_else(|| Failure::other(INVALID))?;
         Ok::<_, Failure>((parsed, text.expires()))
     };
-    let found = at.string(key, |text| text.map(parse).transpose())??;
-    at.charge(found.as_ref().map_or(0, |(registers, _)| registers.0.len() as u64), 0)?;
+    let found = txn.string(key, |text| text.map(parse).transpose())??;
+    txn.charge(found.as_ref().map_or(0, |(registers, _)| registers.0.len() as u64), 0)?;
     Ok(found)
 }
 
-fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+fn pfadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let key = args.at(1);
     let added: Vec<Register> = args.from(2).map(register_of).collect();
     let grows = |dense: &[u8]| added.iter().any(|(index, count)| read(dense, *index) < *count);
-    let changed = match at.string_part(key, |_| 0, |text| as_dense(text?.bytes()).map(grows))? {
+    let changed = match txn.string_part(key, |_| 0, |text| as_dense(text?.bytes()).map(grows))? {
         Some(false) => false,
-        Some(true) => at.update(
+        Some(true) => txn.update(
             key,
             |length| 0..length,
             |value| {
@@ -276,7 +277,7 @@ fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
             },
         )?,
         None => {
-            let found = registers(at, key)?;
+            let found = registers(txn, key)?;
             // As in Redis, PFADD without an element creates the key.
             let is_new = found.is_none();
             let (mut registers, expires) = found.unwrap_or_default();
@@ -285,16 +286,16 @@ fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
                 let mut value = registers.to_bytes();
                 // Redis leaves the cached count, so that its strings and these stay equal.
                 let count = COUNT..HEADER - 1;
-                at.string(key, |old| {
+                txn.string(key, |old| {
                     old.map(|old| value[count.clone()].copy_from_slice(&old.bytes()[count.clone()]))
                 })?;
-                at.put(key, &value, expires)?;
+                txn.put(key, &value, expires)?;
             }
             changed
         }
     };
     if changed {
-        at.announce(b'$', "pfadd", key);
+        txn.announce(b'$', "pfadd", key);
     }
     reply.integer(changed.into());
     Ok(())
@@ -302,31 +303,31 @@ fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Returns the union of the HyperLogLogs under several keys.
 fn merged<'a>(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     keys: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Registers, Failure> {
     let mut all = Registers::default();
     for key in keys {
         // A missing key is an empty set.
-        if let Some((found, _)) = registers(at, key)? {
-            at.charge(all.0.len() as u64, 0)?;
+        if let Some((found, _)) = registers(txn, key)? {
+            txn.charge(all.0.len() as u64, 0)?;
             all.merge(found.0);
         }
     }
     Ok(all)
 }
 
-fn pfcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let count = merged(at, args.from(1))?.count();
+fn pfcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let count = merged(txn, args.from(1))?.count();
     reply.integer(count as i64);
     Ok(())
 }
 
-fn pfmerge(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let expires = registers(at, args.at(1))?.and_then(|(_, expires)| expires);
-    let all = merged(at, args.from(1))?;
-    at.put(args.at(1), &all.to_bytes(), expires)?;
-    at.announce(b'$', "pfadd", args.at(1));
+fn pfmerge(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let expires = registers(txn, args.at(1))?.and_then(|(_, expires)| expires);
+    let all = merged(txn, args.from(1))?;
+    txn.put(args.at(1), &all.to_bytes(), expires)?;
+    txn.announce(b'$', "pfadd", args.at(1));
     reply.ok();
     Ok(())
 }
@@ -349,9 +350,9 @@ mod tests {
 
     #[test]
     fn few_elements_take_few_bytes_and_both_encodings_keep_the_registers() {
-        for (elements, most) in [(0, 18), (10, 50), (1_000, 2_100), (100_000, DENSE_LENGTH)] {
+        for (elements, max) in [(0, 18), (10, 50), (1_000, 2_100), (100_000, DENSE_LENGTH)] {
             let bytes = of(elements).to_bytes();
-            assert!(bytes.len() <= most, "{elements}: {}", bytes.len());
+            assert!(bytes.len() <= max, "{elements}: {}", bytes.len());
             assert_eq!(Registers::parse(&bytes), Some(of(elements)));
         }
     }

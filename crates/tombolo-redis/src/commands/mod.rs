@@ -27,27 +27,29 @@ mod string;
 mod waits;
 
 pub(crate) use arguments::parse_database;
-pub use connection::{EVENT_CHANNELS, OWN_TOPICS, SHARD_TOPICS, check_publish, pong};
-pub use leases::LEASE_ROWS;
+pub use connection::{
+    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_publish, pong,
+};
+pub use leases::LEASE_COMMANDS;
 pub use server::check_flush_mode;
-pub(crate) use waits::supply;
+pub(crate) use waits::count_available;
 
 use crate::spec::{Group, Spec};
 
 /// The rows of all groups.
 pub(crate) const GROUPS: &[(Group, &[Spec])] = &[
-    (Group::String, string::ROWS),
-    (Group::Generic, generic::ROWS),
-    (Group::Hash, hash::ROWS),
-    (Group::Set, set::ROWS),
-    (Group::List, list::ROWS),
-    (Group::SortedSet, sorted_set::ROWS),
-    (Group::Stream, stream::ROWS),
-    (Group::Bitmap, bitmap::ROWS),
-    (Group::HyperLogLog, hyperloglog::ROWS),
-    (Group::Geo, geo::ROWS),
-    (Group::Scripting, scripts::ROWS),
-    (Group::Server, server::ROWS),
-    (Group::Connection, connection::ROWS),
-    (Group::Pubsub, connection::PUBSUB_ROWS),
+    (Group::String, string::COMMANDS),
+    (Group::Generic, generic::COMMANDS),
+    (Group::Hash, hash::COMMANDS),
+    (Group::Set, set::COMMANDS),
+    (Group::List, list::COMMANDS),
+    (Group::SortedSet, sorted_set::COMMANDS),
+    (Group::Stream, stream::COMMANDS),
+    (Group::Bitmap, bitmap::COMMANDS),
+    (Group::HyperLogLog, hyperloglog::COMMANDS),
+    (Group::Geo, geo::COMMANDS),
+    (Group::Scripting, scripts::COMMANDS),
+    (Group::Server, server::COMMANDS),
+    (Group::Connection, connection::COMMANDS),
+    (Group::Pubsub, connection::PUBSUB_COMMANDS),
 ];

@@ -8,20 +8,20 @@ use crate::{
         arguments::parse_integer,
         small::{is_intset, is_listpack},
     },
-    protocol::{Args, Failure, Reply, shortest},
-    spec::Done,
+    protocol::{Args, Failure, Reply, format_float},
+    spec::CommandResult,
 };
 
 /// Default of COUNT, as in Redis.
-const DEFAULT_COUNT: usize = 10;
+const DEFAULT_SCAN_COUNT: usize = 10;
 /// Limit of COUNT. Longer steps would delay other connections, and COUNT is only a hint.
-const MAX_COUNT: usize = 4096;
+const MAX_SCAN_COUNT: usize = 4096;
 
 const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
 
 /// The cursor and the options of a scan.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Options<'a> {
+pub(super) struct ScanOptions<'a> {
     pub(super) cursor: u64,
     pub(super) pattern: Option<&'a [u8]>,
     pub(super) count: usize,
@@ -30,32 +30,32 @@ pub(super) struct Options<'a> {
     with_values: bool,
 }
 
-impl<'a> Options<'a> {
+impl<'a> ScanOptions<'a> {
     /// Parses a scan of the members of a collection with this type, or of the keys.
     pub(super) fn parse(
         args: Args<'a>,
         of: Option<CollectionType>,
-    ) -> Result<Options<'a>, Failure> {
+    ) -> Result<ScanOptions<'a>, Failure> {
         let first = 1 + usize::from(of.is_some());
         // Rust's parser would accept a leading `+`, which no cursor of this server has.
         let digits = str::from_utf8(args.at(first)).ok().filter(|text| !text.starts_with('+'));
         let cursor = digits.and_then(|text| text.parse().ok());
-        let mut options = Options {
+        let mut options = ScanOptions {
             cursor: cursor.ok_or_else(|| Failure::other("ERR invalid cursor"))?,
             pattern: None,
-            count: DEFAULT_COUNT,
+            count: DEFAULT_SCAN_COUNT,
             wanted: None,
             with_values: of != Some(CollectionType::Set),
         };
-        let mut words = args.from(first + 1);
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(Failure::Syntax);
-            match word.to_ascii_lowercase().as_slice() {
+        let mut remaining = args.from(first + 1);
+        while let Some(arg) = remaining.next() {
+            let mut value = || remaining.next().ok_or(Failure::Syntax);
+            match arg.to_ascii_lowercase().as_slice() {
                 // Everything matches `*`, so that pattern needs no matcher.
                 b"match" => options.pattern = Some(value()?).filter(|pattern| *pattern != b"*"),
                 b"count" => match parse_integer(value()?)? {
                     ..=0 => return Err(Failure::Syntax),
-                    count => options.count = (count as usize).min(MAX_COUNT),
+                    count => options.count = (count as usize).min(MAX_SCAN_COUNT),
                 },
                 b"type" if of.is_none() => options.wanted = Some(value()?),
                 b"novalues" if of == Some(CollectionType::Hash) => options.with_values = false,
@@ -70,15 +70,15 @@ impl<'a> Options<'a> {
 }
 
 /// The pattern of a search. Its work is charged to the transaction.
-pub(super) struct Pattern<'p> {
+pub(super) struct ScanPattern<'p> {
     matcher: Option<Matcher<'p>>,
     meter: Option<Meter>,
 }
 
-impl<'p> Pattern<'p> {
+impl<'p> ScanPattern<'p> {
     /// Without a pattern, every name matches.
-    pub(super) fn new(at: &Transaction<'_>, pattern: Option<&'p [u8]>) -> Pattern<'p> {
-        Pattern { matcher: pattern.map(Matcher::new), meter: at.meter().cloned() }
+    pub(super) fn new(txn: &Transaction<'_>, pattern: Option<&'p [u8]>) -> ScanPattern<'p> {
+        ScanPattern { matcher: pattern.map(Matcher::new), meter: txn.meter().cloned() }
     }
 
     pub(super) fn matches(&mut self, name: &[u8]) -> bool {
@@ -92,21 +92,22 @@ impl<'p> Pattern<'p> {
     }
 
     /// Fails if a single name has taken too long to match.
-    pub(super) fn finish(self) -> Done {
+    pub(super) fn finish(self) -> CommandResult {
         if self.matcher.is_some_and(|it| it.gave_up()) { Err(Failure::Pattern) } else { Ok(()) }
     }
 }
 
 /// HSCAN, SSCAN and ZSCAN.
-pub(super) fn scan(
-    at: &mut Transaction<'_>,
+pub(super) fn scan_collection(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     of: CollectionType,
-) -> Done {
-    let Options { cursor, pattern, count, with_values, .. } = Options::parse(args, Some(of))?;
-    let mut pattern = Pattern::new(at, pattern);
-    let members = at.members(args.at(1), of)?;
+) -> CommandResult {
+    let ScanOptions { cursor, pattern, count, with_values, .. } =
+        ScanOptions::parse(args, Some(of))?;
+    let mut pattern = ScanPattern::new(txn, pattern);
+    let members = txn.members(args.at(1), of)?;
     let start = reply.len();
     let mut written = 0;
     let show = |member: Member<'_>| {
@@ -118,7 +119,7 @@ pub(super) fn scan(
         written += 1;
         if with_values {
             match of {
-                CollectionType::SortedSet => reply.text(&shortest(member.score())),
+                CollectionType::SortedSet => reply.text(&format_float(member.score())),
                 _ => reply.bulk(member.value()),
             }
             written += 1;
@@ -146,26 +147,31 @@ pub(super) fn begin_page(next: u64, count: usize, reply: &mut Reply) {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_COUNT, Options};
+    use super::{MAX_SCAN_COUNT, ScanOptions};
     use crate::protocol::with_args;
 
     #[test]
     fn options_are_parsed() {
         with_args("scan 17 MATCH a* count 100 TYPE string", |args| {
-            let expected = Options {
+            let expected = ScanOptions {
                 cursor: 17,
                 pattern: Some(b"a*"),
                 count: 100,
                 wanted: Some(b"string"),
                 with_values: true,
             };
-            assert_eq!(Options::parse(args, None).unwrap(), expected);
+            assert_eq!(ScanOptions::parse(args, None).unwrap(), expected);
         });
         with_args("scan 0 count 1000000 match * type hash", |args| {
             let wanted = Some(b"hash".as_slice());
-            let expected =
-                Options { cursor: 0, pattern: None, count: MAX_COUNT, wanted, with_values: true };
-            assert_eq!(Options::parse(args, None).unwrap(), expected);
+            let expected = ScanOptions {
+                cursor: 0,
+                pattern: None,
+                count: MAX_SCAN_COUNT,
+                wanted,
+                with_values: true,
+            };
+            assert_eq!(ScanOptions::parse(args, None).unwrap(), expected);
         });
     }
 
@@ -181,7 +187,7 @@ mod tests {
         ];
         for (line, text) in cases {
             let refusal =
-                with_args(line, |args| Options::parse(args, None).unwrap_err().to_string());
+                with_args(line, |args| ScanOptions::parse(args, None).unwrap_err().to_string());
             assert_eq!(refusal, text, "{line}");
         }
     }

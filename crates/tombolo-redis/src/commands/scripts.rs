@@ -3,32 +3,32 @@
 use crate::{
     lua,
     protocol::Args,
-    spec::{LEADER, NONE, READ, Route, Run::Script, Spec, WRITE, row},
+    spec::{LEADER, NONE, READ, Route, Run::Script, Spec, WRITE, command},
 };
 
 use crate::spec::ScriptKind::{Function, Sha1, Text};
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Spec] = &[
-    row("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
+pub(super) const COMMANDS: &[Spec] = &[
+    command("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
         "Executes a Lua script.", Script(Text))
-        .counted_at(2)
-        .shows_content()
+        .numkeys_at(2)
+        .reveals_content()
         .routed_by(route),
-    row("evalsha", -3, WRITE | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
+    command("evalsha", -3, WRITE | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
         "Executes a loaded script.", Script(Sha1))
-        .counted_at(2)
-        .shows_content(),
-    row("eval_ro", -3, READ, NONE, "script numkeys [key ...] [arg ...]",
-        "Executes a script that only reads.", Script(Text)).counted_at(2),
-    row("evalsha_ro", -3, READ, NONE, "sha1 numkeys [key ...] [arg ...]",
-        "Executes a loaded script that only reads.", Script(Sha1)).counted_at(2),
-    row("fcall", -3, WRITE | LEADER, NONE, "function numkeys [key ...] [arg ...]",
+        .numkeys_at(2)
+        .reveals_content(),
+    command("eval_ro", -3, READ, NONE, "script numkeys [key ...] [arg ...]",
+        "Executes a script that only reads.", Script(Text)).numkeys_at(2),
+    command("evalsha_ro", -3, READ, NONE, "sha1 numkeys [key ...] [arg ...]",
+        "Executes a loaded script that only reads.", Script(Sha1)).numkeys_at(2),
+    command("fcall", -3, WRITE | LEADER, NONE, "function numkeys [key ...] [arg ...]",
         "Calls a function of a library.", Script(Function))
-        .counted_at(2)
-        .shows_content(),
-    row("fcall_ro", -3, READ, NONE, "function numkeys [key ...] [arg ...]",
-        "Calls a function that only reads.", Script(Function)).counted_at(2),
+        .numkeys_at(2)
+        .reveals_content(),
+    command("fcall_ro", -3, READ, NONE, "function numkeys [key ...] [arg ...]",
+        "Calls a function that only reads.", Script(Function)).numkeys_at(2),
 ];
 
 /// A script that says that it only reads needs no round trip to the leader.

@@ -8,37 +8,37 @@ use tombolo_data::{Stream, StreamId, Transaction};
 use crate::{
     commands::arguments::parse_keys,
     protocol::{Args, Failure, Reply, parse_float},
-    spec::{Executed, Nothing, Pop, Run, Wait, Waits},
+    spec::{BlockingCommand, EmptyReplyFn, Executed, ParseWait, Run, Wait},
 };
 
 /// Result of the function of a blocking command.
-pub(super) type Popped = Result<Executed, Failure>;
+pub(super) type BlockingResult = Result<Executed, Failure>;
 
 /// Makes the function slot of a blocking command.
-pub(super) const fn pop(
-    run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Popped,
-    waits: Waits,
-    nothing: Nothing,
+pub(super) const fn blocking(
+    run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> BlockingResult,
+    parse_wait: ParseWait,
+    empty_reply: EmptyReplyFn,
 ) -> Run {
-    Run::Pop(Pop { run, waits, nothing })
+    Run::Blocking(BlockingCommand { run, parse_wait, empty_reply })
 }
 
 /// `key [key ...] timeout`
-pub(super) fn all_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
-    for_element(1..args.len() - 1, args.at(args.len() - 1))
+pub(super) fn wait_for_all_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    wait_for_element(1..args.len() - 1, args.at(args.len() - 1))
 }
 
-/// `source destination ... timeout`. A move does not wait for its destination.
-pub(super) fn source(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
-    for_element(1..2, args.at(args.len() - 1))
+/// `wait_for_source destination ... timeout`. A move does not wait for its destination.
+pub(super) fn wait_for_source(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    wait_for_element(1..2, args.at(args.len() - 1))
 }
 
 /// `timeout numkeys key [key ...] ...`
-pub(super) fn counted_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
-    for_element(3..parse_keys(args, 2)?.1, args.at(1))
+pub(super) fn wait_for_counted_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
+    wait_for_element(3..parse_keys(args, 2)?.1, args.at(1))
 }
 
-fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static>>, Failure> {
+fn wait_for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static>>, Failure> {
     let seconds = parse_float(seconds).filter(|seconds| *seconds < f64::INFINITY);
     let text = "ERR timeout is not a float or out of range";
     let seconds = seconds.ok_or_else(|| Failure::other(text))?;
@@ -55,25 +55,30 @@ fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static
     Ok(Some(Wait {
         keys,
         timeout,
-        line: Some(&[]),
+        queue: Some(&[]),
         claim: None,
         may_succeed: has_elements,
         pin: None,
     }))
 }
 
-fn has_elements(at: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
-    keys.any(|key| matches!(at.type_of(args.at(key)), Some(Some(List | SortedSet))))
+fn has_elements(txn: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
+    keys.any(|key| matches!(txn.type_of(args.at(key)), Some(Some(List | SortedSet))))
 }
 
-/// Counts the elements under `key` for the clients of a line, up to `most`.
-pub(crate) fn supply(at: &mut Transaction<'_>, key: &[u8], line: &[u8], most: usize) -> usize {
-    let count = match at.type_of(key).flatten() {
-        Some(of @ (List | SortedSet)) => at.read_members(key, of, |it| it.len().min(most)),
-        Some(CollectionType::Stream) => at.members(key, CollectionType::Stream).map(|records| {
+/// Counts the elements under `key` for the clients of a line, up to `max`.
+pub(crate) fn count_available(
+    txn: &mut Transaction<'_>,
+    key: &[u8],
+    queue: &[u8],
+    max: usize,
+) -> usize {
+    let count = match txn.type_of(key).flatten() {
+        Some(of @ (List | SortedSet)) => txn.read_members(key, of, |it| it.len().min(max)),
+        Some(CollectionType::Stream) => txn.members(key, CollectionType::Stream).map(|records| {
             let stream = Stream::from(records);
-            let next = stream.group(line).and_then(|group| group.next_id());
-            next.map_or(0, |id| stream.range(id..=StreamId::MAX).take(most).count())
+            let next = stream.group(queue).and_then(|group| group.next_id());
+            next.map_or(0, |id| stream.range(id..=StreamId::MAX).take(max).count())
         }),
         _ => Ok(0),
     };

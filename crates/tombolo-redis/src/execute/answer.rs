@@ -2,49 +2,49 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::notes::Notes;
+use super::notes::SideEffects;
 use crate::protocol::Failure;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Trailer {
     /// The length of each reply. It is 0 for a blocking command that found nothing.
-    Done(Vec<usize>, Notes),
+    Executed(Vec<usize>, SideEffects),
     /// A script has to run in the database with this number.
-    Elsewhere(u8),
+    OtherDatabase(u8),
     /// The call has used up a fixed allowance of work.
-    Long,
+    NeedsLongRun,
     /// The call has failed with this error.
     Failed(String),
     /// The call has to wait for other clients.
-    Behind,
+    WaitersAhead,
 }
 
 impl Trailer {
     /// Completes an answer that begins with `replies`.
     pub(super) fn append_to(&self, replies: Vec<u8>) -> Vec<u8> {
         let start = replies.len();
-        let mut answer = postcard::to_extend(self, replies).expect("a vector takes any bytes");
-        answer.extend(((answer.len() - start) as u64).to_le_bytes());
-        answer
+        let mut response = postcard::to_extend(self, replies).expect("a vector takes any bytes");
+        response.extend(((response.len() - start) as u64).to_le_bytes());
+        response
     }
 }
 
 /// The answer to a [`Call`](crate::Call).
 #[derive(Debug)]
-pub struct Answer<'a> {
+pub struct CallResponse<'a> {
     /// The results of the commands that were executed, in their order.
-    pub replies: Replies<'a>,
+    pub replies: CommandOutcomes<'a>,
     /// The other effects of these commands.
-    pub notes: Notes,
+    pub side_effects: SideEffects,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> CallResponse<'a> {
     /// Returns true if the call has failed as a whole, and has done nothing.
     pub fn has_failed(bytes: &[u8]) -> bool {
         let is_bare = bytes
             .split_last_chunk()
             .is_some_and(|(rest, length)| rest.len() as u64 == u64::from_le_bytes(*length));
-        is_bare && Answer::parse(bytes).is_err()
+        is_bare && CallResponse::parse(bytes).is_err()
     }
 
     /// Reads what [`serve`](crate::serve) has returned.
@@ -52,7 +52,7 @@ impl<'a> Answer<'a> {
     /// # Errors
     ///
     /// If the call has failed as a whole, and has written nothing. Also if the answer is damaged.
-    pub fn parse(bytes: &'a [u8]) -> Result<Answer<'a>, Failure> {
+    pub fn parse(bytes: &'a [u8]) -> Result<CallResponse<'a>, Failure> {
         let damaged = || {
             Failure::other(
                 "UNCERTAIN the leader's reply could not be decoded; the command may or may not \
@@ -63,14 +63,17 @@ impl<'a> Answer<'a> {
         let start = (rest.len() as u64).checked_sub(u64::from_le_bytes(*length));
         let (rest, trailer) = rest.split_at(start.ok_or_else(damaged)? as usize);
         match postcard::from_bytes(trailer).map_err(|_| damaged())? {
-            Trailer::Done(lengths, notes) => {
+            Trailer::Executed(lengths, side_effects) => {
                 let total = lengths.iter().try_fold(0, |sum: usize, it| sum.checked_add(*it));
                 total.filter(|total| *total == rest.len()).ok_or_else(damaged)?;
-                Ok(Answer { replies: Replies { rest, lengths: lengths.into_iter() }, notes })
+                Ok(CallResponse {
+                    replies: CommandOutcomes { rest, lengths: lengths.into_iter() },
+                    side_effects,
+                })
             }
-            Trailer::Behind => Err(Failure::Behind),
-            Trailer::Elsewhere(number) => Err(Failure::Elsewhere(number)),
-            Trailer::Long => Err(Failure::Long),
+            Trailer::WaitersAhead => Err(Failure::WaitersAhead),
+            Trailer::OtherDatabase(number) => Err(Failure::OtherDatabase(number)),
+            Trailer::NeedsLongRun => Err(Failure::NeedsLongRun),
             Trailer::Failed(text) => Err(Failure::Other(text)),
         }
     }
@@ -78,26 +81,30 @@ impl<'a> Answer<'a> {
 
 /// The results of the commands of a call.
 #[derive(Debug)]
-pub struct Replies<'a> {
+pub struct CommandOutcomes<'a> {
     rest: &'a [u8],
     lengths: std::vec::IntoIter<usize>,
 }
 
 /// The result of one command of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended<'a> {
+pub enum CommandOutcome<'a> {
     /// The encoded reply, which may be an error.
     Replied(&'a [u8]),
     /// A blocking command found no element.
-    Nothing,
+    WouldBlock,
 }
 
-impl<'a> Iterator for Replies<'a> {
-    type Item = Ended<'a>;
+impl<'a> Iterator for CommandOutcomes<'a> {
+    type Item = CommandOutcome<'a>;
 
-    fn next(&mut self) -> Option<Ended<'a>> {
+    fn next(&mut self) -> Option<CommandOutcome<'a>> {
         let reply = self.rest.split_off(..self.lengths.next()?)?;
-        Some(if reply.is_empty() { Ended::Nothing } else { Ended::Replied(reply) })
+        Some(if reply.is_empty() {
+            CommandOutcome::WouldBlock
+        } else {
+            CommandOutcome::Replied(reply)
+        })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -105,4 +112,4 @@ impl<'a> Iterator for Replies<'a> {
     }
 }
 
-impl ExactSizeIterator for Replies<'_> {}
+impl ExactSizeIterator for CommandOutcomes<'_> {}

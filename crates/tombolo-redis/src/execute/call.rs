@@ -1,10 +1,10 @@
 //! Calls: commands that are executed together in one transaction, mostly by the leader.
 //!
-//! A call is a [`Header`], followed by the commands as a client sends them.
+//! A call is a [`CallHeader`], followed by the commands as a client sends them.
 
 use tombolo_data::Transaction;
 
-use super::{answer::Trailer, executor::Executor, header::Header, host::Host};
+use super::{answer::Trailer, executor::Executor, header::CallHeader, host::ExecutorHost};
 use crate::{
     protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
     spec::{Executed, Run, WRITE},
@@ -15,19 +15,19 @@ pub const PROCEDURE: &str = "redis";
 
 /// Size of the replies after which a pipeline stops, in bytes. A client that does not read its
 /// replies holds this memory.
-pub const PIPELINE_REPLIES: usize = 256 * 1024;
+pub const MAX_PIPELINE_REPLY_BYTES: usize = 256 * 1024;
 
 /// A call that is being encoded.
 pub struct Call(Reply);
 
 impl Call {
     /// Begins a call without commands.
-    pub fn new(header: &Header<'_>) -> Call {
+    pub fn new(header: &CallHeader<'_>) -> Call {
         Call::with_capacity(header, 0)
     }
 
     /// Does [`Call::new`], and reserves memory for commands of so many `bytes`.
-    pub fn with_capacity(header: &Header<'_>, bytes: usize) -> Call {
+    pub fn with_capacity(header: &CallHeader<'_>, bytes: usize) -> Call {
         Call(Reply::after(header.encode(Vec::with_capacity(256 + bytes))))
     }
 
@@ -58,45 +58,47 @@ impl Call {
     }
 }
 
-/// Executes the commands of a [`Call`], and returns the encoded [`Answer`](crate::Answer).
+/// Executes the commands of a [`Call`], and returns the encoded [`CallResponse`](crate::Answer).
 ///
 /// A command that fails has no effect, and its reply is the error. An EXEC fails as a whole if its
 /// writes exceed the memory, its replies their limit, or its work the allowance of its meter.
 ///
-/// The call stops after a blocking command that finds nothing, once it has [`PIPELINE_REPLIES`],
+/// The call stops after a blocking command that finds nothing, once it has [`MAX_PIPELINE_REPLY_BYTES`],
 /// and before a command or EXEC that needs a call of its own. The other commands have not run. If
 /// none has, the answer is the failure of the first.
-pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) -> Vec<u8> {
-    let Some((header, commands)) = Header::decode(call) else {
+pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &[u8]) -> Vec<u8> {
+    let Some((header, commands)) = CallHeader::decode(call) else {
         let text = "ERR the leader could not decode the request, and did not execute it; run the \
                     same release of Tombolo on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
     transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));
     let executor = Executor::new(host, &header);
-    let mut serving = Serving {
+    let mut execution = CallExecution {
         executor,
         reply: Reply::new(header.protocol),
         lengths: Vec::new(),
         may_write: false,
     };
-    let stopped = serving.all(transaction, commands);
-    let Serving { executor, reply, lengths, .. } = serving;
-    let notes = executor.notes;
+    let stopped = execution.run_all(transaction, commands);
+    let CallExecution { executor, reply, lengths, .. } = execution;
+    let side_effects = executor.side_effects;
     match stopped.err().flatten().filter(|_| lengths.is_empty()) {
-        None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
-        Some(Failure::Behind) => Trailer::Behind.append_to(Vec::new()),
-        Some(Failure::Elsewhere(number)) => Trailer::Elsewhere(number).append_to(Vec::new()),
-        Some(Failure::Long) => Trailer::Long.append_to(Vec::new()),
+        None => Trailer::Executed(lengths, side_effects).append_to(reply.into_bytes()),
+        Some(Failure::WaitersAhead) => Trailer::WaitersAhead.append_to(Vec::new()),
+        Some(Failure::OtherDatabase(number)) => {
+            Trailer::OtherDatabase(number).append_to(Vec::new())
+        }
+        Some(Failure::NeedsLongRun) => Trailer::NeedsLongRun.append_to(Vec::new()),
         Some(failure) => Trailer::Failed(failure.to_string()).append_to(Vec::new()),
     }
 }
 
 /// An error if the call stops. It has the failure of the step that was undone, if one was.
-type GoesOn = Result<(), Option<Failure>>;
+type StepResult = Result<(), Option<Failure>>;
 
 /// A call that is being executed.
-struct Serving<'e> {
+struct CallExecution<'e> {
     executor: Executor<'e>,
     reply: Reply,
     /// The length of each reply so far.
@@ -105,20 +107,22 @@ struct Serving<'e> {
     may_write: bool,
 }
 
-impl Serving<'_> {
-    fn all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> GoesOn {
+impl CallExecution<'_> {
+    fn run_all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
         let part = |start, end: usize| commands.get(start..end.min(commands.len())).unwrap_or(&[]);
         let mut done = 0;
         for exec in &self.executor.header.execs {
-            self.each_alone(transaction, part(done, exec.start))?;
-            self.step(transaction, true, |this, at| this.exec(at, part(exec.start, exec.end)))?;
+            self.run_singly(transaction, part(done, exec.start))?;
+            self.step(transaction, true, |this, txn| this.exec(txn, part(exec.start, exec.end)))?;
             done = exec.end;
         }
-        self.each_alone(transaction, part(done, usize::MAX))
+        self.run_singly(transaction, part(done, usize::MAX))
     }
 
-    fn each_alone(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> GoesOn {
-        each_command(commands, |args| self.step(transaction, false, |it, at| it.command(at, args)))
+    fn run_singly(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
+        each_command(commands, |args| {
+            self.step(transaction, false, |it, txn| it.command(txn, args))
+        })
     }
 
     /// Runs a command or an EXEC, and undoes it if it fails.
@@ -127,41 +131,41 @@ impl Serving<'_> {
         transaction: &mut Transaction<'_>,
         is_exec: bool,
         run: impl FnOnce(&mut Self, &mut Transaction<'_>) -> Result<Executed, Failure>,
-    ) -> GoesOn {
+    ) -> StepResult {
         let start = self.reply.len();
         let count = self.lengths.len();
-        let noted = self.executor.notes.mark();
+        let mark = self.executor.side_effects.mark();
         self.executor.is_exec = is_exec;
         self.executor.begin_step();
         self.may_write = false;
-        let done = transaction.attempt(|at| {
-            let executed = run(self, at);
+        let done = transaction.attempt(|txn| {
+            let executed = run(self, txn);
             // An unresolved key fails only its own step. A leader does not ask the table's
             // function, and leaves the whole call to the client's node.
-            match at.asks().then(|| at.check_decided()) {
+            match txn.asks().then(|| txn.check_decided()) {
                 Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
             }
         });
         match done {
-            Ok(Executed::Replied) if self.reply.len() <= PIPELINE_REPLIES => Ok(()),
+            Ok(Executed::Replied) if self.reply.len() <= MAX_PIPELINE_REPLY_BYTES => Ok(()),
             Ok(_) => Err(None),
             Err(failure) => {
                 self.reply.truncate(start);
                 self.lengths.truncate(count);
-                self.executor.notes.rewind(noted);
+                self.executor.side_effects.rewind(mark);
                 Err(Some(failure))
             }
         }
     }
 
-    fn exec(&mut self, at: &mut Transaction<'_>, commands: &[u8]) -> Result<Executed, Failure> {
+    fn exec(&mut self, txn: &mut Transaction<'_>, commands: &[u8]) -> Result<Executed, Failure> {
         let limit = self.executor.header.max_reply;
         let start = self.reply.len();
         each_command(commands, |args| {
             // The first reply was limited already, and may be one value that is larger.
             let is_first = self.reply.len() == start;
-            self.command(at, args)?;
+            self.command(txn, args)?;
             let fits = is_first || self.reply.len() - start <= limit;
             if fits { Ok(()) } else { Err(Failure::ReplyTooLarge(limit)) }
         })?;
@@ -169,16 +173,16 @@ impl Serving<'_> {
     }
 
     /// Executes one command, and writes its reply or its error. Fails if no further one may run.
-    fn command(&mut self, at: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
-        let Serving { executor, reply, lengths, may_write } = self;
+    fn command(&mut self, txn: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
+        let CallExecution { executor, reply, lengths, may_write } = self;
         let is_exec = executor.is_exec;
         let start = reply.len();
-        let executed = executor.admit(args).and_then(|spec| {
+        let executed = executor.resolve_command(args).and_then(|spec| {
             *may_write |= spec.has(WRITE);
-            match (executor.run(at, spec, args, reply)?, &spec.run) {
+            match (executor.run(txn, spec, args, reply)?, &spec.run) {
                 // No other client can add an element during an EXEC, so the command does not wait.
-                (Executed::Nothing, Run::Pop(pop)) if is_exec => {
-                    (pop.nothing)(reply);
+                (Executed::WouldBlock, Run::Blocking(blocking)) if is_exec => {
+                    (blocking.empty_reply)(reply);
                     Ok(Executed::Replied)
                 }
                 (executed, _) => Ok(executed),

@@ -5,34 +5,34 @@ use std::collections::BTreeMap;
 use tombolo_data::{Halt, Meter, Transaction, TransactionError};
 
 use super::{
-    events::{Before, notification},
-    header::{Header, Source},
-    host::Host,
-    manners::{Announces, Ticket, Yields},
-    notes::{Called, Mark, Message, Notes, Refusal},
-    waiters::{Ahead, Waiters},
+    events::{KeysBeforeCommand, notification},
+    header::{CallHeader, ScriptSource},
+    host::ExecutorHost,
+    manners::{NotificationMode, WaitTicket, YieldPolicy},
+    notes::{AclDenial, MonitoredCommand, PendingMessage, SideEffects, SideEffectsMark},
+    waiters::{QueuesAhead, WaitQueues},
 };
 use crate::{
     acl::{Denied, Request, User},
-    commands::{check_publish, parse_database, pong, supply},
-    lua::{self, Ask, Script, Text},
+    commands::{check_publish, count_available, parse_database, pong},
+    lua::{self, CallKind, Script, ScriptText},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::{Done, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
+    spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
 };
 
 /// Maximum number of refusals that one execution notes.
-const REFUSALS: usize = 16;
+const MAX_DENIALS: usize = 16;
 /// Number of bytes of a command that count as one more command for MONITOR.
-const SHOWN_BYTES: usize = 4096;
+const MONITOR_BYTES_PER_COMMAND: usize = 4096;
 
 /// Number of keys of one command that are fetched from memory together.
-const PREFETCHED: usize = 256;
+const MAX_PREFETCHED_KEYS: usize = 256;
 
 /// Units of work for each word of a command.
-const WORD: u64 = 8;
+const WORK_PER_ARG: u64 = 8;
 
 /// Number of items for which a command earns work, beside its words.
-const COMMAND: usize = 4;
+const BASE_ITEMS_PER_COMMAND: usize = 4;
 
 /// Returns the error of a command whose meter has halted.
 #[cold]
@@ -40,26 +40,26 @@ fn failure_of(halt: Halt, meter: &Meter) -> Failure {
     match halt {
         Halt::Denied => Failure::OverBudget,
         Halt::Work if meter.is_proportional() => Failure::TooMuchWork,
-        Halt::Work => Failure::Long,
+        Halt::Work => Failure::NeedsLongRun,
     }
 }
 
 #[inline(never)]
 fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
-    transaction.prefetch(spec.keys_of(args).take(PREFETCHED));
+    transaction.prefetch(spec.keys_of(args).take(MAX_PREFETCHED_KEYS));
 }
 
 /// The name of a wait queue for which a key has an element, with true if the key has more elements
 /// than the queue has waiters.
-type OwedLine = (Vec<u8>, bool);
+type ServableQueue = (Vec<u8>, bool);
 
 /// Executes the commands of one client: those of a batch, or those of a call.
 pub struct Executor<'e> {
-    host: &'e Host<'e>,
-    pub(super) header: &'e Header<'e>,
-    pub(super) notes: Notes,
+    host: &'e ExecutorHost<'e>,
+    pub(super) header: &'e CallHeader<'e>,
+    pub(super) side_effects: SideEffects,
     /// The state of the notes when the running script began.
-    script_began: Mark,
+    script_began: SideEffectsMark,
     /// The limits of the scripts, from the first one on.
     limits: Option<Box<lua::Limits<'e>>>,
     /// The client's user; `None` if nothing has to be checked.
@@ -67,44 +67,45 @@ pub struct Executor<'e> {
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
     /// True once a command of the present transaction has accessed the table.
-    has_begun: bool,
+    has_accessed_table: bool,
     /// The ticket of the first command, until that has run.
-    ticket: Option<Ticket>,
+    ticket: Option<WaitTicket>,
     /// The keys with waiters that the present EXEC or script has met, as they were at that moment.
-    owed: BTreeMap<Vec<u8>, Vec<OwedLine>>,
+    servable: BTreeMap<Vec<u8>, Vec<ServableQueue>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
     /// True while the commands are those of a script.
     is_script: bool,
     /// Number of further commands that may be noted for MONITOR.
-    shown: usize,
+    monitor_limit: usize,
     /// Total size of the messages and the read keys that are noted for scripts, in bytes.
-    noted: usize,
-    /// True once a command has changed more than `has_begun` and the numbers of hits and misses.
+    buffered_bytes: usize,
+    /// True once a command has changed more than `has_accessed_table` and the numbers of hits and misses.
     has_rare_state: bool,
 }
 
 impl<'e> Executor<'e> {
     /// Creates an executor for commands that all run under the conditions of `header`.
     #[inline]
-    pub fn new(host: &'e Host<'e>, header: &'e Header<'e>) -> Executor<'e> {
-        let Header { rights, selected, shown, .. } = *header;
-        let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, host.commands)));
+    pub fn new(host: &'e ExecutorHost<'e>, header: &'e CallHeader<'e>) -> Executor<'e> {
+        let CallHeader { permissions, selected, monitor_limit, .. } = *header;
+        let user =
+            (!permissions.is_empty()).then(|| Box::new(User::parse(permissions, host.commands)));
         Executor {
             host,
             header,
-            notes: Notes::default(),
-            script_began: Mark::default(),
+            side_effects: SideEffects::default(),
+            script_began: SideEffectsMark::default(),
             limits: None,
             user,
             selected,
-            has_begun: false,
-            ticket: header.manners.ticket,
-            owed: BTreeMap::new(),
+            has_accessed_table: false,
+            ticket: header.client.ticket,
+            servable: BTreeMap::new(),
             is_exec: false,
             is_script: false,
-            shown,
-            noted: 0,
+            monitor_limit,
+            buffered_bytes: 0,
             has_rare_state: false,
         }
     }
@@ -117,8 +118,8 @@ impl<'e> Executor<'e> {
     ///
     /// If the command fails, or its reply exceeds the limit. `reply` is unchanged then, but the
     /// transaction may contain writes, so the caller must not commit it. After
-    /// [`Failure::Elsewhere`], execute the script again in that database, and after
-    /// [`Failure::Long`] with another allowance.
+    /// [`Failure::OtherDatabase`], execute the script again in that database, and after
+    /// [`Failure::NeedsLongRun`] with another allowance.
     #[inline(always)]
     pub fn execute(
         &mut self,
@@ -130,13 +131,13 @@ impl<'e> Executor<'e> {
         if self.has_rare_state {
             self.reset();
         }
-        self.has_begun = false;
-        self.notes.hits = 0;
-        self.notes.misses = 0;
+        self.has_accessed_table = false;
+        self.side_effects.hits = 0;
+        self.side_effects.misses = 0;
         let start = reply.begin(self.header.max_reply);
         self.run_without_rollback(transaction, spec, args, reply).inspect_err(|_| {
             reply.truncate(start);
-            self.notes.messages.clear();
+            self.side_effects.messages.clear();
         })
     }
 
@@ -148,8 +149,8 @@ impl<'e> Executor<'e> {
 
     /// Returns what the latest command has left to the client's node.
     #[inline]
-    pub fn notes(&mut self) -> &mut Notes {
-        &mut self.notes
+    pub fn side_effects(&mut self) -> &mut SideEffects {
+        &mut self.side_effects
     }
 
     #[cold]
@@ -159,19 +160,19 @@ impl<'e> Executor<'e> {
 
     /// Begins the next command of a pipeline, or the next EXEC.
     pub(super) fn begin_step(&mut self) {
-        self.has_begun = false;
-        self.owed.clear();
+        self.has_accessed_table = false;
+        self.servable.clear();
     }
 
     /// Finds the row of a command of a call, and checks that the command may run.
-    pub(super) fn admit(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
+    pub(super) fn resolve_command(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
         // The client's node has checked the command, but may run a version with more commands.
         let spec = self
             .host
             .commands
             .resolve(args)?
             .ok_or_else(|| Failure::other("ERR unknown command"))?;
-        if !spec.takes(args.len()) {
+        if !spec.accepts_arity(args.len()) {
             return Err(Failure::Arity(spec.name));
         }
         // The rights may have changed since the command was queued. A script's are checked inside.
@@ -179,7 +180,7 @@ impl<'e> Executor<'e> {
             && !matches!(spec.run, Run::Script(_))
             && let Err(denied) = self.check(spec, args)
         {
-            self.note_refusal(denied, spec, args, false);
+            self.record_denial(denied, spec, args, false);
             return Err(Failure::Other(format!(
                 "NOPERM ACLs rules changed between the moment the transaction was accumulated and \
                  the EXEC call. This command is no longer allowed for the following reason: {}",
@@ -199,11 +200,11 @@ impl<'e> Executor<'e> {
         reply: &mut Reply,
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
-        let messages = self.notes.messages.len();
+        let messages = self.side_effects.messages.len();
         // Only a long transaction has an overseer.
         let borrows = transaction.meter().and_then(Meter::overseer).is_some()
             && self.begin_removal(transaction, spec, args);
-        let done = transaction.attempt(|at| self.run_without_rollback(at, spec, args, reply));
+        let done = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
             // Only the reply of a lone command stays borrowed until it is sent. A script frees the
             // whole buffer of a reply, which may have twice its size.
@@ -212,7 +213,7 @@ impl<'e> Executor<'e> {
         }
         if done.is_err() {
             reply.truncate(start);
-            self.notes.messages.truncate(messages);
+            self.side_effects.messages.truncate(messages);
         }
         done
     }
@@ -230,13 +231,13 @@ impl<'e> Executor<'e> {
         transaction.show_sets();
         let may_run = transaction.meter().is_none_or(|meter| {
             let size = args.size();
-            meter.earn(COMMAND + args.len(), size);
-            meter.take(WORD * args.len() as u64, size)
+            meter.earn(BASE_ITEMS_PER_COMMAND + args.len(), size);
+            meter.take(WORK_PER_ARG * args.len() as u64, size)
         });
         let called = match may_run {
             false => Err(TransactionError::Halted.into()),
-            true if self.has_manners(spec) => {
-                self.call_with_manners(transaction, spec, args, reply)
+            true if self.needs_client_context(spec) => {
+                self.call_with_client_context(transaction, spec, args, reply)
             }
             true => self.call(transaction, spec, args, reply),
         };
@@ -258,7 +259,7 @@ impl<'e> Executor<'e> {
     #[cold]
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
         let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
-            && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
+            && (self.is_exec || self.is_script || transaction.is_strict() || !spec.is_chunkable());
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
             overseer.begin_removal();
         }
@@ -267,47 +268,50 @@ impl<'e> Executor<'e> {
 
     /// Returns true if a command has more to do than to run.
     #[inline]
-    fn has_manners(&self, spec: &Spec) -> bool {
+    fn needs_client_context(&self, spec: &Spec) -> bool {
         spec.has(WRITE)
-            && (self.header.manners.announces != Announces::Effects
+            && (self.header.client.notifications != NotificationMode::Effects
                 || self.ticket.is_some()
-                || self.host.waiters.is_some_and(Waiters::has_any))
+                || self.host.wait_queues.is_some_and(WaitQueues::has_any))
     }
 
     /// Runs a write in its turn, and announces it.
     #[inline(never)]
-    fn call_with_manners(
+    fn call_with_client_context(
         &mut self,
-        at: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
         reply: &mut Reply,
     ) -> Result<Executed, Failure> {
         let ticket = self.ticket.take();
         self.has_rare_state |= ticket.is_some();
-        let manners = self.header.manners;
-        if manners.announces != Announces::Effects {
-            at.begin_announcing();
+        let client = self.header.client;
+        if client.notifications != NotificationMode::Effects {
+            txn.begin_announcing();
         }
         // The commands of a script pass here one by one.
         if let Run::Script(_) = spec.run {
-            return self.call(at, spec, args, reply);
+            return self.call(txn, spec, args, reply);
         }
-        let before = at.is_announcing().then(|| Before::of(at, spec.keys_of(args)));
-        let executed = match self.has_turn(at, spec, args, ticket)? {
-            true => self.call(at, spec, args, reply),
-            false => Ok(Executed::Nothing),
+        let before = txn.is_announcing().then(|| KeysBeforeCommand::of(txn, spec.keys_of(args)));
+        let executed = match self.has_turn(txn, spec, args, ticket)? {
+            true => self.call(txn, spec, args, reply),
+            false => Ok(Executed::WouldBlock),
         };
-        before.filter(|_| executed.is_ok()).into_iter().for_each(|it| it.complete(at, &manners));
-        let Some((waiters, ticket)) = self.host.waiters.zip(ticket) else { return executed };
+        before.filter(|_| executed.is_ok()).into_iter().for_each(|it| it.complete(txn, &client));
+        let Some((wait_queues, ticket)) = self.host.wait_queues.zip(ticket) else {
+            return executed;
+        };
         match (&executed, spec.wait(args)) {
-            (Ok(Executed::Nothing), Ok(Some(wait))) => {
-                let keys = wait.keys.map(|at| args.at(at).to_vec()).collect();
-                let line = wait.line.unwrap_or_default().to_vec();
-                let table = self.header.manners.table;
-                self.notes.rank = Some(waiters.join(table, ticket, keys, line, at.now()));
+            (Ok(Executed::WouldBlock), Ok(Some(wait))) => {
+                let keys = wait.keys.map(|index| args.at(index).to_vec()).collect();
+                let queue = wait.queue.unwrap_or_default().to_vec();
+                let table = self.header.client.table;
+                self.side_effects.rank =
+                    Some(wait_queues.join(table, ticket, keys, queue, txn.now()));
             }
-            _ => waiters.leave(ticket.id),
+            _ => wait_queues.leave(ticket.id),
         }
         executed
     }
@@ -318,49 +322,52 @@ impl<'e> Executor<'e> {
     /// never end, and would serve one client after the other however long the queue is.
     fn has_turn(
         &mut self,
-        at: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        ticket: Option<Ticket>,
+        ticket: Option<WaitTicket>,
     ) -> Result<bool, Failure> {
-        let yields = self.header.manners.yields;
-        let table = self.header.manners.table;
-        let waiters = self.host.waiters.filter(|it| yields != Yields::ToNobody && it.has_any());
-        let Some(waiters) = waiters else { return Ok(true) };
-        let line = spec.line(args);
+        let yield_policy = self.header.client.yield_policy;
+        let table = self.header.client.table;
+        let wait_queues = self
+            .host
+            .wait_queues
+            .filter(|it| yield_policy != YieldPolicy::ToNobody && it.has_any());
+        let Some(wait_queues) = wait_queues else { return Ok(true) };
+        let queue = spec.wait_queue(args);
         // These may replace or end the whole key.
         let takes_all = matches!(spec.group, Group::Generic | Group::String);
         // An EXEC or a script may take what it has added itself.
-        let looks = yields == Yields::ToAll
-            && (takes_all || line.is_some() || self.is_exec || self.is_script);
+        let may_take_elements = yield_policy == YieldPolicy::ToAll
+            && (takes_all || queue.is_some() || self.is_exec || self.is_script);
         // A push takes nothing from waiting clients, so only a move of its key can hold it up.
-        if !looks && !waiters.has_moves() {
+        if !may_take_elements && !wait_queues.has_moves() {
             return Ok(true);
         }
         for key in spec.keys_of(args) {
-            let ahead: Ahead =
-                waiters.ahead((table, key), ticket, at.now()).ok_or(Failure::Behind)?;
-            if !looks || ahead.is_empty() {
+            let ahead: QueuesAhead =
+                wait_queues.ahead((table, key), ticket, txn.now()).ok_or(Failure::WaitersAhead)?;
+            if !may_take_elements || ahead.is_empty() {
                 continue;
             }
-            let find_owed = || -> Vec<OwedLine> {
+            let find_servable = || -> Vec<ServableQueue> {
                 let with_supply = ahead.into_iter().filter_map(|(name, waiting)| {
-                    let supply = supply(at, key, &name, waiting + 1);
-                    (supply > 0).then_some((name, supply > waiting))
+                    let available = count_available(txn, key, &name, waiting + 1);
+                    (available > 0).then_some((name, available > waiting))
                 });
                 with_supply.collect()
             };
-            let owed = match self.is_exec || self.is_script {
-                true => self.owed.entry(key.to_vec()).or_insert_with(find_owed),
-                false => &mut find_owed(),
+            let servable = match self.is_exec || self.is_script {
+                true => self.servable.entry(key.to_vec()).or_insert_with(find_servable),
+                false => &mut find_servable(),
             };
             // A command that names no group takes the entries of all groups.
             let takes =
-                |name: &[u8]| takes_all || line.is_some_and(|it| it.is_empty() || it == name);
-            if let Some((line, is_ample)) = owed.iter().find(|(name, _)| takes(name)) {
-                waiters.await_first((table, key), line, at.now());
-                let may_join = ticket.is_some_and(|it| it.rank.is_some() || !is_ample);
-                return if may_join { Ok(false) } else { Err(Failure::Behind) };
+                |name: &[u8]| takes_all || queue.is_some_and(|it| it.is_empty() || it == name);
+            if let Some((queue, has_surplus)) = servable.iter().find(|(name, _)| takes(name)) {
+                wait_queues.await_first((table, key), queue, txn.now());
+                let may_join = ticket.is_some_and(|it| it.rank.is_some() || !has_surplus);
+                return if may_join { Ok(false) } else { Err(Failure::WaitersAhead) };
             }
         }
         Ok(true)
@@ -376,25 +383,25 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         match spec.run {
             Run::Data(run) => {
-                self.has_begun |= spec.has(READ | WRITE);
+                self.has_accessed_table |= spec.has(READ | WRITE);
                 if spec.keys.1 < 0 && args.len() > 3 {
                     prefetch_keys(transaction, spec, args);
                 }
                 let before = transaction.hits_and_misses();
                 run(transaction, args, reply)?;
-                self.note_lookups(transaction, spec, args, before);
+                self.count_lookups(transaction, spec, args, before);
             }
-            Run::OfUser(run) => {
-                self.has_begun = true;
-                run(transaction, self.header.manners.client_user(), args, reply)?;
+            Run::DataWithUser(run) => {
+                self.has_accessed_table = true;
+                run(transaction, self.header.client.client_user(), args, reply)?;
             }
-            Run::Pop(pop) => {
+            Run::Blocking(blocking) => {
                 // As in Redis, a bad timeout is an error even if there is an element.
-                (pop.waits)(args)?;
-                self.has_begun = true;
+                (blocking.parse_wait)(args)?;
+                self.has_accessed_table = true;
                 let before = transaction.hits_and_misses();
-                let executed = (pop.run)(transaction, args, reply)?;
-                self.note_lookups(transaction, spec, args, before);
+                let executed = (blocking.run)(transaction, args, reply)?;
+                self.count_lookups(transaction, spec, args, before);
                 return Ok(executed);
             }
             _ => self.call_other(transaction, spec, args, reply)?,
@@ -410,7 +417,7 @@ impl<'e> Executor<'e> {
         spec: &Spec,
         args: Args<'_>,
         reply: &mut Reply,
-    ) -> Done {
+    ) -> CommandResult {
         self.has_rare_state = true;
         match spec.run {
             Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
@@ -422,14 +429,16 @@ impl<'e> Executor<'e> {
             }
             Run::Publish { is_shard } => self.publish(is_shard, args, reply)?,
             Run::Server(_) => spec.in_script.ok_or(Failure::NotInside(spec.name))?(args, reply)?,
-            Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => unreachable!("`call` runs these"),
+            Run::Data(_) | Run::DataWithUser(_) | Run::Blocking(_) => {
+                unreachable!("`call` runs these")
+            }
         }
         Ok(())
     }
 
     /// Notes the hits and misses of a reading command, which began with the counts `before`.
     #[inline]
-    fn note_lookups(
+    fn count_lookups(
         &mut self,
         transaction: &mut Transaction<'_>,
         spec: &Spec,
@@ -438,42 +447,49 @@ impl<'e> Executor<'e> {
     ) {
         if spec.has(READ) && spec.has_keys() {
             let after = transaction.hits_and_misses();
-            self.notes.hits += after.0 - before.0;
-            self.notes.misses += after.1 - before.1;
-            if after.1 > before.1 && self.header.manners.announces == Announces::Commands {
-                self.note_misses(transaction, spec, args);
+            self.side_effects.hits += after.0 - before.0;
+            self.side_effects.misses += after.1 - before.1;
+            if after.1 > before.1 && self.header.client.notifications == NotificationMode::Commands
+            {
+                self.notify_misses(transaction, spec, args);
             }
         }
     }
 
     /// Notes the event `keymiss` for each missing key. A read has no writes that could carry it.
     #[cold]
-    fn note_misses(&mut self, transaction: &mut Transaction<'_>, spec: &Spec, args: Args<'_>) {
-        let manners = self.header.manners;
-        let Some(database) = self.selected.filter(|_| manners.wants(b'm')) else { return };
+    fn notify_misses(&mut self, transaction: &mut Transaction<'_>, spec: &Spec, args: Args<'_>) {
+        let client = self.header.client;
+        let Some(database) = self.selected.filter(|_| client.wants(b'm')) else { return };
         for key in spec.keys_of(args).filter(|key| !transaction.exists(key)) {
-            let forms = [b'K', b'E'].into_iter().filter(|form| manners.wants(*form));
+            let forms = [b'K', b'E'].into_iter().filter(|form| client.wants(*form));
             for (channel, payload) in forms.map(|it| notification(it, database, "keymiss", key)) {
-                self.note_message(Message { is_shard: false, channel, payload: payload.into() });
+                self.buffer_message(PendingMessage {
+                    is_shard: false,
+                    channel,
+                    payload: payload.into(),
+                });
             }
         }
     }
 
-    fn note_message(&mut self, message: Message) {
+    fn buffer_message(&mut self, message: PendingMessage) {
         self.has_rare_state = true;
-        self.noted += size_of::<Message>() + message.channel.len() + message.payload.len();
-        self.notes.messages.push(message);
+        self.buffered_bytes +=
+            size_of::<PendingMessage>() + message.channel.len() + message.payload.len();
+        self.side_effects.messages.push(message);
     }
 
     /// Notes a message. It is sent after the commit, so the reply counts no receivers.
-    fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> Done {
+    fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> CommandResult {
         check_publish(args.at(1))?;
         // Messages travel to the client's node with the replies, and have the same limit.
-        if self.noted > self.header.max_reply {
+        if self.buffered_bytes > self.header.max_reply {
             return Err(Failure::ReplyTooLarge(self.header.max_reply));
         }
-        let message = Message { is_shard, channel: args.at(1).into(), payload: args.at(2).into() };
-        self.note_message(message);
+        let message =
+            PendingMessage { is_shard, channel: args.at(1).into(), payload: args.at(2).into() };
+        self.buffer_message(message);
         reply.integer(0);
         Ok(())
     }
@@ -485,12 +501,12 @@ impl<'e> Executor<'e> {
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
     }
 
-    fn note_refusal(&mut self, denied: Denied, spec: &Spec, args: Args<'_>, is_of_script: bool) {
-        if self.notes.refused.len() < REFUSALS {
+    fn record_denial(&mut self, denied: Denied, spec: &Spec, args: Args<'_>, is_of_script: bool) {
+        if self.side_effects.denials.len() < MAX_DENIALS {
             let (spec, args) = self.host.commands.checked_as(spec, args);
             let reason = denied.reason().to_owned();
             let object = denied.object(spec, args).to_vec();
-            self.notes.refused.push(Refusal { reason, object, is_of_script });
+            self.side_effects.denials.push(AclDenial { reason, object, is_of_script });
         }
     }
 
@@ -501,7 +517,7 @@ impl<'e> Executor<'e> {
         spec: &Spec,
         args: Args<'_>,
         reply: &mut Reply,
-    ) -> Done {
+    ) -> CommandResult {
         let (script, only_reads) =
             parse_script(self.host, self.header, kind, spec, args, transaction.random())?;
         transaction.charge(self.header.sources.len() as u64, script.text.source.len())?;
@@ -510,13 +526,13 @@ impl<'e> Executor<'e> {
             Box::new(lua::Limits::new(meter, self.header.time_limit, self.host.is_killed))
         });
         let start = reply.len();
-        let began = self.notes.mark();
+        let began = self.side_effects.mark();
         self.script_began = began;
         self.is_script = true;
         let done = limits.with_growing_memory(|| {
             reply.truncate(start);
-            self.notes.rewind(began);
-            transaction.attempt(|at| self.run_script(at, &script, only_reads, &limits, reply))
+            self.side_effects.rewind(began);
+            transaction.attempt(|txn| self.run_script(txn, &script, only_reads, &limits, reply))
         });
         self.is_script = false;
         self.limits = Some(limits);
@@ -530,19 +546,19 @@ impl<'e> Executor<'e> {
         only_reads: bool,
         limits: &lua::Limits<'_>,
         reply: &mut Reply,
-    ) -> Done {
+    ) -> CommandResult {
         // The SELECT of an earlier script has no effect.
         self.selected = self.header.selected;
         // A script can catch the errors of its commands, but not those that end its call.
         let mut fatal = None;
-        let mut execute = |ask, args: Args<'_>, reply: &mut Reply| {
+        let mut execute = |kind, args: Args<'_>, reply: &mut Reply| {
             let before = transaction.written();
             let (hits, _) = transaction.hits_and_misses();
             // The time limit bounds the work of a long script.
             transaction.renew_allowance();
-            let done = match ask {
-                Ask::Permission => self.tell_permission(args, reply),
-                Ask::Run => self.run_for_script(transaction, args, only_reads, reply),
+            let done = match kind {
+                CallKind::Permission => self.reply_permission(args, reply),
+                CallKind::Run => self.run_for_script(transaction, args, only_reads, reply),
             };
             let written = transaction.written().saturating_sub(before);
             limits.note_command(
@@ -561,11 +577,11 @@ impl<'e> Executor<'e> {
     }
 
     /// Answers `redis.acl_check_cmd`.
-    fn tell_permission(&self, args: Args<'_>, reply: &mut Reply) -> Done {
+    fn reply_permission(&self, args: Args<'_>, reply: &mut Reply) -> CommandResult {
         let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err(Failure::other("ERR Invalid command passed to redis.acl_check_cmd()"));
         };
-        if !spec.takes(args.len()) {
+        if !spec.accepts_arity(args.len()) {
             return Err(Failure::other("ERR Wrong number of args for redis.acl_check_cmd()"));
         }
         reply.integer(self.check(spec, args).is_ok().into());
@@ -579,51 +595,58 @@ impl<'e> Executor<'e> {
         args: Args<'_>,
         only_reads: bool,
         reply: &mut Reply,
-    ) -> Done {
-        let spec = self.admit_from_script(args, only_reads).map_err(Failure::Other)?;
-        self.notes.count_call(spec.name, self.script_began);
-        if self.shown > 0 {
-            let words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
-            let size: usize = words.iter().map(Vec::len).sum();
-            self.shown = self.shown.saturating_sub(1 + size / SHOWN_BYTES);
-            self.notes.called.push(Called { database: self.selected, words });
+    ) -> CommandResult {
+        let spec = self.resolve_script_command(args, only_reads).map_err(Failure::Other)?;
+        self.side_effects.count_call(spec.name, self.script_began);
+        if self.monitor_limit > 0 {
+            let copied_args: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
+            let size: usize = copied_args.iter().map(Vec::len).sum();
+            self.monitor_limit =
+                self.monitor_limit.saturating_sub(1 + size / MONITOR_BYTES_PER_COMMAND);
+            self.side_effects
+                .monitored
+                .push(MonitoredCommand { database: self.selected, args: copied_args });
         }
-        if spec.has(READ | WRITE) && self.selected != self.header.here {
+        if spec.has(READ | WRITE) && self.selected != self.header.table_database {
             // A script can be restarted in another database only before the first access to this
             // one.
-            let elsewhere = self.selected.filter(|_| !self.has_begun);
-            return Err(elsewhere.map_or(Failure::OneDatabase, Failure::Elsewhere));
+            let elsewhere = self.selected.filter(|_| !self.has_accessed_table);
+            return Err(elsewhere.map_or(Failure::OneDatabase, Failure::OtherDatabase));
         }
-        if self.header.notes_reads && spec.has(READ) {
-            self.notes.read.extend(spec.keys_of(args).map(<[u8]>::to_vec));
-            self.noted +=
+        if self.header.tracks_reads && spec.has(READ) {
+            self.side_effects.read_keys.extend(spec.keys_of(args).map(<[u8]>::to_vec));
+            self.buffered_bytes +=
                 spec.keys_of(args).map(|key| size_of::<Vec<u8>>() + key.len()).sum::<usize>();
-            if self.noted > self.header.max_reply {
+            if self.buffered_bytes > self.header.max_reply {
                 return Err(Failure::ReplyTooLarge(self.header.max_reply));
             }
         }
         // No other client can add an element during a script, so a command does not wait.
-        if self.run(transaction, spec, args, reply)? == Executed::Nothing
-            && let Run::Pop(pop) = &spec.run
+        if self.run(transaction, spec, args, reply)? == Executed::WouldBlock
+            && let Run::Blocking(blocking) = &spec.run
         {
-            (pop.nothing)(reply);
+            (blocking.empty_reply)(reply);
         }
         Ok(())
     }
 
     /// Finds the row of a command that a script calls. The refusals are in the words of Redis.
-    fn admit_from_script(&mut self, args: Args<'_>, only_reads: bool) -> Result<&'e Spec, String> {
+    fn resolve_script_command(
+        &mut self,
+        args: Args<'_>,
+        only_reads: bool,
+    ) -> Result<&'e Spec, String> {
         let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err("ERR Unknown Redis command called from script".to_owned());
         };
-        if !spec.takes(args.len()) {
+        if !spec.accepts_arity(args.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".to_owned());
         }
         if !spec.is_for_scripts() {
             return Err("ERR This Redis command is not allowed from script".to_owned());
         }
         if let Err(denied) = self.check(spec, args) {
-            self.note_refusal(denied, spec, args, true);
+            self.record_denial(denied, spec, args, true);
             return Err(denied.text_in_script(&self.header.user, spec));
         }
         if only_reads && spec.counts_as_write() {
@@ -635,8 +658,8 @@ impl<'e> Executor<'e> {
 
 /// Returns the script that a command runs, and true if it may only read.
 fn parse_script<'a>(
-    host: &Host<'a>,
-    header: &Header<'a>,
+    host: &ExecutorHost<'a>,
+    header: &CallHeader<'a>,
     kind: ScriptKind,
     spec: &Spec,
     args: Args<'a>,
@@ -664,7 +687,7 @@ fn parse_script<'a>(
         let text = "ERR Can not execute a script with write flag using *_ro command.";
         return Err(Failure::other(text));
     }
-    let is_reference = kind != ScriptKind::Text && source.first() == Some(&Source::REFERENCE);
-    let text = Text { source, text_of: is_reference.then_some(host.text_of), is_library };
+    let is_reference = kind != ScriptKind::Text && source.first() == Some(&ScriptSource::REFERENCE);
+    let text = ScriptText { source, text_of: is_reference.then_some(host.text_of), is_library };
     Ok((Script { text, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
 }

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::manners::Manners;
+use super::manners::ClientContext;
 use crate::protocol::Protocol;
 
 /// Everything that the executor knows of a client, which may be connected to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Header<'a> {
+pub struct CallHeader<'a> {
     /// The version in which the client gets its replies.
     pub protocol: Protocol,
-    /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are
+    /// Rights of the client, from [`User::permissions_in`](crate::acl::User::rights_in). They are
     /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
     #[serde(serialize_with = "copy_bytes")]
-    pub rights: &'a [u8],
+    pub permissions: &'a [u8],
     /// Name of the client's user, for refusals. Empty if there is no restriction.
     pub user: String,
     /// True if the keys that scripts read are noted, because the client has a cache.
-    pub notes_reads: bool,
+    pub tracks_reads: bool,
     /// Database number of the transaction's table. `None` if the table was selected by name.
-    pub here: Option<u8>,
+    pub table_database: Option<u8>,
     /// Number of the database that the client has selected, and in which a script begins.
     pub selected: Option<u8>,
     /// Maximum number of commands of scripts that are noted for MONITOR.
-    pub shown: usize,
+    pub monitor_limit: usize,
     /// Maximum size of a reply in bytes, unless it is a single value.
     pub max_reply: usize,
     /// Processor time of a script that works on few keys. Without a limit, no clock is read.
@@ -36,19 +36,19 @@ pub struct Header<'a> {
     pub execs: Vec<Range<usize>>,
     /// The scripts and libraries that the commands name.
     #[serde(borrow)]
-    pub sources: Vec<Source<'a>>,
+    pub sources: Vec<ScriptSource<'a>>,
     /// The conduct of the writes towards other clients.
-    pub manners: Manners,
+    pub client: ClientContext,
 }
 
-impl<'a> Header<'a> {
+impl<'a> CallHeader<'a> {
     /// Encodes the header at the end of `bytes`.
     pub(super) fn encode(&self, bytes: Vec<u8>) -> Vec<u8> {
         postcard::to_extend(self, bytes).expect("a vector takes any bytes")
     }
 
     /// Decodes the header of a call, and returns the rest of the call too.
-    pub(super) fn decode(call: &'a [u8]) -> Option<(Header<'a>, &'a [u8])> {
+    pub(super) fn decode(call: &'a [u8]) -> Option<(CallHeader<'a>, &'a [u8])> {
         postcard::take_from_bytes(call).ok()
     }
 
@@ -60,33 +60,33 @@ impl<'a> Header<'a> {
     }
 }
 
-impl Default for Header<'_> {
+impl Default for CallHeader<'_> {
     /// The header of an unrestricted client with RESP2, without any limit.
     fn default() -> Self {
-        Header {
+        CallHeader {
             protocol: Protocol::Resp2,
-            rights: &[],
+            permissions: &[],
             user: String::new(),
-            notes_reads: false,
-            here: None,
+            tracks_reads: false,
+            table_database: None,
             selected: None,
-            shown: 0,
+            monitor_limit: 0,
             max_reply: usize::MAX,
             time_limit: None,
             execs: Vec::new(),
             sources: Vec::new(),
-            manners: Manners::default(),
+            client: ClientContext::default(),
         }
     }
 }
 
 /// The source of a script or function that a command names.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Source<'a> {
+pub struct ScriptSource<'a> {
     /// The SHA1 or the name of the function, as the command has it.
     #[serde(serialize_with = "copy_bytes")]
     pub name: &'a [u8],
-    /// The text of the script, or of the function's library. Or else a [`Source::REFERENCE`].
+    /// The text of the script, or of the function's library. Or else a [`ScriptSource::REFERENCE`].
     #[serde(serialize_with = "copy_bytes")]
     pub text: &'a [u8],
     /// True for a function. A function may have the SHA1 of a script as its name.
@@ -95,12 +95,12 @@ pub struct Source<'a> {
     pub only_reads: bool,
 }
 
-impl Source<'_> {
+impl ScriptSource<'_> {
     /// The first byte of a reference to a text, with which no valid text begins. The other bytes
     /// must never name another text, so they contain its hash.
     ///
     /// With a reference, the cost of a call does not depend on the length of the text. If the
-    /// [`Host`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
+    /// [`ExecutorHost`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
     pub const REFERENCE: u8 = 0;
 
     /// Returns true if this is the source of the function, or else of the script, with this name.

@@ -5,16 +5,16 @@ use tombolo_data::Transaction;
 
 use crate::spec::ClientUser;
 
-/// The part of a [`Header`](crate::Header) that concerns subscribers and waiting clients. With the
+/// The part of a [`CallHeader`](crate::Header) that concerns subscribers and waiting clients. With the
 /// default, the commands announce nothing and wait for nobody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manners {
+pub struct ClientContext {
     /// The keyspace notifications of the commands.
-    pub announces: Announces,
-    /// The classes of events that nobody wants, each as the bit of [`Manners::bit_of`].
+    pub notifications: NotificationMode,
+    /// The classes of events that nobody wants, each as the bit of [`ClientContext::bit_of`].
     pub unwanted: u64,
     /// The clients that go before the commands.
-    pub yields: Yields,
+    pub yield_policy: YieldPolicy,
     /// A number for the transaction's table, the same on every node.
     pub table: u64,
     /// A number for the client's user, the same on every node.
@@ -22,10 +22,10 @@ pub struct Manners {
     /// True if that user has all permissions, and so may revoke the leases of other users.
     pub is_unrestricted: bool,
     /// The ticket with which the first command waits, if it is a blocking one.
-    pub ticket: Option<Ticket>,
+    pub ticket: Option<WaitTicket>,
 }
 
-impl Manners {
+impl ClientContext {
     /// Returns the bit of the class of events with this letter. `$` and `d` share theirs.
     pub fn bit_of(class: u8) -> u64 {
         1 << (class % 64)
@@ -36,12 +36,12 @@ impl Manners {
     }
 
     pub(super) fn wants(&self, class: u8) -> bool {
-        self.unwanted & Manners::bit_of(class) == 0
+        self.unwanted & ClientContext::bit_of(class) == 0
     }
 
-    pub(super) fn announce(&self, at: &mut Transaction<'_>, class: u8, name: &str, key: &[u8]) {
+    pub(super) fn announce(&self, txn: &mut Transaction<'_>, class: u8, name: &str, key: &[u8]) {
         if self.wants(class) {
-            at.announce(class, name, key);
+            txn.announce(class, name, key);
         }
     }
 
@@ -53,7 +53,7 @@ impl Manners {
 
 /// The keyspace notifications of some commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Announces {
+pub enum NotificationMode {
     /// None are made, so subscribers are told of the effects.
     #[default]
     Effects,
@@ -68,9 +68,9 @@ pub enum Announces {
 }
 
 /// The clients that a write lets go first. It fails with
-/// [`Failure::Behind`](crate::protocol::Failure::Behind) until they are done.
+/// [`Failure::WaitersAhead`](crate::protocol::Failure::WaitersAhead) until they are done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Yields {
+pub enum YieldPolicy {
     /// The write goes at once.
     #[default]
     ToNobody,
@@ -82,7 +82,7 @@ pub enum Yields {
 
 /// The identity of a command that waits, or that is moving a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct WaitTicket {
     /// The place in the line, once a leader has given one. Later ones have higher ranks.
     pub rank: Option<u64>,
     /// A random number of the client's node.

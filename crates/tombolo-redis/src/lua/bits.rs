@@ -9,14 +9,14 @@ use mlua::{Lua, Table, Value, Variadic};
 
 use super::errors::misuse;
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     // `takes` is the number of arguments, which `operate` folds.
     let add = |name: &'static str, takes: RangeInclusive<usize>, operate: fn(u32, u32) -> u32| {
         let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
             let mut result = bits_of(lua, name, &numbers, 0)?;
-            for place in 1..numbers.len().clamp(*takes.start(), *takes.end()) {
-                result = operate(result, bits_of(lua, name, &numbers, place)?);
+            for index in 1..numbers.len().clamp(*takes.start(), *takes.end()) {
+                result = operate(result, bits_of(lua, name, &numbers, index)?);
             }
             // As in Redis's `bit` library, all results are signed.
             Ok(result as i32)
@@ -54,15 +54,15 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
 
 /// Returns the lowest 32 bits of an argument, after rounding to the nearest integer with ties to
 /// even.
-fn bits_of(lua: &Lua, name: &str, numbers: &[Value], place: usize) -> mlua::Result<u32> {
-    let number = match numbers.get(place) {
+fn bits_of(lua: &Lua, name: &str, numbers: &[Value], index: usize) -> mlua::Result<u32> {
+    let number = match numbers.get(index) {
         Some(value) => lua.coerce_number(value.clone())?,
         None => None,
     };
     let number = number.ok_or_else(|| {
-        let got = numbers.get(place).map_or("no value", Value::type_name);
-        let place = place + 1;
-        misuse(lua, format!("bad argument #{place} to '{name}' (number expected, got {got})"))
+        let got = numbers.get(index).map_or("no value", Value::type_name);
+        let index = index + 1;
+        misuse(lua, format!("bad argument #{index} to '{name}' (number expected, got {got})"))
     })?;
     // The remainder fits into an `i64`, whose two's complement has the wanted low bits.
     Ok((number.round_ties_even() % 4_294_967_296.0) as i64 as u32)

@@ -9,13 +9,13 @@ use std::cell::RefCell;
 
 /// Number of bytes that the compiler gets between two checks of the time. Its work can grow with
 /// the square of a text's length.
-const PIECE: usize = 256;
+const COMPILE_CHUNK_BYTES: usize = 256;
 
 /// Total size of the texts whose functions are kept, in bytes.
-const KEPT: usize = 1 << 20;
+const MAX_CACHE_BYTES: usize = 1 << 20;
 
 /// Memory of a kept function beside its text, in bytes.
-const OVERHEAD: usize = 512;
+const CACHE_ENTRY_OVERHEAD: usize = 512;
 
 /// A function, or the message of the compiler.
 type Compiled = Result<Function, String>;
@@ -25,7 +25,7 @@ type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
 /// The text of a script or a library.
 #[derive(Clone, Copy)]
-pub(crate) struct Text<'a> {
+pub(crate) struct ScriptText<'a> {
     /// The text, or a reference to it.
     pub(crate) source: &'a [u8],
     /// `Some` for a reference.
@@ -33,9 +33,9 @@ pub(crate) struct Text<'a> {
     pub(crate) is_library: bool,
 }
 
-impl<'a> Text<'a> {
+impl<'a> ScriptText<'a> {
     /// Returns the text itself. `None` if this node lacks it.
-    pub(super) fn whole(self) -> Option<Cow<'a, [u8]>> {
+    pub(super) fn full_text(self) -> Option<Cow<'a, [u8]>> {
         self.text_of.map_or(Some(self.source.into()), |text_of| text_of(self.source).map(Cow::from))
     }
 
@@ -60,8 +60,8 @@ pub(super) fn compile(
     let body = body.to_vec();
     let mut at = 0;
     let read = lua.create_function_mut(move |lua, ()| {
-        limit::spend(limit::ROUND)?;
-        let piece = &body[at..body.len().min(at + PIECE)];
+        limit::spend(limit::WORK_PER_CHECK)?;
+        let piece = &body[at..body.len().min(at + COMPILE_CHUNK_BYTES)];
         at += piece.len();
         lua.create_string(piece)
     })?;
@@ -78,33 +78,33 @@ pub(super) fn compile(
 
 /// The functions of the scripts and libraries that an engine has run. Every user can run the same.
 #[derive(Default)]
-pub(super) struct Cache(RefCell<Kept>);
+pub(super) struct FunctionCache(RefCell<CacheEntries>);
 
 #[derive(Default)]
-struct Kept {
+struct CacheEntries {
     /// By the source, for each [`kind`] of text.
     functions: [HashMap<Box<[u8]>, Function>; 4],
     bytes: usize,
 }
 
-fn kind(text: Text<'_>) -> usize {
+fn kind(text: ScriptText<'_>) -> usize {
     2 * usize::from(text.is_library) + usize::from(text.text_of.is_some())
 }
 
-impl Cache {
-    pub(super) fn get(&self, text: Text<'_>) -> Option<Function> {
+impl FunctionCache {
+    pub(super) fn get(&self, text: ScriptText<'_>) -> Option<Function> {
         self.0.borrow().functions[kind(text)].get(text.source).cloned()
     }
 
     /// Keeps the function of a text with `length` bytes, unless that is too long.
-    pub(super) fn keep(&self, text: Text<'_>, length: usize, function: &Function) {
+    pub(super) fn insert(&self, text: ScriptText<'_>, length: usize, function: &Function) {
         let kept = &mut *self.0.borrow_mut();
-        let size = length + OVERHEAD;
-        if size > KEPT {
+        let size = length + CACHE_ENTRY_OVERHEAD;
+        if size > MAX_CACHE_BYTES {
             return;
         }
-        if kept.bytes + size > KEPT {
-            *kept = Kept::default();
+        if kept.bytes + size > MAX_CACHE_BYTES {
+            *kept = CacheEntries::default();
         }
         kept.bytes += size;
         kept.functions[kind(text)].insert(text.source.into(), function.clone());

@@ -8,27 +8,27 @@
 use mlua::Value;
 use std::time::Duration;
 
-use super::compiler::Text;
+use super::compiler::ScriptText;
 use super::engine::{Purpose, with_engine};
 use super::errors::failure_text;
 use super::limit::Limits;
 
 /// Units of work of a call, and for each byte of its input. A unit is about one instruction.
-const WORK: [u64; 2] = [1_000_000, 200];
+const WORK_BUDGET: [u64; 2] = [1_000_000, 200];
 
 /// Bytes that a call may allocate, and for each byte of its input. No garbage is collected
 /// meanwhile.
-const MEMORY: [usize; 2] = [32 << 20, 32];
+const MEMORY_BUDGET: [usize; 2] = [32 << 20, 32];
 
 /// Nanoseconds of processor time of a call, and for each byte of its input. That is far more than
-/// [`WORK`] takes, unless single instructions are slow, as `tonumber` is for megabytes of digits.
-const TIME: [u64; 2] = [1_000_000_000, 10_000];
+/// [`WORK_BUDGET`] takes, unless single instructions are slow, as `tonumber` is for megabytes of digits.
+const TIME_BUDGET: [u64; 2] = [1_000_000_000, 10_000];
 
 /// Most bytes of a key and its values.
-const LARGEST: usize = 4 << 20;
+const MAX_INPUT_BYTES: usize = 4 << 20;
 
 /// Most characters of a function's error that are passed on.
-const SHOWN: usize = 500;
+const MAX_ERROR_CHARS: usize = 500;
 
 /// Calls the `function` of a library with a key and its concurrent values, the newest last. Returns
 /// the value that replaces them, or `None` if the key is to be deleted.
@@ -38,27 +38,30 @@ const SHOWN: usize = 500;
 /// # Errors
 ///
 /// The reason why it has not decided, as a predicate such as "has failed: …".
-pub fn decide(
+pub fn resolve_conflict(
     library: &[u8],
     function: &str,
     key: &[u8],
     values: &[&[u8]],
 ) -> Result<Option<Vec<u8>>, String> {
     let input = key.len() + values.iter().map(|value| value.len()).sum::<usize>();
-    if input > LARGEST {
+    if input > MAX_INPUT_BYTES {
         return Err(format!(
             "was not called, because the key and its values have {input} bytes, and the limit is \
-             {LARGEST}"
+             {MAX_INPUT_BYTES}"
         ));
     }
-    let text = Text { source: library, text_of: None, is_library: true };
-    let budget = (WORK[0] + WORK[1] * input as u64, MEMORY[0] + MEMORY[1] * input);
-    let time = Duration::from_nanos(TIME[0] + TIME[1] * input as u64);
+    let text = ScriptText { source: library, text_of: None, is_library: true };
+    let budget = (
+        WORK_BUDGET[0] + WORK_BUDGET[1] * input as u64,
+        MEMORY_BUDGET[0] + MEMORY_BUDGET[1] * input,
+    );
+    let time = Duration::from_nanos(TIME_BUDGET[0] + TIME_BUDGET[1] * input as u64);
     let call = || {
         let limits = Limits::for_conflict(time);
         let called = with_engine(Purpose::Conflicts, &limits, library.len(), |engine| {
             let (succeeded, result) = engine.run_pure(text, function, key, values, budget)?;
-            Ok(if succeeded { outcome(&result) } else { Err(failed(&failure_text(&result).0)) })
+            Ok(if succeeded { resolution(&result) } else { Err(failed(&failure_text(&result).0)) })
         });
         called.map_err(|text| failed(&text))?
     };
@@ -71,10 +74,13 @@ pub fn decide(
 }
 
 fn failed(text: &str) -> String {
-    format!("failed: {}", text.trim_start_matches("ERR ").chars().take(SHOWN).collect::<String>())
+    format!(
+        "failed: {}",
+        text.trim_start_matches("ERR ").chars().take(MAX_ERROR_CHARS).collect::<String>()
+    )
 }
 
-fn outcome(result: &Value) -> Result<Option<Vec<u8>>, String> {
+fn resolution(result: &Value) -> Result<Option<Vec<u8>>, String> {
     let field = |name| result.as_table()?.raw_get::<Option<String>>(name).ok()?;
     match (result, field("err")) {
         (Value::String(value), _) => Ok(Some(value.as_bytes().to_vec())),
@@ -94,7 +100,7 @@ mod tests {
             "#!lua name=l\nlocal calls = 0\n\
              redis.register_function('f', function(keys, values) {body} end)"
         );
-        let value = super::decide(library.as_bytes(), "f", b"k", &[b"old", b"new"])?;
+        let value = super::resolve_conflict(library.as_bytes(), "f", b"k", &[b"old", b"new"])?;
         Ok(value.map(|it| String::from_utf8(it).unwrap()))
     }
 

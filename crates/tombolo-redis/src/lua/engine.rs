@@ -3,15 +3,16 @@
 //! The environment is read-only, and all other state but the variables of libraries is reset before
 //! each run. So successive scripts can share one state.
 
-use super::compiler::{Cache, Text, compile};
-use super::errors::{ErrorReply, failure_text, is_reply, place, text, text_of};
-use super::header::{Header, LibraryHeader, WRONG_NAME};
+use super::compiler::{FunctionCache, ScriptText, compile};
+use super::errors::{ErrorReply, current_location, failure_text, is_reply, text, text_of};
+use super::header::{LibraryHeader, ScriptHeader, WRONG_NAME};
 use super::limit::{self, Limits};
 use super::random::Random;
 use super::value::{self, ReplyWriter, TypeFields, strings};
 use super::{bits, json, msgpack, pack, patterns};
 use crate::protocol::{
-    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, quoted, shortest,
+    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, format_float,
+    quoted,
 };
 use mlua::{
     Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib,
@@ -23,22 +24,22 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 /// A Lua state is reused for the next script only if it uses less memory than this.
-const KEPT_MEMORY: usize = 8 << 20;
+const MAX_REUSED_MEMORY: usize = 8 << 20;
 
 /// Bytes of garbage that a reused Lua state may hold, beyond what Lua's own collector tolerates.
-const KEPT_GARBAGE: usize = 128 << 10;
+const MAX_RETAINED_GARBAGE: usize = 128 << 10;
 
 /// Size up to which the buffers for a script's commands are kept, in bytes.
-const KEPT_BUFFER: usize = 64 << 10;
+const MAX_REUSED_BUFFER: usize = 64 << 10;
 
 /// Most Lua instructions between two checks of the limits.
-const STEP: usize = 200;
+const MAX_HOOK_INTERVAL: usize = 200;
 
 /// Number of bytes that the instructions between two checks may copy, if each copies all memory.
-const COPIED: usize = 4 << 30;
+const MAX_COPIED_BETWEEN_CHECKS: usize = 4 << 30;
 
 /// Maximum length of a line that a script writes into the log, in bytes.
-const LONGEST_LINE: usize = 4_096;
+const MAX_LOG_LINE_LEN: usize = 4_096;
 
 const PRELUDE: &str = include_str!("prelude.lua");
 
@@ -53,7 +54,7 @@ pub(super) enum Purpose {
 
 /// A script with its keys and arguments.
 pub(crate) struct Script<'a> {
-    pub(crate) text: Text<'a>,
+    pub(crate) text: ScriptText<'a>,
     /// The command. Its second word names the function of a library, and those from the fourth on
     /// are the keys and the arguments.
     pub(crate) args: Args<'a>,
@@ -64,13 +65,13 @@ pub(crate) struct Script<'a> {
 }
 
 /// Executes a command of a script, and writes its reply.
-pub(crate) type Execute<'e> = dyn FnMut(Ask, Args<'_>, &mut Reply) + 'e;
+pub(crate) type Execute<'e> = dyn FnMut(CallKind, Args<'_>, &mut Reply) + 'e;
 
 scoped_thread_local!(static mut EXECUTE: for<'a> &'a mut Execute<'a>);
 
 /// Purpose for which a script names a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum CallKind {
     Run,
     /// Asks for a permission: the reply is 1 if the user may run the command, otherwise 0.
     Permission,
@@ -95,11 +96,11 @@ pub(super) fn with_engine<R>(
 ) -> Result<R, String> {
     limits.apply(|| {
         let run = || {
-            let ready = READY.with(|ready| ready[purpose as usize].take());
+            let ready = IDLE_ENGINES.with(|ready| ready[purpose as usize].take());
             let engine = ready.map_or_else(|| Engine::new(purpose).map(Box::new), Ok)?;
             let result = engine.prepare(input).and_then(|()| use_it(&engine));
-            if engine.lua.used_memory() < KEPT_MEMORY && engine.drop_garbage().is_ok() {
-                READY.with(|ready| ready[purpose as usize].set(Some(engine)));
+            if engine.lua.used_memory() < MAX_REUSED_MEMORY && engine.drop_garbage().is_ok() {
+                IDLE_ENGINES.with(|ready| ready[purpose as usize].set(Some(engine)));
             }
             result
         };
@@ -109,7 +110,7 @@ pub(super) fn with_engine<R>(
 }
 
 /// Outcome of a script.
-pub(super) enum Ended {
+pub(super) enum ScriptOutcome {
     Replied,
     /// The text is not valid Lua, or not there.
     Invalid(Failure),
@@ -120,12 +121,12 @@ pub(super) enum Ended {
 thread_local! {
     /// Cached engine for this thread's next script. Creating an engine takes longer than most
     /// scripts run.
-    static READY: [Cell<Option<Box<Engine>>>; 2] = const { [const { Cell::new(None) }; 2] };
+    static IDLE_ENGINES: [Cell<Option<Box<Engine>>>; 2] = const { [const { Cell::new(None) }; 2] };
 }
 
 /// The state of the running script that the functions of the server share.
 #[derive(Default)]
-struct Run {
+struct RunState {
     /// Protocol version in which the script receives replies.
     protocol: Cell<Protocol>,
     /// Lua's memory at the beginning, in bytes.
@@ -138,13 +139,13 @@ struct Run {
     buffers: Cell<(Command, Reply)>,
 }
 
-impl Run {
+impl RunState {
     /// Gives Lua its memory, with room for an input of `input` bytes.
-    fn make_room(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
+    fn grant_memory(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
         self.input.set(input);
         let grant = limit::grant(input)?;
         lua.set_memory_limit(self.before.get() + grant)?;
-        let step = (COPIED / grant).clamp(4, STEP);
+        let step = (MAX_COPIED_BETWEEN_CHECKS / grant).clamp(4, MAX_HOOK_INTERVAL);
         if self.step.get() == step { Ok(()) } else { self.watch_every(lua, step) }
     }
 
@@ -153,31 +154,39 @@ impl Run {
         self.step.set(step);
         // The hook is for all threads of the state, because a script can run in a coroutine.
         let triggers = HookTriggers::new().every_nth_instruction(step as u32);
-        lua.set_global_hook(triggers, |_, _| limit::spend(limit::ROUND).map(|()| VmState::Continue))
+        lua.set_global_hook(triggers, |_, _| {
+            limit::spend(limit::WORK_PER_CHECK).map(|()| VmState::Continue)
+        })
     }
 
     /// Executes a command for a script, and returns its reply. An error is raised if `raises`.
-    fn call(&self, lua: &Lua, ask: Ask, words: &MultiValue, raises: bool) -> mlua::Result<Value> {
+    fn call(
+        &self,
+        lua: &Lua,
+        kind: CallKind,
+        values: &MultiValue,
+        raises: bool,
+    ) -> mlua::Result<Value> {
         let (mut command, mut reply) = self.buffers.take();
         command.clear();
         reply.truncate(0);
         reply.protocol = self.protocol.get();
         // An error reply instead of a Lua error, because `redis.pcall` must return it.
-        match gather(words, &mut command)? {
-            Ok(()) => EXECUTE.with(|execute| execute(ask, command.args(), &mut reply)),
+        match gather(values, &mut command)? {
+            Ok(()) => EXECUTE.with(|execute| execute(kind, command.args(), &mut reply)),
             Err(refusal) => reply.error(refusal),
         }
-        limit::spend(limit::ROUND / 4)?;
+        limit::spend(limit::WORK_PER_CHECK / 4)?;
         if let [b'-', error @ .., b'\r', b'\n'] = reply.bytes()
             && raises
         {
             return Err(Error::external(ErrorReply(String::from_utf8_lossy(error).into_owned())));
         }
-        if reply.len() > self.input.get().max(KEPT_BUFFER) {
-            self.make_room(lua, reply.len())?;
+        if reply.len() > self.input.get().max(MAX_REUSED_BUFFER) {
+            self.grant_memory(lua, reply.len())?;
         }
         let value = value::from_reply(lua, reply.bytes());
-        if command.size() + reply.held() <= KEPT_BUFFER {
+        if command.size() + reply.allocated_bytes() <= MAX_REUSED_BUFFER {
             self.buffers.set((command, reply));
         }
         value
@@ -187,12 +196,12 @@ impl Run {
 /// A Lua state with the environment of scripts.
 pub(super) struct Engine {
     lua: Lua,
-    state: Rc<Run>,
+    state: Rc<RunState>,
     random: Random,
     restore_json: Box<dyn Fn()>,
     /// Lua's own `load`.
     load: Function,
-    compiled: Cache,
+    compiled: FunctionCache,
     type_fields: TypeFields,
     /// The read-only view of the global variables in which scripts run.
     environment: Table,
@@ -217,11 +226,11 @@ impl Engine {
         random.install(&lua, &globals.get("math")?)?;
         let (json, restore_json) = json::library(&lua, purpose == Purpose::Conflicts)?;
         globals.raw_set("cjson", json)?;
-        globals.raw_set("cmsgpack", msgpack::library(&lua)?)?;
-        globals.raw_set("struct", pack::library(&lua)?)?;
-        globals.raw_set("bit", bits::library(&lua)?)?;
+        globals.raw_set("cmsgpack", msgpack::msgpack_library(&lua)?)?;
+        globals.raw_set("struct", pack::struct_library(&lua)?)?;
+        globals.raw_set("bit", bits::bit_library(&lua)?)?;
         let load: Function = globals.get("load")?;
-        let state = Rc::<Run>::default();
+        let state = Rc::<RunState>::default();
         let host = host(&lua, load.clone())?;
         add_commands(&lua, &host, &state)?;
         if purpose == Purpose::Conflicts {
@@ -230,7 +239,7 @@ impl Engine {
         let (environment, run, run_function, load_library) =
             lua.load(PRELUDE).set_name("=redis").call(host)?;
         let restore_json = Box::new(restore_json);
-        let compiled = Cache::default();
+        let compiled = FunctionCache::default();
         Ok(Engine {
             type_fields: TypeFields::new(&lua)?,
             environment,
@@ -253,7 +262,7 @@ impl Engine {
     /// in memory until that thread runs further scripts. Lua's own collector lets the memory
     /// double, so small scripts never cause a collection here.
     fn drop_garbage(&self) -> mlua::Result<()> {
-        if self.lua.used_memory() > 2 * self.live_bytes.get() + KEPT_GARBAGE {
+        if self.lua.used_memory() > 2 * self.live_bytes.get() + MAX_RETAINED_GARBAGE {
             // These two variables still refer to the arguments of the last script.
             self.lua.globals().raw_set("KEYS", Value::Nil)?;
             self.lua.globals().raw_set("ARGV", Value::Nil)?;
@@ -269,18 +278,18 @@ impl Engine {
         self.state.before.set(self.lua.used_memory());
         self.random.seed(0);
         (self.restore_json)();
-        self.state.make_room(&self.lua, input)
+        self.state.grant_memory(&self.lua, input)
     }
 
     /// Returns the function of a script or library, or the error reply.
-    pub(super) fn compile(&self, text: Text<'_>) -> mlua::Result<Result<Function, Failure>> {
+    pub(super) fn compile(&self, text: ScriptText<'_>) -> mlua::Result<Result<Function, Failure>> {
         if let Some(function) = self.compiled.get(text) {
             return Ok(Ok(function));
         }
-        let Some(whole) = text.whole() else { return Ok(Err(Failure::Long)) };
+        let Some(full_text) = text.full_text() else { return Ok(Err(Failure::NeedsLongRun)) };
         let body = match text.is_library {
-            true => LibraryHeader::parse(&whole).map(|header| header.body),
-            false => Header::parse(&whole).map(|header| header.body),
+            true => LibraryHeader::parse(&full_text).map(|header| header.body),
+            false => ScriptHeader::parse(&full_text).map(|header| header.body),
         };
         let body = match body {
             Ok(body) => body,
@@ -288,14 +297,14 @@ impl Engine {
         };
         if text.text_of.is_some() {
             limit::allow_for_compiling();
-            self.state.make_room(&self.lua, self.state.input.get() + body.len())?;
+            self.state.grant_memory(&self.lua, self.state.input.get() + body.len())?;
         }
         let compiled = compile(&self.lua, &self.load, body, text.file().as_bytes())?;
         let what = if text.is_library { "function" } else { "script (new function)" };
         if let Ok(function) = &compiled {
             // A library gets another environment when it is loaded.
             function.set_environment(self.environment.clone())?;
-            self.compiled.keep(text, body.len(), function);
+            self.compiled.insert(text, body.len(), function);
         }
         Ok(compiled.map_err(|why| Failure::Other(format!("ERR Error compiling {what}: {why}"))))
     }
@@ -305,14 +314,14 @@ impl Engine {
         script: &Script<'_>,
         execute: &mut Execute<'_>,
         reply: &mut Reply,
-    ) -> mlua::Result<Ended> {
+    ) -> mlua::Result<ScriptOutcome> {
         let lua = &self.lua;
         let body = match self.compile(script.text)? {
             Ok(body) => body,
-            Err(failure) => return Ok(Ended::Invalid(failure)),
+            Err(failure) => return Ok(ScriptOutcome::Invalid(failure)),
         };
         self.random.seed(script.seed);
-        let (keys, arguments) = value::with_room_for(lua, script.args.size(), || {
+        let (keys, arguments) = value::with_memory_for(lua, script.args.size(), || {
             let keys = strings(lua, script.args.from(3).take(script.keys))?;
             Ok((keys, strings(lua, script.args.from(3 + script.keys))?))
         })?;
@@ -329,18 +338,18 @@ impl Engine {
         if !succeeded {
             let (text, line) = failure_text(&result);
             limit::note_failure(&text);
-            return Ok(Ended::Failed(text, line));
+            return Ok(ScriptOutcome::Failed(text, line));
         }
         let protocol = self.state.protocol.get();
         ReplyWriter { reply, protocol, fields: &self.type_fields }.write(&result, 0)?;
-        Ok(Ended::Replied)
+        Ok(ScriptOutcome::Replied)
     }
 
     /// Runs a library anew, and calls a conflict function of it within a budget of work and memory.
     /// Returns true and its result, or false and its failure.
     pub(super) fn run_pure(
         &self,
-        library: Text<'_>,
+        library: ScriptText<'_>,
         name: &str,
         key: &[u8],
         values: &[&[u8]],
@@ -351,7 +360,7 @@ impl Engine {
         // The moments of the collector and of the hook must not depend on earlier calls.
         lua.gc_stop();
         lua.set_memory_limit(lua.used_memory() + memory)?;
-        self.state.watch_every(lua, limit::ROUND as usize)?;
+        self.state.watch_every(lua, limit::WORK_PER_CHECK as usize)?;
         limit::allow_work(work);
         let keys = strings(lua, [key].into_iter())?;
         let ended =
@@ -379,7 +388,7 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
         limit::check()
     };
     host.raw_set("caught", lua.create_function(caught)?)?;
-    host.raw_set("line", lua.create_function(|lua, ()| Ok(place(lua).1))?)?;
+    host.raw_set("line", lua.create_function(|lua, ()| Ok(current_location(lua).1))?)?;
     let text = |_: &Lua, failure: Value| {
         let is_reply = failure.as_error().is_some_and(is_reply);
         Ok((text(&failure), is_reply))
@@ -387,8 +396,8 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     host.raw_set("text", lua.create_function(text)?)?;
     host.raw_set("sha1hex", lua.create_function(|lua, text: Value| sha1hex(lua, text))?)?;
     let write_log = |_: &Lua, (level, line): (i64, LuaString)| {
-        log(level, &quoted(&line.as_bytes(), LONGEST_LINE));
-        limit::spend(16 * limit::ROUND)
+        log(level, &quoted(&line.as_bytes(), MAX_LOG_LINE_LEN));
+        limit::spend(16 * limit::WORK_PER_CHECK)
     };
     host.raw_set("log", lua.create_function(write_log)?)?;
     let compile = move |lua: &Lua, (body, name): (LuaString, LuaString)| match compile(
@@ -405,15 +414,16 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
 }
 
 /// Adds the functions that use the state of the running script.
-fn add_commands(lua: &Lua, host: &Table, state: &Rc<Run>) -> mlua::Result<()> {
+fn add_commands(lua: &Lua, host: &Table, state: &Rc<RunState>) -> mlua::Result<()> {
     for (name, raises) in [("call", true), ("pcall", false)] {
         let run = Rc::clone(state);
-        let call = move |lua: &Lua, words: MultiValue| run.call(lua, Ask::Run, &words, raises);
+        let call =
+            move |lua: &Lua, values: MultiValue| run.call(lua, CallKind::Run, &values, raises);
         host.raw_set(name, lua.create_function(call)?)?;
     }
     let run = Rc::clone(state);
-    let permits = move |lua: &Lua, words: MultiValue| {
-        Ok(run.call(lua, Ask::Permission, &words, true)?.as_i64() == Some(1))
+    let permits = move |lua: &Lua, values: MultiValue| {
+        Ok(run.call(lua, CallKind::Permission, &values, true)?.as_i64() == Some(1))
     };
     host.raw_set("acl_check_cmd", lua.create_function(permits)?)?;
     let run = Rc::clone(state);
@@ -432,12 +442,12 @@ fn add_commands(lua: &Lua, host: &Table, state: &Rc<Run>) -> mlua::Result<()> {
 }
 
 /// Appends the arguments of `redis.call` to a command. The inner error is the reply to wrong ones.
-fn gather(words: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), &'static str>> {
-    if words.is_empty() {
+fn gather(values: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), &'static str>> {
+    if values.is_empty() {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    for word in words {
-        match word {
+    for value in values {
+        match value {
             Value::String(text) => {
                 let text = text.as_bytes();
                 limit::check_output(command.size().max(text.len()))?;
@@ -446,7 +456,7 @@ fn gather(words: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), 
             Value::Integer(number) => command.push(itoa::Buffer::new().format(*number).as_bytes()),
             // The pattern also matches a negative zero, as from `math.ceil(-0.5)`.
             Value::Number(0.0) => command.push(b"0"),
-            Value::Number(number) => command.push(shortest(*number).as_bytes()),
+            Value::Number(number) => command.push(format_float(*number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
     }

@@ -20,16 +20,16 @@ pub(super) fn failure_text(result: &Value) -> (String, i64) {
 }
 
 /// Returns the name and current line of the running script or library.
-pub(super) fn place(lua: &Lua) -> (&'static str, usize) {
-    let place_at = |level| {
+pub(super) fn current_location(lua: &Lua) -> (&'static str, usize) {
+    let location_at = |level| {
         lua.inspect_stack(level, |debug| {
             let source = debug.source().source;
             let file = [SCRIPT, LIBRARY].into_iter().find(|file| source.as_deref() == Some(file));
             file.zip(debug.current_line())
         })
     };
-    let mut levels = (1..).map_while(place_at);
-    levels.find_map(|place| place).unwrap_or((SCRIPT, 0))
+    let mut levels = (1..).map_while(location_at);
+    levels.find_map(|location| location).unwrap_or((SCRIPT, 0))
 }
 
 /// Text of an error value.
@@ -60,7 +60,7 @@ pub(super) fn text_of(error: &Error) -> String {
 
 /// An error in a library function, with the line that called it.
 pub(super) fn misuse(lua: &Lua, text: impl std::fmt::Display) -> Error {
-    let (file, line) = place(lua);
+    let (file, line) = current_location(lua);
     Error::runtime(format!("{}:{line}: {text}", file.trim_start_matches('@')))
 }
 

@@ -7,21 +7,21 @@ pub(super) const WRONG_NAME: &str = "Library names can only contain letters, num
 
 /// True if the first line of a script says that it only reads.
 pub fn only_reads(source: &[u8]) -> bool {
-    Header::parse(source).is_ok_and(|header| header.only_reads)
+    ScriptHeader::parse(source).is_ok_and(|header| header.only_reads)
 }
 
 /// The first line of a script, which can have options: `#!lua flags=no-writes`.
-pub(super) struct Header<'a> {
+pub(super) struct ScriptHeader<'a> {
     only_reads: bool,
     /// The script without its first line. The line break is kept, so that line numbers stay
     /// correct.
     pub(super) body: &'a [u8],
 }
 
-impl<'a> Header<'a> {
-    pub(super) fn parse(source: &'a [u8]) -> Result<Header<'a>, String> {
+impl<'a> ScriptHeader<'a> {
+    pub(super) fn parse(source: &'a [u8]) -> Result<ScriptHeader<'a>, String> {
         if !source.starts_with(b"#!") {
-            return Ok(Header { only_reads: false, body: source });
+            return Ok(ScriptHeader { only_reads: false, body: source });
         }
         let end = source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len());
         let line = String::from_utf8_lossy(&source[..end]);
@@ -44,7 +44,7 @@ impl<'a> Header<'a> {
             }
         }
         // The body keeps the end of the first line, so that errors name the right line.
-        Ok(Header { only_reads, body: &source[end..] })
+        Ok(ScriptHeader { only_reads, body: &source[end..] })
     }
 }
 
@@ -62,7 +62,7 @@ impl<'a> LibraryHeader<'a> {
         let line = source.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
         let invalid = "ERR Invalid library metadata";
         let end = line.iter().position(|byte| *byte == b'\n').ok_or(invalid)?;
-        let split = protocol::words(&line[..end]).ok_or(invalid)?;
+        let split = protocol::split_inline(&line[..end]).ok_or(invalid)?;
         let mut words = split.iter().map(|word| String::from_utf8_lossy(word));
         // If a space follows `#!`, the engine's name is missing and the first word is an option.
         let has_engine = line.first().is_some_and(u8::is_ascii_graphic);

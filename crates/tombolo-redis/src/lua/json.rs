@@ -5,7 +5,7 @@ use std::{cell::Cell, rc::Rc};
 use mlua::{Lua, LuaString, Table, Value, Variadic};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::{errors::misuse, limit::check_output, value::with_room_for};
+use super::{errors::misuse, limit::check_output, value::with_memory_for};
 
 /// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
 const FIRST_RAW: u32 = 0x10_FF00;
@@ -20,7 +20,7 @@ struct Settings {
     encode_depth: usize,
     decode_depth: usize,
     /// Treatment of infinity and NaN, which JSON cannot represent.
-    invalid: Invalid,
+    invalid: InvalidNumbers,
     /// True if a sparse table becomes an object, and is not refused.
     sparse_as_object: bool,
     /// Maximum ratio of highest index to number of values at which a table is still encoded as an
@@ -36,7 +36,7 @@ struct Settings {
 
 /// Treatment of infinite numbers and of values that are not a number.
 #[derive(Clone, Copy)]
-enum Invalid {
+enum InvalidNumbers {
     Refused,
     Written,
     Null,
@@ -45,7 +45,7 @@ enum Invalid {
 const DEFAULTS: Settings = Settings {
     encode_depth: 1000,
     decode_depth: 1000,
-    invalid: Invalid::Refused,
+    invalid: InvalidNumbers::Refused,
     sparse_as_object: false,
     sparse_ratio: 2,
     sparse_safe: 10,
@@ -99,9 +99,9 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
     add("decode_max_depth", |settings, values| set_count(&mut settings.decode_depth, values, 0))?;
     add("encode_invalid_numbers", |settings, values| {
         settings.invalid = match values.first() {
-            Some(Value::Boolean(true)) => Invalid::Written,
-            Some(Value::String(_)) => Invalid::Null,
-            Some(Value::Boolean(false)) => Invalid::Refused,
+            Some(Value::Boolean(true)) => InvalidNumbers::Written,
+            Some(Value::String(_)) => InvalidNumbers::Null,
+            Some(Value::Boolean(false)) => InvalidNumbers::Refused,
             _ => settings.invalid,
         };
     })?;
@@ -122,8 +122,8 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
     add("encode_number_precision", |_, _| {})
 }
 
-fn set_count(setting: &mut usize, values: &[Value], place: usize) {
-    *setting = values.get(place).and_then(Value::as_usize).unwrap_or(*setting);
+fn set_count(setting: &mut usize, values: &[Value], index: usize) {
+    *setting = values.get(index).and_then(Value::as_usize).unwrap_or(*setting);
 }
 
 fn encode(
@@ -140,9 +140,11 @@ fn encode(
         value if *value == Value::NULL => out.extend_from_slice(b"null"),
         Value::Boolean(value) => out.extend_from_slice(value.to_string().as_bytes()),
         Value::Number(number) if !number.is_finite() => match settings.invalid {
-            Invalid::Written => out.extend_from_slice(number.to_string().to_lowercase().as_bytes()),
-            Invalid::Null => out.extend_from_slice(b"null"),
-            Invalid::Refused => {
+            InvalidNumbers::Written => {
+                out.extend_from_slice(number.to_string().to_lowercase().as_bytes())
+            }
+            InvalidNumbers::Null => out.extend_from_slice(b"null"),
+            InvalidNumbers::Refused => {
                 return Err(misuse(lua, "Cannot serialise number: must not be NaN or Inf"));
             }
         },
@@ -154,9 +156,9 @@ fn encode(
         Value::Table(table) => match length_of(lua, table, settings)? {
             Some(length) => {
                 out.push(b'[');
-                for place in 1..=length {
-                    separate(place > 1, out);
-                    encode(lua, &table.raw_get(place)?, out, settings, depth + 1)?;
+                for index in 1..=length {
+                    separate(index > 1, out);
+                    encode(lua, &table.raw_get(index)?, out, settings, depth + 1)?;
                 }
                 out.push(b']');
             }
@@ -229,10 +231,10 @@ fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Opti
     for pair in table.pairs::<Value, Value>() {
         super::limit::check()?;
         let (key, _) = pair?;
-        let place = key.as_i64().and_then(|place| usize::try_from(place).ok());
-        let Some(place) = place.filter(|place| *place > 0) else { return Ok(None) };
+        let index = key.as_i64().and_then(|index| usize::try_from(index).ok());
+        let Some(index) = index.filter(|index| *index > 0) else { return Ok(None) };
         count += 1;
-        last = last.max(place);
+        last = last.max(index);
     }
     let Settings { sparse_safe, sparse_ratio, sparse_as_object, .. } = *settings;
     // A ratio of 0 allows any gaps.
@@ -283,8 +285,8 @@ fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
     let mut parser = serde_json::Deserializer::from_str(&readable);
     let mark =
         settings.marks_arrays.then(|| lua.create_table_from([(IS_ARRAY, true)])).transpose()?;
-    let maker = Maker { lua, depth: settings.decode_depth, mark: mark.as_ref() };
-    let value = with_room_for(lua, text.len(), || Ok(maker.deserialize(&mut parser)))?;
+    let builder = ValueBuilder { lua, depth: settings.decode_depth, mark: mark.as_ref() };
+    let value = with_memory_for(lua, text.len(), || Ok(builder.deserialize(&mut parser)))?;
     let value = value.and_then(|value| parser.end().map(|()| value));
     value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
 }
@@ -304,7 +306,7 @@ fn bytes_of(text: &str) -> Vec<u8> {
 
 /// Makes Lua values while the JSON is parsed.
 #[derive(Clone, Copy)]
-struct Maker<'l> {
+struct ValueBuilder<'l> {
     lua: &'l Lua,
     /// Number of further nesting levels that are allowed.
     depth: usize,
@@ -312,18 +314,18 @@ struct Maker<'l> {
     mark: Option<&'l Table>,
 }
 
-impl Maker<'_> {
+impl ValueBuilder<'_> {
     /// Creates an empty table, and returns it with the builder for its content.
     fn table<E: de::Error>(self) -> Result<(Table, Self), E> {
         super::limit::check().map_err(E::custom)?;
         let depth = self.depth.checked_sub(1);
         let depth = depth.ok_or_else(|| E::custom("Found too many nested data structures"))?;
         let table = self.lua.create_table().map_err(E::custom)?;
-        Ok((table, Maker { depth, ..self }))
+        Ok((table, ValueBuilder { depth, ..self }))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Maker<'_> {
+impl<'de> DeserializeSeed<'de> for ValueBuilder<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Value, D::Error> {
@@ -331,7 +333,7 @@ impl<'de> DeserializeSeed<'de> for Maker<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Maker<'_> {
+impl<'de> Visitor<'de> for ValueBuilder<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

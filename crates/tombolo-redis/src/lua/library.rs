@@ -6,7 +6,7 @@ use mlua::{Error, LuaString, Table, Value};
 use tombolo_data::Meter;
 
 use super::{
-    compiler::Text,
+    compiler::ScriptText,
     engine::{Engine, Purpose, with_engine},
     errors::failure_text,
     header::LibraryHeader,
@@ -14,16 +14,16 @@ use super::{
 };
 
 /// Time that a library has to register its functions, as in Redis.
-const LONGEST_LOAD: Duration = Duration::from_millis(500);
+const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Error of a library that takes longer.
-const TIMEOUT: &str = "ERR FUNCTION LOAD timeout";
+const TIMEOUT_ERROR: &str = "ERR FUNCTION LOAD timeout";
 
 /// Maximum number of functions in a library.
-const FUNCTIONS: usize = 1_024;
+const MAX_FUNCTIONS: usize = 1_024;
 
 /// Maximum length of a function's name, and of its description, in bytes.
-const LONGEST_TEXT: usize = 4_096;
+const MAX_TEXT_LEN: usize = 4_096;
 
 /// The flags that a function can have.
 const FLAGS: [&str; 5] =
@@ -57,16 +57,15 @@ impl Library {
     /// The text of the error reply, if the library is not valid.
     pub fn load(source: &[u8], meter: Option<Meter>) -> Result<Library, String> {
         let header = LibraryHeader::parse(source)?;
-        let limits = Limits::new(meter, Some(LONGEST_LOAD), &|| false);
+        let limits = Limits::new(meter, Some(LIBRARY_LOAD_TIMEOUT), &|| false);
         let load = || {
             with_engine(Purpose::Clients, &limits, source.len(), |engine| {
                 functions_of(engine, source)
             })
         };
-        let functions = limits
-            .with_growing_memory(load)
-            .flatten()
-            .map_err(|text| if text.contains(TIME_IS_OVER) { TIMEOUT.to_owned() } else { text })?;
+        let functions = limits.with_growing_memory(load).flatten().map_err(|text| {
+            if text.contains(TIME_IS_OVER) { TIMEOUT_ERROR.to_owned() } else { text }
+        })?;
         if functions.is_empty() {
             return Err("ERR No functions registered".to_owned());
         }
@@ -78,12 +77,12 @@ impl Library {
         let Ok(LibraryHeader { body, .. }) = LibraryHeader::parse(source) else { return false };
         let without_name = [b"#!lua name=trial\nlocal server;", body].concat();
         // A time limit that is missed on a busy machine says nothing about the library.
-        Library::load(&without_name, None).is_err_and(|error| error != TIMEOUT)
+        Library::load(&without_name, None).is_err_and(|error| error != TIMEOUT_ERROR)
     }
 }
 
 fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
-    let body = match engine.compile(Text { source, text_of: None, is_library: true })? {
+    let body = match engine.compile(ScriptText { source, text_of: None, is_library: true })? {
         Ok(body) => body,
         Err(failure) => return Ok(Err(failure.to_string())),
     };
@@ -94,8 +93,10 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
         limit::note_failure(&text);
         return Ok(Err(format!("ERR Error registering functions: {text}")));
     };
-    if table.raw_len() > FUNCTIONS {
-        return Ok(Err(format!("ERR a library can have at most {FUNCTIONS} functions; split it")));
+    if table.raw_len() > MAX_FUNCTIONS {
+        return Ok(Err(format!(
+            "ERR a library can have at most {MAX_FUNCTIONS} functions; split it"
+        )));
     }
     let functions = table.sequence_values::<Table>().map(|function| described(&function?));
     functions.collect::<mlua::Result<_>>().map(Ok)
@@ -104,8 +105,8 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
 /// Reads what a library has registered. Its code has run since, so nothing of it is trusted.
 fn described(function: &Table) -> mlua::Result<Function> {
     let text = |name: &str| match function.raw_get::<Option<LuaString>>(name)? {
-        Some(text) if text.as_bytes().len() > LONGEST_TEXT => {
-            Err(Error::runtime(format!("a {name} can have at most {LONGEST_TEXT} bytes")))
+        Some(text) if text.as_bytes().len() > MAX_TEXT_LEN => {
+            Err(Error::runtime(format!("a {name} can have at most {MAX_TEXT_LEN} bytes")))
         }
         text => Ok(text.map(|text| text.to_string_lossy())),
     };
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_libraries_are_refused_in_the_words_of_redis() {
+    fn wrong_libraries_are_refused_with_the_errors_of_redis() {
         let cases = [
             ("return 1", "Missing library metadata"),
             ("#!lua name=a", "Invalid library metadata"),

@@ -14,37 +14,37 @@ use tombolo_data::Meter;
 
 /// Maximum size of a string or command that the server builds for a script, in bytes. Lua's memory
 /// limit does not cover these, and they can repeat one small value many times.
-const LONGEST: usize = 64 << 20;
+const MAX_OUTPUT_BYTES: usize = 64 << 20;
 
 /// Maximum stack that a script may use, in bytes: half of a thread's default. Nested tables and
 /// calls that recurse through the server consume it.
-const STACK: usize = 1 << 20;
+const MAX_STACK_BYTES: usize = 1 << 20;
 
 /// The memory of Lua for the successive runs of a script, in bytes, beside its largest input.
-const GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
+const MEMORY_GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 
 /// Time of the short scripts of one call.
-const SHORT: Duration = Duration::from_millis(5);
+const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(5);
 
 /// Time of the short scripts of a call that has to compile a stored text. A text that took longer
-/// than [`SHORT`] would otherwise never be compiled on a thread that serves clients.
-const COMPILING: Duration = Duration::from_millis(25);
+/// than [`SHORT_SCRIPT_TIME`] would otherwise never be compiled on a thread that serves clients.
+const SHORT_SCRIPT_COMPILE_TIME: Duration = Duration::from_millis(25);
 
 /// Interval at which a long script's processor time is read, which takes a system call.
-const LOOK: Duration = Duration::from_millis(10);
+const LONG_SCRIPT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of items, which are the keys that a script finds and the records that it writes, for
 /// which its time limit doubles.
-const ITEMS: usize = 40_000;
+const ITEMS_PER_TIME_LIMIT: usize = 40_000;
 
 /// Number of items beyond which a script gains no more time.
-const MOST_ITEMS: usize = ITEMS * 13 / 2;
+const MAX_COUNTED_ITEMS: usize = ITEMS_PER_TIME_LIMIT * 13 / 2;
 
 /// Number of commands before a script's keys are counted. Most scripts end sooner.
-const FEW_COMMANDS: usize = 1_000;
+const UNCOUNTED_COMMANDS: usize = 1_000;
 
 /// Units of work, as a [`Meter`] counts them, after which the limits are checked.
-pub(super) const ROUND: u64 = 64;
+pub(super) const WORK_PER_CHECK: u64 = 64;
 
 pub(super) const TIME_IS_OVER: &str = "the script took too long and was ended";
 pub(super) const NO_MEMORY: &str = "the script needs too much memory and was ended";
@@ -53,7 +53,7 @@ scoped_thread_local!(static RUNNING: for<'a> &'a Limits<'a>);
 
 /// Reason why a script must end. No script can catch it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stop {
+pub(super) enum StopReason {
     /// The meter has halted, or a command has ended the script.
     Halted,
     TimeOver,
@@ -67,16 +67,16 @@ pub(super) enum Stop {
     Outgrown,
 }
 
-impl Stop {
+impl StopReason {
     fn text(self) -> &'static str {
         match self {
-            Stop::Halted => "the script was ended",
-            Stop::TimeOver => TIME_IS_OVER,
-            Stop::Killed => "Script killed by user with SCRIPT KILL.",
-            Stop::Stack => "stack overflow",
-            Stop::Spent => "it has used up its budget of instructions",
-            Stop::Overdue => "it has used up its budget of CPU time",
-            Stop::Outgrown => NO_MEMORY,
+            StopReason::Halted => "the script was ended",
+            StopReason::TimeOver => TIME_IS_OVER,
+            StopReason::Killed => "Script killed by user with SCRIPT KILL.",
+            StopReason::Stack => "stack overflow",
+            StopReason::Spent => "it has used up its budget of instructions",
+            StopReason::Overdue => "it has used up its budget of CPU time",
+            StopReason::Outgrown => NO_MEMORY,
         }
     }
 }
@@ -87,7 +87,7 @@ pub struct Limits<'a> {
     time: Option<Duration>,
     is_killed: &'a dyn Fn() -> bool,
     /// The next reading of the clocks.
-    looks_at: Cell<Option<Instant>>,
+    next_clock_check: Cell<Option<Instant>>,
     /// Processor time of the thread at the first reading.
     first_reading: Cell<Option<Duration>>,
     /// True once the time of a run that was undone has been given back.
@@ -95,13 +95,13 @@ pub struct Limits<'a> {
     /// True once the call has got the time for compiling.
     has_compiled: Cell<bool>,
     progress: RefCell<Progress>,
-    /// Index in [`GRANTS`] for the present run.
+    /// Index in [`MEMORY_GRANTS`] for the present run.
     run: Cell<usize>,
     /// Units of work since the last check.
     unchecked: Cell<u64>,
     /// Address of the top of the stack at the start of the run.
     stack_base: Cell<usize>,
-    stop: Cell<Option<Stop>>,
+    stop: Cell<Option<StopReason>>,
     /// Units of work that are left, for a conflict function.
     work: Cell<Option<u64>>,
 }
@@ -128,7 +128,7 @@ impl<'a> Limits<'a> {
             meter,
             time,
             is_killed,
-            looks_at: Cell::new(None),
+            next_clock_check: Cell::new(None),
             first_reading: Cell::new(None),
             has_refunded: Cell::new(false),
             has_compiled: Cell::new(false),
@@ -143,7 +143,10 @@ impl<'a> Limits<'a> {
 
     /// The limits of a conflict function, which has one run.
     pub(super) fn for_conflict(time: Duration) -> Limits<'static> {
-        Limits { run: Cell::new(GRANTS.len() - 1), ..Limits::new(None, Some(time), &|| false) }
+        Limits {
+            run: Cell::new(MEMORY_GRANTS.len() - 1),
+            ..Limits::new(None, Some(time), &|| false)
+        }
     }
 
     /// The meter, if it allows only short work.
@@ -157,8 +160,8 @@ impl<'a> Limits<'a> {
         progress.commands += 1;
         progress.written += written;
         if let Some(key) = key
-            && progress.commands > FEW_COMMANDS
-            && progress.keys.len() < MOST_ITEMS
+            && progress.commands > UNCOUNTED_COMMANDS
+            && progress.keys.len() < MAX_COUNTED_ITEMS
         {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
@@ -168,12 +171,15 @@ impl<'a> Limits<'a> {
 
     /// Ends the running script, because its command has failed in a way that it must not catch.
     pub(crate) fn halt(&self) {
-        self.stop.set(Some(Stop::Halted));
+        self.stop.set(Some(StopReason::Halted));
     }
 
     /// The reason why the script was ended from outside. The error that it raises may be another.
     pub(super) fn ended_for(&self) -> Option<&'static str> {
-        self.stop.get().filter(|stop| matches!(stop, Stop::TimeOver | Stop::Killed)).map(Stop::text)
+        self.stop
+            .get()
+            .filter(|stop| matches!(stop, StopReason::TimeOver | StopReason::Killed))
+            .map(StopReason::text)
     }
 
     /// Calls `run` until a run has had enough memory, or there is no more.
@@ -182,7 +188,7 @@ impl<'a> Limits<'a> {
         loop {
             self.stop.set(None);
             let result = run();
-            if self.stop.get() != Some(Stop::Outgrown) {
+            if self.stop.get() != Some(StopReason::Outgrown) {
                 return result;
             }
             // A script that outgrows its memory late gets all of it, and its time back, once.
@@ -191,7 +197,7 @@ impl<'a> Limits<'a> {
             if is_late && !self.has_refunded.replace(true) {
                 self.first_reading.set(None);
             }
-            self.run.set(if is_late { GRANTS.len() - 1 } else { self.run.get() + 1 });
+            self.run.set(if is_late { MEMORY_GRANTS.len() - 1 } else { self.run.get() + 1 });
         }
     }
 
@@ -203,58 +209,67 @@ impl<'a> Limits<'a> {
 
     /// Returns the bytes that Lua may take in this run, beside the room for an input of `input`.
     fn grant(&self, input: usize) -> mlua::Result<usize> {
-        let room = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::room);
+        let free_memory = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::room);
         // A script that took all the room would be the first to be ended for another client.
-        let own = GRANTS[self.run.get()].min(room.map_or(usize::MAX, |room| room / 2));
+        let own = MEMORY_GRANTS[self.run.get()]
+            .min(free_memory.map_or(usize::MAX, |free_memory| free_memory / 2));
         // Lua collects garbage only when its memory has doubled.
-        let grant = own.max(GRANTS[0]) + 2 * input;
+        let grant = own.max(MEMORY_GRANTS[0]) + 2 * input;
         if self.short().is_some() { self.check(0, input) } else { self.check(0, grant) }?;
         Ok(grant)
     }
 
     /// Checks all limits, after `units` of work and before `bytes` bytes are allocated.
     fn check(&self, units: u64, bytes: usize) -> mlua::Result<()> {
-        self.stop.set(self.stop.get().or_else(|| self.broken(units, bytes)));
+        self.stop.set(self.stop.get().or_else(|| self.exceeded_limit(units, bytes)));
         self.stop.get().map_or(Ok(()), |stop| Err(Error::runtime(stop.text())))
     }
 
-    fn broken(&self, units: u64, bytes: usize) -> Option<Stop> {
-        if self.stack_base.get().abs_diff(stack_top()) > STACK {
-            return Some(Stop::Stack);
+    fn exceeded_limit(&self, units: u64, bytes: usize) -> Option<StopReason> {
+        if self.stack_base.get().abs_diff(stack_top()) > MAX_STACK_BYTES {
+            return Some(StopReason::Stack);
         }
         if let Some(left) = self.work.get() {
             self.work.set(Some(left.saturating_sub(units)));
-            let is_overdue = self.is_look_due() && self.time < Some(self.used_time());
-            return (units > left).then_some(Stop::Spent).or(is_overdue.then_some(Stop::Overdue));
+            let is_overdue = self.is_clock_check_due() && self.time < Some(self.used_time());
+            return (units > left)
+                .then_some(StopReason::Spent)
+                .or(is_overdue.then_some(StopReason::Overdue));
         }
-        let is_due = self.time.is_some() && self.is_look_due();
+        let is_due = self.time.is_some() && self.is_clock_check_due();
         if let Some(meter) = self.short() {
             if is_due {
                 meter.exhaust();
             }
-            return (!meter.take(units, bytes)).then_some(Stop::Halted);
+            return (!meter.take(units, bytes)).then_some(StopReason::Halted);
         }
         // A long script is limited by its time, not by its work.
         if self.meter.as_ref().is_some_and(|meter| !meter.check(bytes)) {
-            return Some(Stop::Halted);
+            return Some(StopReason::Halted);
         }
         let stop = match is_due {
-            true if (self.is_killed)() => Stop::Killed,
+            true if (self.is_killed)() => StopReason::Killed,
             true if self.allowed_time().is_some_and(|limit| self.used_time() >= limit) => {
-                Stop::TimeOver
+                StopReason::TimeOver
             }
             _ => return None,
         };
         // Later scripts of the same call end at their first check.
-        self.looks_at.set(Some(Instant::now()));
+        self.next_clock_check.set(Some(Instant::now()));
         Some(stop)
     }
 
-    fn is_look_due(&self) -> bool {
+    fn is_clock_check_due(&self) -> bool {
         let now = Instant::now();
-        let is_due = self.looks_at.get().is_some_and(|at| at <= now);
-        if is_due || self.looks_at.get().is_none() {
-            self.looks_at.set(Some(now + if self.short().is_some() { SHORT } else { LOOK }));
+        let is_due = self.next_clock_check.get().is_some_and(|at| at <= now);
+        if is_due || self.next_clock_check.get().is_none() {
+            self.next_clock_check.set(Some(
+                now + if self.short().is_some() {
+                    SHORT_SCRIPT_TIME
+                } else {
+                    LONG_SCRIPT_CHECK_INTERVAL
+                },
+            ));
         }
         is_due
     }
@@ -269,8 +284,8 @@ impl<'a> Limits<'a> {
 
     fn allowed_time(&self) -> Option<Duration> {
         let progress = self.progress.borrow();
-        let items = MOST_ITEMS.min(progress.keys.len() + progress.written);
-        let factor = 1.0 + items as f64 / ITEMS as f64;
+        let items = MAX_COUNTED_ITEMS.min(progress.keys.len() + progress.written);
+        let factor = 1.0 + items as f64 / ITEMS_PER_TIME_LIMIT as f64;
         self.time.map(|limit| limit.mul_f64(factor))
     }
 }
@@ -293,11 +308,11 @@ pub(super) fn allow_work(units: u64) {
     });
 }
 
-/// Gives the short scripts of a call the time [`COMPILING`], once.
+/// Gives the short scripts of a call the time [`SHORT_SCRIPT_COMPILE_TIME`], once.
 pub(super) fn allow_for_compiling() {
     RUNNING.with(|limits| {
         if limits.time.is_some() && limits.short().is_some() && !limits.has_compiled.replace(true) {
-            limits.looks_at.set(Some(Instant::now() + COMPILING));
+            limits.next_clock_check.set(Some(Instant::now() + SHORT_SCRIPT_COMPILE_TIME));
         }
     });
 }
@@ -308,7 +323,7 @@ pub(super) fn allow_for_compiling() {
 pub(super) fn spend(units: u64) -> mlua::Result<()> {
     RUNNING.with(|limits| {
         let unchecked = limits.unchecked.get().saturating_add(units);
-        let is_due = unchecked >= ROUND || limits.stop.get().is_some();
+        let is_due = unchecked >= WORK_PER_CHECK || limits.stop.get().is_some();
         limits.unchecked.set(if is_due { 0 } else { unchecked });
         if is_due { limits.check(unchecked, 0) } else { Ok(()) }
     })
@@ -332,10 +347,12 @@ pub(super) fn take(bytes: usize) -> mlua::Result<()> {
 
 /// Does the same as [`check`] for a step that makes an output grow to `length` bytes.
 pub(super) fn check_output(length: usize) -> mlua::Result<()> {
-    if length > LONGEST {
-        return Err(Error::runtime(format!("a string is over the limit of {LONGEST} bytes")));
+    if length > MAX_OUTPUT_BYTES {
+        return Err(Error::runtime(format!(
+            "a string is over the limit of {MAX_OUTPUT_BYTES} bytes"
+        )));
     }
-    if length > GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
+    if length > MEMORY_GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
 }
 
 /// Notes an error of the running script. If it says that Lua has no memory left, and another run
@@ -349,8 +366,8 @@ pub(super) fn note_failure(text: &str) {
             meter.exhaust();
             limits.halt();
         }
-        None if limits.run.get() + 1 < GRANTS.len() => {
-            limits.stop.set(limits.stop.get().or(Some(Stop::Outgrown)));
+        None if limits.run.get() + 1 < MEMORY_GRANTS.len() => {
+            limits.stop.set(limits.stop.get().or(Some(StopReason::Outgrown)));
         }
         None => {}
     });

@@ -9,25 +9,25 @@ use std::ops::Range;
 use super::limit;
 
 /// Maximum number of captures in a pattern, as in Lua.
-const CAPTURES: usize = 32;
+const MAX_CAPTURES: usize = 32;
 /// Maximum number of items in a pattern.
-const ITEMS: usize = 64 * 1024;
+const MAX_PATTERN_ITEMS: usize = 64 * 1024;
 /// Number of bytes and items that are compared between two checks of the time limit.
-const WORK: usize = 16 * 1024;
+const COMPARISONS_PER_CHECK: usize = 16 * 1024;
 
 /// A set of bytes.
 #[derive(Clone, Copy, Default)]
-struct Class([u64; 4]);
+struct ByteClass([u64; 4]);
 
-impl Class {
-    fn of(bytes: impl IntoIterator<Item = u8>) -> Class {
-        let mut class = Class::default();
+impl ByteClass {
+    fn of(bytes: impl IntoIterator<Item = u8>) -> ByteClass {
+        let mut class = ByteClass::default();
         bytes.into_iter().for_each(|byte| class.0[usize::from(byte / 64)] |= 1 << (byte % 64));
         class
     }
 
     /// The class that `%` and this byte stand for.
-    fn escaped(letter: u8) -> Class {
+    fn escaped(letter: u8) -> ByteClass {
         let test: fn(&u8) -> bool = match letter.to_ascii_lowercase() {
             b'a' => u8::is_ascii_alphabetic,
             b'c' => u8::is_ascii_control,
@@ -39,25 +39,25 @@ impl Class {
             b'w' => u8::is_ascii_alphanumeric,
             b'x' => u8::is_ascii_hexdigit,
             b'z' => |byte| *byte == 0,
-            _ => return Class::of([letter]),
+            _ => return ByteClass::of([letter]),
         };
-        let class = Class::of((0..128).filter(test));
+        let class = ByteClass::of((0..128).filter(test));
         if letter.is_ascii_uppercase() { class.complement() } else { class }
     }
 
     /// Parses a set. `rest` starts after the opening bracket, and is advanced past the closing one.
-    fn parse_set(rest: &mut &[u8]) -> Result<Class, &'static str> {
+    fn parse_set(rest: &mut &[u8]) -> Result<ByteClass, &'static str> {
         let is_negated = skip(rest, b'^');
-        let whole = rest.len();
-        let mut set = Class::default();
+        let initial_len = rest.len();
+        let mut set = ByteClass::default();
         loop {
             let (added, length) = match **rest {
                 [] | [b'%'] => return Err("malformed pattern (missing ']')"),
                 // A `]` in first position is a literal member of the set.
-                [b']', ..] if rest.len() < whole => break,
-                [b'%', letter, ..] => (Class::escaped(letter), 2),
-                [low, b'-', high, ..] if high != b']' => (Class::of(low..=high), 3),
-                [byte, ..] => (Class::of([byte]), 1),
+                [b']', ..] if rest.len() < initial_len => break,
+                [b'%', letter, ..] => (ByteClass::escaped(letter), 2),
+                [low, b'-', high, ..] if high != b']' => (ByteClass::of(low..=high), 3),
+                [byte, ..] => (ByteClass::of([byte]), 1),
             };
             set.0.iter_mut().zip(added.0).for_each(|(word, more)| *word |= more);
             *rest = &rest[length..];
@@ -66,8 +66,8 @@ impl Class {
         Ok(if is_negated { set.complement() } else { set })
     }
 
-    fn complement(self) -> Class {
-        Class(self.0.map(|word| !word))
+    fn complement(self) -> ByteClass {
+        ByteClass(self.0.map(|word| !word))
     }
 
     fn has(&self, byte: u8) -> bool {
@@ -80,15 +80,15 @@ fn skip(rest: &mut &[u8], byte: u8) -> bool {
     rest.first() == Some(&byte) && rest.split_off_first().is_some()
 }
 
-enum Item {
+enum PatternItem {
     /// As many bytes of a class as possible: `*`, `+`, `?`, or exactly one.
     Longest {
-        class: Class,
-        least: usize,
-        most: usize,
+        class: ByteClass,
+        min: usize,
+        max: usize,
     },
     /// As few bytes of a class as possible: `-`.
-    Shortest(Class),
+    Shortest(ByteClass),
     Open(usize),
     Close(usize),
     /// The text of an earlier capture: `%1`.
@@ -96,7 +96,7 @@ enum Item {
     /// Text between two bytes that balance each other: `%b()`.
     Balanced(u8, u8),
     /// The place where a run of a class begins: `%f[set]`.
-    Frontier(Class),
+    Frontier(ByteClass),
     End,
 }
 
@@ -112,7 +112,7 @@ pub(super) struct Capture {
 /// A parsed pattern, with the captures of its last match.
 #[derive(Default)]
 pub(super) struct Matcher {
-    items: Vec<Item>,
+    items: Vec<PatternItem>,
     pub(super) captures: Vec<Capture>,
     /// Backtracking stack: the repeated items that could match another length, each with its
     /// matched range.
@@ -125,55 +125,59 @@ impl Matcher {
     pub(super) fn parse(mut rest: &[u8]) -> Result<Matcher, &'static str> {
         let mut matcher = Matcher::default();
         while let Some(first) = rest.split_off_first() {
-            if matcher.items.len() == ITEMS {
+            if matcher.items.len() == MAX_PATTERN_ITEMS {
                 return Err("pattern too complex");
             }
             let item = matcher.parse_item(*first, &mut rest)?;
             matcher.items.push(item);
         }
-        let is_whole = matcher.captures.iter().all(|capture| capture.is_closed);
-        if is_whole { Ok(matcher) } else { Err("unfinished capture") }
+        let are_closed = matcher.captures.iter().all(|capture| capture.is_closed);
+        if are_closed { Ok(matcher) } else { Err("unfinished capture") }
     }
 
-    fn parse_item(&mut self, first: u8, rest: &mut &[u8]) -> Result<Item, &'static str> {
+    fn parse_item(&mut self, first: u8, rest: &mut &[u8]) -> Result<PatternItem, &'static str> {
         let class = match first {
-            b'(' if self.captures.len() == CAPTURES => return Err("too many captures"),
+            b'(' if self.captures.len() == MAX_CAPTURES => return Err("too many captures"),
             b'(' => {
                 let is_position = skip(rest, b')');
                 self.captures.push(Capture { span: 0..0, is_position, is_closed: is_position });
-                return Ok(Item::Open(self.captures.len() - 1));
+                return Ok(PatternItem::Open(self.captures.len() - 1));
             }
             b')' => {
                 let open = self.captures.iter().rposition(|capture| !capture.is_closed);
                 let open = open.ok_or("invalid pattern capture")?;
                 self.captures[open].is_closed = true;
-                return Ok(Item::Close(open));
+                return Ok(PatternItem::Close(open));
             }
-            b'$' if rest.is_empty() => return Ok(Item::End),
+            b'$' if rest.is_empty() => return Ok(PatternItem::End),
             b'%' => match *rest.split_off_first().ok_or("malformed pattern (ends with '%')")? {
                 b'b' => {
                     let pair = rest.split_off(..2).ok_or("unbalanced pattern")?;
-                    return Ok(Item::Balanced(pair[0], pair[1]));
+                    return Ok(PatternItem::Balanced(pair[0], pair[1]));
                 }
-                b'f' if skip(rest, b'[') => return Class::parse_set(rest).map(Item::Frontier),
+                b'f' if skip(rest, b'[') => {
+                    return ByteClass::parse_set(rest).map(PatternItem::Frontier);
+                }
                 b'f' => return Err("missing '[' after '%f' in pattern"),
                 digit @ b'0'..=b'9' => {
                     let number = usize::from(digit.wrapping_sub(b'1'));
                     let closed = self.captures.get(number).filter(|capture| capture.is_closed);
-                    return closed.map(|_| Item::Again(number)).ok_or("invalid capture index");
+                    return closed
+                        .map(|_| PatternItem::Again(number))
+                        .ok_or("invalid capture index");
                 }
-                letter => Class::escaped(letter),
+                letter => ByteClass::escaped(letter),
             },
-            b'[' => Class::parse_set(rest)?,
-            b'.' => Class::default().complement(),
-            byte => Class::of([byte]),
+            b'[' => ByteClass::parse_set(rest)?,
+            b'.' => ByteClass::default().complement(),
+            byte => ByteClass::of([byte]),
         };
         Ok(match b"*+?-".iter().find(|sign| skip(rest, **sign)) {
-            Some(b'*') => Item::Longest { class, least: 0, most: usize::MAX },
-            Some(b'+') => Item::Longest { class, least: 1, most: usize::MAX },
-            Some(b'?') => Item::Longest { class, least: 0, most: 1 },
-            Some(_) => Item::Shortest(class),
-            None => Item::Longest { class, least: 1, most: 1 },
+            Some(b'*') => PatternItem::Longest { class, min: 0, max: usize::MAX },
+            Some(b'+') => PatternItem::Longest { class, min: 1, max: usize::MAX },
+            Some(b'?') => PatternItem::Longest { class, min: 0, max: 1 },
+            Some(_) => PatternItem::Shortest(class),
+            None => PatternItem::Longest { class, min: 1, max: 1 },
         })
     }
 
@@ -197,9 +201,9 @@ impl Matcher {
         let mut next = 0;
         while next < self.items.len() {
             self.work += 1;
-            if self.work >= WORK {
+            if self.work >= COMPARISONS_PER_CHECK {
                 self.work = 0;
-                limit::spend(WORK as u64 / 4)?;
+                limit::spend(COMPARISONS_PER_CHECK as u64 / 4)?;
             }
             let matched = self.match_item(next, text, at).map(|end| (next, end));
             // Captures need no undoing, because all items after a backtracking point are matched
@@ -217,24 +221,24 @@ impl Matcher {
     fn match_item(&mut self, item: usize, text: &[u8], at: usize) -> Option<usize> {
         let rest = &text[at..];
         match self.items[item] {
-            Item::Longest { class, least, most } => {
-                let taken = rest.iter().take(most).take_while(|byte| class.has(**byte)).count();
+            PatternItem::Longest { class, min, max } => {
+                let taken = rest.iter().take(max).take_while(|byte| class.has(**byte)).count();
                 self.work += taken;
-                if taken > least {
+                if taken > min {
                     self.choices.push((item, at..at + taken));
                 }
-                return (taken >= least).then_some(at + taken);
+                return (taken >= min).then_some(at + taken);
             }
-            Item::Shortest(_) => self.choices.push((item, at..at)),
-            Item::Open(capture) => self.captures[capture].span.start = at,
-            Item::Close(capture) => self.captures[capture].span.end = at,
-            Item::Again(capture) => {
+            PatternItem::Shortest(_) => self.choices.push((item, at..at)),
+            PatternItem::Open(capture) => self.captures[capture].span.start = at,
+            PatternItem::Close(capture) => self.captures[capture].span.end = at,
+            PatternItem::Again(capture) => {
                 let capture = self.captures.get(capture).filter(|capture| !capture.is_position)?;
                 let earlier = &text[capture.span.clone()];
                 self.work += earlier.len();
                 return rest.starts_with(earlier).then_some(at + earlier.len());
             }
-            Item::Balanced(open, close) => {
+            PatternItem::Balanced(open, close) => {
                 let mut depth = 1;
                 let last = rest.strip_prefix(&[open])?.iter().position(|byte| {
                     self.work += 1;
@@ -243,12 +247,12 @@ impl Matcher {
                 });
                 return Some(at + last? + 2);
             }
-            Item::Frontier(class) => {
+            PatternItem::Frontier(class) => {
                 // Both ends of the text count as a zero byte.
                 let has = |byte: Option<&u8>| class.has(byte.copied().unwrap_or(0));
                 return (!has(text[..at].last()) && has(rest.first())).then_some(at);
             }
-            Item::End => return rest.is_empty().then_some(at),
+            PatternItem::End => return rest.is_empty().then_some(at),
         }
         Some(at)
     }
@@ -259,8 +263,10 @@ impl Matcher {
         loop {
             let (item, taken) = self.choices.pop()?;
             let end = match self.items[item] {
-                Item::Longest { least, .. } if taken.len() > least => taken.end - 1,
-                Item::Shortest(class) if text.get(taken.end).is_some_and(|it| class.has(*it)) => {
+                PatternItem::Longest { min, .. } if taken.len() > min => taken.end - 1,
+                PatternItem::Shortest(class)
+                    if text.get(taken.end).is_some_and(|it| class.has(*it)) =>
+                {
                     taken.end + 1
                 }
                 _ => continue,

@@ -20,10 +20,10 @@ mod random;
 mod script;
 mod value;
 
-pub(crate) use compiler::Text;
-pub use conflict::decide;
+pub(crate) use compiler::ScriptText;
+pub use conflict::resolve_conflict;
 pub use engine::sha1_of;
-pub(crate) use engine::{Ask, Script};
+pub(crate) use engine::{CallKind, Script};
 pub use header::only_reads;
 pub use library::{Function as LibraryFunction, Library};
 pub use limit::Limits;

@@ -3,12 +3,12 @@
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 use rmp::{Marker, decode, encode};
 
-use super::{errors::misuse, limit::check_output, value::with_room_for};
+use super::{errors::misuse, limit::check_output, value::with_memory_for};
 
 /// Maximum nesting depth of tables. Deeper tables are packed as nil.
-const DEPTH: usize = 16;
+const MAX_MSGPACK_DEPTH: usize = 16;
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn msgpack_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cmsgpack")?;
     // Scripts may test for the version that Redis contains.
@@ -18,7 +18,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
             return Err(misuse(lua, "bad argument #0 to 'pack' (MessagePack pack needs input.)"));
         }
         let mut out = Vec::new();
-        values.iter().try_for_each(|value| write(value, &mut out, 0))?;
+        values.iter().try_for_each(|value| write_msgpack(value, &mut out, 0))?;
         lua.create_string(&out)
     })?;
     library.raw_set("pack", pack)?;
@@ -39,7 +39,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
+fn write_msgpack(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     check_output(out.len())?;
     // Writing to a vector cannot fail.
     match value {
@@ -57,7 +57,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
             drop(encode::write_str_len(out, text.as_bytes().len() as u32));
             out.extend_from_slice(&text.as_bytes());
         }
-        Value::Table(table) if depth < DEPTH => return write_table(table, out, depth),
+        Value::Table(table) if depth < MAX_MSGPACK_DEPTH => return write_table(table, out, depth),
         // As in Redis, functions and too deeply nested tables become nil.
         _ => drop(encode::write_nil(out)),
     }
@@ -72,7 +72,7 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
         super::limit::check()?;
         count += 1;
         match key.as_i64() {
-            Some(place) if place > 0 => last = last.max(place),
+            Some(index) if index > 0 => last = last.max(index),
             _ => is_array = false,
         }
         Ok(())
@@ -81,12 +81,13 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
     if is_array && last == count {
         // Writing to a vector cannot fail.
         drop(encode::write_array_len(out, count as u32));
-        return (1..=count).try_for_each(|place| write(&table.raw_get(place)?, out, depth + 1));
+        return (1..=count)
+            .try_for_each(|index| write_msgpack(&table.raw_get(index)?, out, depth + 1));
     }
     drop(encode::write_map_len(out, count as u32));
     table.for_each(|key: Value, value: Value| {
-        write(&key, out, depth + 1)?;
-        write(&value, out, depth + 1)
+        write_msgpack(&key, out, depth + 1)?;
+        write_msgpack(&value, out, depth + 1)
     })
 }
 
@@ -117,21 +118,21 @@ fn read_some(
     })?;
     let mut values = MultiValue::new();
     // MessagePack is denser than other inputs: a single byte can be a table.
-    with_room_for(lua, 2 * rest.len(), || {
+    with_memory_for(lua, 2 * rest.len(), || {
         while !rest.is_empty() && values.len() < limit {
-            values.push_back(read(lua, &mut rest, 0)?);
+            values.push_back(read_msgpack(lua, &mut rest, 0)?);
         }
         Ok(())
     })?;
     Ok((text.len() - rest.len(), values))
 }
 
-fn read(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
+fn read_msgpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
     super::limit::check()?;
     let missing = || misuse(lua, "Missing bytes in input.");
     let bad = || misuse(lua, "Bad data format in input.");
     let marker = Marker::from_u8(*rest.first().ok_or_else(missing)?);
-    if depth > 2 * DEPTH {
+    if depth > 2 * MAX_MSGPACK_DEPTH {
         return Err(bad());
     }
     let string = |rest: &mut &[u8], length: u32| {
@@ -160,16 +161,16 @@ fn read(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value> {
         }
         Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
             let table = lua.create_table()?;
-            for place in 1..=decode::read_array_len(rest).map_err(|_| missing())? {
-                table.raw_set(place, read(lua, rest, depth + 1)?)?;
+            for index in 1..=decode::read_array_len(rest).map_err(|_| missing())? {
+                table.raw_set(index, read_msgpack(lua, rest, depth + 1)?)?;
             }
             Ok(Value::Table(table))
         }
         Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
             let table = lua.create_table()?;
             for _ in 0..decode::read_map_len(rest).map_err(|_| missing())? {
-                let key = read(lua, rest, depth + 1)?;
-                table.raw_set(key, read(lua, rest, depth + 1)?)?;
+                let key = read_msgpack(lua, rest, depth + 1)?;
+                table.raw_set(key, read_msgpack(lua, rest, depth + 1)?)?;
             }
             Ok(Value::Table(table))
         }

@@ -5,13 +5,13 @@ use mlua::{Lua, LuaString, MultiValue, Table, Value};
 use super::{errors::misuse, limit::check_output};
 
 /// Greatest size of an integer in bytes.
-const INTEGER_LIMIT: usize = 32;
+const MAX_INTEGER_BYTES: usize = 32;
 /// Alignment that `!` asks for without a number.
-const ALIGNMENT: usize = 8;
+const DEFAULT_ALIGNMENT: usize = 8;
 
 /// Item of a format.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FormatItem {
     Signed,
     Unsigned,
     Float,
@@ -25,7 +25,7 @@ enum Kind {
 }
 
 /// The items of a format, with their sizes.
-struct Format<'a> {
+struct StructFormat<'a> {
     lua: &'a Lua,
     /// Name of the function, for errors.
     caller: &'static str,
@@ -34,39 +34,41 @@ struct Format<'a> {
     alignment: usize,
 }
 
-impl<'a> Format<'a> {
-    fn new(lua: &'a Lua, caller: &'static str, rest: &'a [u8]) -> Format<'a> {
-        Format { lua, caller, rest, is_big_endian: cfg!(target_endian = "big"), alignment: 1 }
+impl<'a> StructFormat<'a> {
+    fn new(lua: &'a Lua, caller: &'static str, rest: &'a [u8]) -> StructFormat<'a> {
+        StructFormat { lua, caller, rest, is_big_endian: cfg!(target_endian = "big"), alignment: 1 }
     }
 
     /// Returns the next item, its size, and the padding that aligns it at `position`.
-    fn next(&mut self, position: usize) -> mlua::Result<Option<(Kind, usize, usize)>> {
+    fn next(&mut self, position: usize) -> mlua::Result<Option<(FormatItem, usize, usize)>> {
         while let Some((option, rest)) = self.rest.split_first() {
             super::limit::check()?;
             self.rest = rest;
             let (kind, size) = match option {
-                b'b' => (Kind::Signed, 1),
-                b'B' => (Kind::Unsigned, 1),
-                b'h' => (Kind::Signed, 2),
-                b'H' => (Kind::Unsigned, 2),
+                b'b' => (FormatItem::Signed, 1),
+                b'B' => (FormatItem::Unsigned, 1),
+                b'h' => (FormatItem::Signed, 2),
+                b'H' => (FormatItem::Unsigned, 2),
                 // In C these are `long` and `size_t`, with the sizes that they have on 64-bit
                 // systems.
-                b'l' => (Kind::Signed, 8),
-                b'L' | b'T' => (Kind::Unsigned, 8),
-                b'i' => (Kind::Signed, self.integer_size()?),
-                b'I' => (Kind::Unsigned, self.integer_size()?),
-                b'f' => (Kind::Float, 4),
-                b'd' => (Kind::Float, 8),
-                b'x' => (Kind::Padding, 1),
-                b'c' => (Kind::Bytes, self.number()?.unwrap_or(1)),
-                b's' => (Kind::Text, 0),
+                b'l' => (FormatItem::Signed, 8),
+                b'L' | b'T' => (FormatItem::Unsigned, 8),
+                b'i' => (FormatItem::Signed, self.integer_size()?),
+                b'I' => (FormatItem::Unsigned, self.integer_size()?),
+                b'f' => (FormatItem::Float, 4),
+                b'd' => (FormatItem::Float, 8),
+                b'x' => (FormatItem::Padding, 1),
+                b'c' => (FormatItem::Bytes, self.number()?.unwrap_or(1)),
+                b's' => (FormatItem::Text, 0),
                 _ => {
                     self.set(*option)?;
                     continue;
                 }
             };
             let alignment = match kind {
-                Kind::Signed | Kind::Unsigned | Kind::Float => size.clamp(1, self.alignment),
+                FormatItem::Signed | FormatItem::Unsigned | FormatItem::Float => {
+                    size.clamp(1, self.alignment)
+                }
                 _ => 1,
             };
             return Ok(Some((kind, size, position.next_multiple_of(alignment) - position)));
@@ -81,7 +83,7 @@ impl<'a> Format<'a> {
             // Spaces may stand between the options.
             b' ' => {}
             b'!' => {
-                self.alignment = self.number()?.unwrap_or(ALIGNMENT);
+                self.alignment = self.number()?.unwrap_or(DEFAULT_ALIGNMENT);
                 if !self.alignment.is_power_of_two() {
                     return Err(misuse(self.lua, "alignment is not a power of 2"));
                 }
@@ -111,15 +113,15 @@ impl<'a> Format<'a> {
 
     fn integer_size(&mut self) -> mlua::Result<usize> {
         let size = self.number()?.unwrap_or(4);
-        if size > INTEGER_LIMIT {
-            let text = format!("integral size {size} is larger than limit of {INTEGER_LIMIT}");
+        if size > MAX_INTEGER_BYTES {
+            let text = format!("integral size {size} is larger than limit of {MAX_INTEGER_BYTES}");
             return Err(misuse(self.lua, text));
         }
         Ok(size)
     }
 
-    fn refuse(&self, place: usize, why: &str) -> mlua::Error {
-        misuse(self.lua, format!("bad argument #{place} to '{}' ({why})", self.caller))
+    fn refuse(&self, arg_number: usize, why: &str) -> mlua::Error {
+        misuse(self.lua, format!("bad argument #{arg_number} to '{}' ({why})", self.caller))
     }
 
     /// Converts between little-endian order and the format's byte order.
@@ -130,55 +132,58 @@ impl<'a> Format<'a> {
     }
 }
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn struct_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    library.raw_set("pack", lua.create_function(pack)?)?;
-    library.raw_set("unpack", lua.create_function(unpack)?)?;
-    library.raw_set("size", lua.create_function(size)?)?;
+    library.raw_set("pack", lua.create_function(struct_pack)?)?;
+    library.raw_set("unpack", lua.create_function(struct_unpack)?)?;
+    library.raw_set("size", lua.create_function(struct_size)?)?;
     Ok(library)
 }
 
-fn pack(lua: &Lua, (format, mut values): (LuaString, MultiValue)) -> mlua::Result<LuaString> {
+fn struct_pack(
+    lua: &Lua,
+    (format, mut values): (LuaString, MultiValue),
+) -> mlua::Result<LuaString> {
     let format = format.as_bytes();
-    let mut format = Format::new(lua, "pack", &format);
+    let mut format = StructFormat::new(lua, "pack", &format);
     let mut out = Vec::new();
-    let mut place = 1;
+    let mut arg_number = 1;
     while let Some((kind, size, padding)) = format.next(out.len())? {
         check_output(out.len() + padding)?;
         out.resize(out.len() + padding, 0);
-        if kind == Kind::Padding {
+        if kind == FormatItem::Padding {
             out.push(0);
             continue;
         }
-        place += 1;
+        arg_number += 1;
         let value = values.pop_front().unwrap_or_default();
         let got = value.type_name();
-        if matches!(kind, Kind::Bytes | Kind::Text) {
+        if matches!(kind, FormatItem::Bytes | FormatItem::Text) {
             let text = lua.coerce_string(value)?;
-            let text =
-                text.ok_or_else(|| format.refuse(place, &format!("string expected, got {got}")))?;
+            let text = text
+                .ok_or_else(|| format.refuse(arg_number, &format!("string expected, got {got}")))?;
             let text = text.as_bytes();
             match (kind, size) {
-                (Kind::Text, _) => out.extend_from_slice(&[&text[..], &[0]].concat()),
+                (FormatItem::Text, _) => out.extend_from_slice(&[&text[..], &[0]].concat()),
                 (_, 0) => out.extend_from_slice(&text),
                 _ => match text.get(..size) {
                     Some(start) => out.extend_from_slice(start),
-                    None => return Err(format.refuse(place, "string too short")),
+                    None => return Err(format.refuse(arg_number, "string too short")),
                 },
             }
             continue;
         }
         let number = lua.coerce_number(value)?;
-        let number =
-            number.ok_or_else(|| format.refuse(place, &format!("number expected, got {got}")))?;
+        let number = number
+            .ok_or_else(|| format.refuse(arg_number, &format!("number expected, got {got}")))?;
         let mut bytes = match (kind, size) {
-            (Kind::Float, 4) => (number as f32).to_le_bytes().to_vec(),
-            (Kind::Float, _) => number.to_le_bytes().to_vec(),
+            (FormatItem::Float, 4) => (number as f32).to_le_bytes().to_vec(),
+            (FormatItem::Float, _) => number.to_le_bytes().to_vec(),
             // Cast a negative number through `i64`, because a cast to `u64` would saturate at 0.
             _ if number < 0.0 => (number as i64).to_le_bytes().to_vec(),
             _ => (number as u64).to_le_bytes().to_vec(),
         };
-        if kind != Kind::Float {
+        if kind != FormatItem::Float {
             bytes.resize(size, if number < 0.0 { 255 } else { 0 });
         }
         format.order(&mut bytes);
@@ -189,22 +194,22 @@ fn pack(lua: &Lua, (format, mut values): (LuaString, MultiValue)) -> mlua::Resul
 
 type Unpack = (LuaString, LuaString, Option<usize>);
 
-fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> {
+fn struct_unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> {
     let format = format.as_bytes();
-    let mut format = Format::new(lua, "unpack", &format);
+    let mut format = StructFormat::new(lua, "unpack", &format);
     let data = data.as_bytes();
     let mut values = MultiValue::new();
     let first = start.unwrap_or(1).checked_sub(1);
     let mut position = first.ok_or_else(|| format.refuse(3, "offset must be 1 or greater"))?;
     while let Some((kind, mut size, padding)) = format.next(position)? {
         position += padding;
-        if kind == Kind::Bytes && size == 0 {
+        if kind == FormatItem::Bytes && size == 0 {
             // With `c0`, the preceding number is the string's length and not a result.
             let length = values.pop_back().and_then(|length| lua.convert(length).ok());
             size = length.ok_or_else(|| misuse(lua, "format 'c0' needs a previous size"))?;
         }
         let rest = data.get(position..).unwrap_or_default();
-        if kind == Kind::Text {
+        if kind == FormatItem::Text {
             let end = rest.iter().position(|byte| *byte == 0);
             size = end.ok_or_else(|| misuse(lua, "unfinished string in data"))?;
         }
@@ -213,13 +218,13 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
         };
         position += size;
         match kind {
-            Kind::Padding => {}
-            Kind::Bytes => values.push_back(Value::String(lua.create_string(bytes)?)),
-            Kind::Text => {
+            FormatItem::Padding => {}
+            FormatItem::Bytes => values.push_back(Value::String(lua.create_string(bytes)?)),
+            FormatItem::Text => {
                 position += 1;
                 values.push_back(Value::String(lua.create_string(bytes)?));
             }
-            Kind::Signed | Kind::Unsigned | Kind::Float => {
+            FormatItem::Signed | FormatItem::Unsigned | FormatItem::Float => {
                 let mut bytes = bytes.to_vec();
                 format.order(&mut bytes);
                 values.push_back(Value::Number(number_of(kind, &bytes)));
@@ -232,30 +237,31 @@ fn unpack(lua: &Lua, (format, data, start): Unpack) -> mlua::Result<MultiValue> 
 }
 
 /// Decodes a number from its little-endian bytes.
-fn number_of(kind: Kind, bytes: &[u8]) -> f64 {
-    let is_negative = kind == Kind::Signed && bytes.last().is_some_and(|highest| *highest > 127);
+fn number_of(kind: FormatItem, bytes: &[u8]) -> f64 {
+    let is_negative =
+        kind == FormatItem::Signed && bytes.last().is_some_and(|highest| *highest > 127);
     let mut eight = [if is_negative { 255 } else { 0 }; 8];
     // Integers of more than eight bytes are truncated, because no Lua number could hold them.
     let count = bytes.len().min(8);
     eight[..count].copy_from_slice(&bytes[..count]);
     match (kind, bytes) {
-        (Kind::Float, [a, b, c, d]) => f32::from_le_bytes([*a, *b, *c, *d]).into(),
-        (Kind::Float, _) => f64::from_le_bytes(eight),
-        (Kind::Signed, _) => i64::from_le_bytes(eight) as f64,
+        (FormatItem::Float, [a, b, c, d]) => f32::from_le_bytes([*a, *b, *c, *d]).into(),
+        (FormatItem::Float, _) => f64::from_le_bytes(eight),
+        (FormatItem::Signed, _) => i64::from_le_bytes(eight) as f64,
         _ => u64::from_le_bytes(eight) as f64,
     }
 }
 
-fn size(lua: &Lua, format: LuaString) -> mlua::Result<usize> {
+fn struct_size(lua: &Lua, format: LuaString) -> mlua::Result<usize> {
     let format = format.as_bytes();
-    let mut format = Format::new(lua, "size", &format);
+    let mut format = StructFormat::new(lua, "size", &format);
     let mut total = 0;
     while let Some((kind, size, padding)) = format.next(total)? {
-        if kind == Kind::Text {
+        if kind == FormatItem::Text {
             return Err(format.refuse(1, "variable-size format in 'struct.size'"));
         }
         // `c0` takes its length from the value before it.
-        if kind == Kind::Bytes && size == 0 {
+        if kind == FormatItem::Bytes && size == 0 {
             return Err(format.refuse(1, "variable-length format in 'struct.size'"));
         }
         total += padding + size;

@@ -42,35 +42,45 @@ impl Search {
         self.matcher.find(&text, starts)
     }
 
-    /// Returns one capture of the match `whole`. If the pattern has no captures, the whole match
+    /// Returns one capture of the match `matched_range`. If the pattern has no captures, the whole match
     /// counts as the first.
-    fn capture(&self, lua: &Lua, number: usize, whole: &Range<usize>) -> mlua::Result<Value> {
+    fn capture(
+        &self,
+        lua: &Lua,
+        number: usize,
+        matched_range: &Range<usize>,
+    ) -> mlua::Result<Value> {
         let span = match self.matcher.captures.get(number) {
             Some(it) if it.is_position => return Ok(Value::Integer(it.span.start as i64 + 1)),
             Some(capture) => &capture.span,
-            None if number == 0 => whole,
+            None if number == 0 => matched_range,
             None => return Err(misuse(lua, "invalid capture index")),
         };
         lua.create_string(&self.text.as_bytes()[span.clone()]).map(Value::String)
     }
 
-    fn captures(&self, lua: &Lua, least: usize, whole: &Range<usize>) -> mlua::Result<MultiValue> {
-        let count = self.matcher.captures.len().max(least);
-        (0..count).map(|number| self.capture(lua, number, whole)).collect()
+    fn captures(
+        &self,
+        lua: &Lua,
+        min: usize,
+        matched_range: &Range<usize>,
+    ) -> mlua::Result<MultiValue> {
+        let count = self.matcher.captures.len().max(min);
+        (0..count).map(|number| self.capture(lua, number, matched_range)).collect()
     }
 
-    /// Appends the replacement of the match `whole` to `out`.
+    /// Appends the replacement of the match `matched_range` to `out`.
     fn replace(
         &self,
         lua: &Lua,
         by: &Value,
-        whole: &Range<usize>,
+        matched_range: &Range<usize>,
         out: &mut Vec<u8>,
     ) -> mlua::Result<()> {
-        let matched = &self.text.as_bytes()[whole.clone()];
+        let matched = &self.text.as_bytes()[matched_range.clone()];
         let value = match by {
-            Value::Function(function) => function.call(self.captures(lua, 1, whole)?)?,
-            Value::Table(table) => table.get(self.capture(lua, 0, whole)?)?,
+            Value::Function(function) => function.call(self.captures(lua, 1, matched_range)?)?,
+            Value::Table(table) => table.get(self.capture(lua, 0, matched_range)?)?,
             template => {
                 let template = string(lua, template.clone(), 3, "gsub")?.as_bytes();
                 limit::take(template.len())?;
@@ -80,7 +90,8 @@ impl Search {
                         None => out.push(byte),
                         Some(b'0') => append(out, matched)?,
                         Some(digit @ b'1'..=b'9') => {
-                            let capture = self.capture(lua, usize::from(digit - b'1'), whole)?;
+                            let capture =
+                                self.capture(lua, usize::from(digit - b'1'), matched_range)?;
                             append(out, &string(lua, capture, 3, "gsub")?.as_bytes())?;
                         }
                         Some(escaped) => out.push(escaped),
@@ -104,10 +115,10 @@ fn append(out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Converts the argument number `place` of the function `name` to a string.
-fn string(lua: &Lua, value: Value, place: usize, name: &str) -> mlua::Result<LuaString> {
+/// Converts the argument number `arg_number` of the function `name` to a string.
+fn string(lua: &Lua, value: Value, arg_number: usize, name: &str) -> mlua::Result<LuaString> {
     let kind = value.type_name();
-    let text = || format!("bad argument #{place} to '{name}' (string expected, got {kind})");
+    let text = || format!("bad argument #{arg_number} to '{name}' (string expected, got {kind})");
     lua.coerce_string(value)?.ok_or_else(|| misuse(lua, text()))
 }
 
@@ -158,25 +169,25 @@ fn next_match(lua: &Lua, arguments: Arguments<usize, ()>) -> mlua::Result<MultiV
 
 /// Maximum size of a partial `gsub` result outside Lua's accounted memory. A replacement function
 /// can call `gsub` again, so many results may grow at once.
-const PIECE: usize = 64 * 1024;
+const MAX_GSUB_CHUNK_BYTES: usize = 64 * 1024;
 
 fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(LuaString, usize)> {
-    let (text, pattern, by, most) = arguments;
+    let (text, pattern, by, max) = arguments;
     let text = string(lua, text, 1, "gsub")?;
     let bytes = text.as_bytes();
     let mut search = Search::new(lua, text, &string(lua, pattern, 2, "gsub")?.as_bytes())?;
     let possible = if search.is_anchored { 1 } else { usize::MAX };
-    let most = most.map_or(possible, |most| possible.min(most as usize));
+    let max = max.map_or(possible, |max| possible.min(max as usize));
     let mut pieces: Option<Table> = None;
     let mut out = Vec::new();
     let mut count = 0;
     let mut copied = 0;
     let mut from = 0;
-    while count < most
+    while count < max
         && let Some(found) = search.find_from(from)?
     {
         append(&mut out, &bytes[copied..found.start])?;
-        if out.len() > PIECE {
+        if out.len() > MAX_GSUB_CHUNK_BYTES {
             let list = pieces.take().map_or_else(|| lua.create_table(), Ok)?;
             list.raw_push(lua.create_string(std::mem::take(&mut out))?)?;
             pieces = Some(list);
@@ -187,13 +198,13 @@ fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(Lu
         // An empty match must not be found again.
         from = found.end.max(found.start + 1);
     }
-    let mut whole = Vec::new();
+    let mut result = Vec::new();
     for piece in pieces.iter().flat_map(Table::sequence_values::<LuaString>) {
-        append(&mut whole, &piece?.as_bytes())?;
+        append(&mut result, &piece?.as_bytes())?;
     }
-    append(&mut whole, &out)?;
-    append(&mut whole, &bytes[copied..])?;
-    Ok((lua.create_string(whole)?, count))
+    append(&mut result, &out)?;
+    append(&mut result, &bytes[copied..])?;
+    Ok((lua.create_string(result)?, count))
 }
 
 #[cfg(test)]

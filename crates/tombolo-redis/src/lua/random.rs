@@ -25,13 +25,13 @@ impl Random {
     pub(super) fn install(&self, lua: &Lua, library: &Table) -> mlua::Result<()> {
         let random = self.clone();
         let draw = move |lua: &Lua, ends: (Option<f64>, Option<f64>)| {
-            let (low, high, place) = match ends {
+            let (low, high, arg_number) = match ends {
                 (None, _) => return Ok(random.next()),
                 (Some(high), None) => (1.0, high.trunc(), 1),
                 (Some(low), Some(high)) => (low.trunc(), high.trunc(), 2),
             };
             if low > high {
-                let text = format!("bad argument #{place} to 'random' (interval is empty)");
+                let text = format!("bad argument #{arg_number} to 'random' (interval is empty)");
                 return Err(misuse(lua, text));
             }
             Ok((random.next() * (high - low + 1.0)).floor() + low)

@@ -5,7 +5,7 @@
 //! two costs that `mlua` adds are avoided:
 //!
 //! - While Lua's memory has a limit, `mlua` creates each value in a protected call, at five times
-//!   the cost. [`with_room_for`] lifts the limit for values that surely fit.
+//!   the cost. [`with_memory_for`] lifts the limit for values that surely fit.
 //! - A lookup by a Rust string first creates a Lua string. [`TypeFields`] creates the names once.
 
 use mlua::{Error, Lua, LuaString, Table, Value};
@@ -14,14 +14,14 @@ use super::limit;
 use crate::protocol::{Protocol, Reply, parse_i64};
 
 /// Maximum nesting depth of a script's reply. A table can contain itself.
-const DEPTH: usize = 256;
+const MAX_REPLY_DEPTH: usize = 256;
 
 /// Maximum number of bytes that Lua allocates for one byte of a request, a reply or a JSON text.
 const MAX_GROWTH: usize = 64;
 
 /// Calls `convert`, which creates Lua values from an input of `bytes` bytes, and runs no Lua code.
 /// Lua's memory limit is lifted meanwhile, unless those values could exceed the limit.
-pub(super) fn with_room_for<R>(
+pub(super) fn with_memory_for<R>(
     lua: &Lua,
     bytes: usize,
     convert: impl FnOnce() -> mlua::Result<R>,
@@ -48,7 +48,7 @@ pub(super) fn from_reply(lua: &Lua, mut reply: &[u8]) -> mlua::Result<Value> {
         [b':', digits @ .., b'\r', b'\n'] => {
             Ok(Value::Integer(parse_i64(digits).unwrap_or_default()))
         }
-        _ => with_room_for(lua, reply.len(), || take_value(lua, &mut reply)),
+        _ => with_memory_for(lua, reply.len(), || take_value(lua, &mut reply)),
     }
 }
 
@@ -68,10 +68,10 @@ fn take_value(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'$', Some(length)) => Ok(Value::String(lua.create_string(take(rest, length))?)),
         (b'*', Some(count)) => {
             let items = lua.create_table_with_capacity(count, 0)?;
-            for place in 1..=count {
+            for index in 1..=count {
                 // Strings that were made to collide take quadratic time.
                 limit::check()?;
-                items.raw_set(place, take_value(lua, rest)?)?;
+                items.raw_set(index, take_value(lua, rest)?)?;
             }
             Ok(Value::Table(items))
         }
@@ -161,7 +161,7 @@ pub(super) struct ReplyWriter<'a> {
 impl ReplyWriter<'_> {
     /// Writes a value that is nested in `depth` tables.
     pub(super) fn write(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        if depth > DEPTH {
+        if depth > MAX_REPLY_DEPTH {
             return Err(Error::runtime("reached lua stack limit"));
         }
         let text = value.as_string().map(LuaString::as_bytes);
@@ -275,7 +275,7 @@ mod tests {
         // A map whose keys and values are empty arrays.
         let map = [&[0xde, 0x10, 0x01][..], &vec![0x90; 2 * items]].concat();
         check_limit_holds(&map, |lua, map| {
-            msgpack::library(lua)?.get::<Function>("unpack")?.call(LuaString::wrap(map))
+            msgpack::msgpack_library(lua)?.get::<Function>("unpack")?.call(LuaString::wrap(map))
         });
     }
 }

@@ -22,12 +22,12 @@ impl Span {
     }
 }
 
-/// Returns true if `word` is `keyword`, in any case.
+/// Returns true if `arg` is `keyword`, in any case.
 // The comparison of the standard library is made for long texts, and takes several times as long.
 #[inline(always)]
-pub(crate) fn is_keyword(word: &[u8], keyword: &str) -> bool {
+pub(crate) fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     let keyword = keyword.as_bytes();
-    word.len() == keyword.len() && word.iter().zip(keyword).all(|(a, b)| a.eq_ignore_ascii_case(b))
+    arg.len() == keyword.len() && arg.iter().zip(keyword).all(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
 /// The words of a command, beginning with its name. They borrow the read buffer.
@@ -78,7 +78,7 @@ impl<'a> Args<'a> {
     /// True if a word from `index` on is `option`, in any case.
     #[inline]
     pub fn has_option(self, index: usize, option: &str) -> bool {
-        self.from(index).any(|word| is_keyword(word, option))
+        self.from(index).any(|arg| is_keyword(arg, option))
     }
 
     /// The command that begins with the word at `index`, which must exist.
@@ -102,9 +102,9 @@ pub struct Command {
 
 impl Command {
     /// Appends a word.
-    pub fn push(&mut self, word: &[u8]) {
-        self.spans.push(Span::new(self.bytes.len(), word.len()));
-        self.bytes.extend_from_slice(word);
+    pub fn push(&mut self, arg: &[u8]) {
+        self.spans.push(Span::new(self.bytes.len(), arg.len()));
+        self.bytes.extend_from_slice(arg);
     }
 
     /// Removes all words.
@@ -125,9 +125,9 @@ impl Command {
 }
 
 impl<'a> FromIterator<&'a [u8]> for Command {
-    fn from_iter<I: IntoIterator<Item = &'a [u8]>>(words: I) -> Command {
+    fn from_iter<I: IntoIterator<Item = &'a [u8]>>(args: I) -> Command {
         let mut command = Command::default();
-        words.into_iter().for_each(|word| command.push(word));
+        args.into_iter().for_each(|arg| command.push(arg));
         command
     }
 }

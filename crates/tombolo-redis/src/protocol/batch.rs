@@ -12,7 +12,7 @@
 
 use super::args::{Args, Span};
 use super::inline;
-use super::parser::whole_array;
+use super::parser::complete_array;
 
 /// Maximum number of commands in a batch. The records of 32 lookups fit into the first-level cache.
 pub const MAX_BATCH_COMMANDS: usize = 32;
@@ -59,7 +59,7 @@ impl RequestBatch {
             let is_inline = input[start] != b'*';
             let end = match is_inline {
                 true => self.inline_command(input, start),
-                false => whole_array(input, start, &mut self.spans),
+                false => complete_array(input, start, &mut self.spans),
             };
             let end_span = self.spans.len();
             let Some(end) = end.filter(|_| end_span > first_span) else { return };
@@ -84,7 +84,7 @@ impl RequestBatch {
         let length = input[start..].iter().position(|byte| *byte == b'\n')?;
         let line = &input[start..start + length];
         let line = line.strip_suffix(b"\r").unwrap_or(line);
-        let is_valid = inline::split(line, &mut self.inline_arguments, &mut self.spans);
+        let is_valid = inline::split_line(line, &mut self.inline_arguments, &mut self.spans);
         is_valid.then_some(start + length + 1)
     }
 }
@@ -154,7 +154,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{MAX_BATCH_BYTES, MAX_BATCH_COMMANDS, RequestBatch};
-    use crate::protocol::{Advance, Limits, Outcome, Parser};
+    use crate::protocol::{Limits, ParseOutcome, ParseStep, Parser};
 
     const LIMITS: Limits = Limits { bulk: 1 << 20, argument: 1 << 20, command: 1 << 20 };
     const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n";
@@ -167,7 +167,8 @@ mod tests {
         let count = requests.len();
         let mut start = 0;
         while let Some(args) = requests.next() {
-            let expected = Advance { used: requests.used() - start, outcome: Outcome::Command };
+            let expected =
+                ParseStep { used: requests.used() - start, outcome: ParseOutcome::Command };
             assert_eq!(parser.advance(&input[start..], true), Ok(expected));
             assert!(args.from(0).eq(parser.args(&input[start..]).from(0)));
             start = requests.used();
@@ -201,7 +202,7 @@ mod tests {
     fn no_batch_begins_inside_a_command() {
         let mut parser = Parser::new(Limits { argument: 100, ..LIMITS });
         let skipped = parser.advance(b"*2\r\n$3\r\nGET\r\n$101\r\n", true).unwrap();
-        assert!(skipped.used > 0 && skipped.outcome == Outcome::Incomplete);
+        assert!(skipped.used > 0 && skipped.outcome == ParseOutcome::Incomplete);
         // These bytes are a part of the argument that is being skipped.
         assert_eq!(parser.parse_batch(GET, &mut RequestBatch::default()).len(), 0);
     }

@@ -2,7 +2,7 @@
 
 use super::{
     args::Args,
-    parser::{Advance, Limits, Outcome, Parser},
+    parser::{Limits, ParseOutcome, ParseStep, Parser},
     reply::Reply,
 };
 
@@ -15,10 +15,10 @@ pub struct Commands {
 
 impl Commands {
     /// Adds a command.
-    pub fn push<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) {
-        let words = words.into_iter();
-        self.encoded.array(words.clone().count());
-        words.for_each(|word| self.encoded.bulk(word));
+    pub fn push<'a>(&mut self, args: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) {
+        let args = args.into_iter();
+        self.encoded.array(args.clone().count());
+        args.for_each(|arg| self.encoded.bulk(arg));
         self.count += 1;
     }
 
@@ -43,18 +43,18 @@ impl Commands {
     }
 }
 
-/// Calls `see` with each command in `bytes`, until it returns an error.
+/// Calls `visit` with each command in `bytes`, until it returns an error.
 pub fn each_command<E>(
     mut bytes: &[u8],
-    mut see: impl FnMut(Args<'_>) -> Result<(), E>,
+    mut visit: impl FnMut(Args<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let limits = Limits { bulk: usize::MAX, argument: usize::MAX, command: usize::MAX };
     let mut parser = Parser::new(limits);
-    while let Ok(Advance { used, outcome }) = parser.advance(bytes, true) {
+    while let Ok(ParseStep { used, outcome }) = parser.advance(bytes, true) {
         match outcome {
-            Outcome::Command => see(parser.args(bytes))?,
-            Outcome::Empty => {}
-            Outcome::Incomplete | Outcome::Oversize { .. } => break,
+            ParseOutcome::Command => visit(parser.args(bytes))?,
+            ParseOutcome::Empty => {}
+            ParseOutcome::Incomplete | ParseOutcome::Oversize { .. } => break,
         }
         bytes = &bytes[used..];
     }

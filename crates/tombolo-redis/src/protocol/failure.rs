@@ -31,7 +31,7 @@ pub enum Failure {
         "ERR Can't execute '{0}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
          allowed in this context"
     )]
-    Listening(&'static str),
+    Subscribed(&'static str),
     #[error("LOADING Tombolo is joining its cluster or loading the table; try again shortly")]
     Loading,
     #[error("ERR a value of {size} bytes is over the limit of {limit} bytes; nothing was written")]
@@ -61,10 +61,10 @@ pub enum Failure {
     /// The command has used up a fixed allowance of work. Run it again with a proportional one, on
     /// a thread that may block. No client gets this error.
     #[error("ERR the command takes too long for the thread that serves clients")]
-    Long,
+    NeedsLongRun,
     /// Other clients go first. Run the command again in a moment. No client gets this error.
     #[error("TRYAGAIN other clients are ahead in the wait queue of this key; try again")]
-    Behind,
+    WaitersAhead,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
     Paused,
     #[error("ERR this node has stopped and accepts no more writes; connect to another node")]
@@ -76,7 +76,7 @@ pub enum Failure {
         "ERR a transaction can use only one database; SELECT {0} before MULTI, or call the script \
          outside of the transaction"
     )]
-    Elsewhere(u8),
+    OtherDatabase(u8),
     #[error(
         "ERR a transaction or script can use only one database; use a separate one for each \
          database"
@@ -90,28 +90,28 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// A syntax error at `word`: an unknown option, or one without its value. `known` lists the
+    /// A syntax error at `arg`: an unknown option, or one without its value. `known` lists the
     /// options.
-    pub fn option(word: &[u8], known: &str) -> Failure {
-        let word = quoted(word, 128);
-        Failure::Other(format!("ERR syntax error at '{word}': expected {known}"))
+    pub fn option(arg: &[u8], known: &str) -> Failure {
+        let arg = quoted(arg, 128);
+        Failure::Other(format!("ERR syntax error at '{arg}': expected {known}"))
     }
 
     /// Returns true if no further command of the same script or transaction may run.
     pub(crate) fn ends_call(&self) -> bool {
         matches!(
             self,
-            Failure::Elsewhere(_)
-                | Failure::Long
-                | Failure::Behind
+            Failure::OtherDatabase(_)
+                | Failure::NeedsLongRun
+                | Failure::WaitersAhead
                 | Failure::TooMuchWork
                 | Failure::OverBudget
         )
     }
 
     /// Returns true if a short run was undone, and the command has to begin again as a long one.
-    pub fn asks_for_long_run(&self) -> bool {
-        matches!(self, Failure::Elsewhere(_) | Failure::Long)
+    pub fn needs_long_run(&self) -> bool {
+        matches!(self, Failure::OtherDatabase(_) | Failure::NeedsLongRun)
     }
 
     /// An error with this text, which begins with its code.
@@ -157,6 +157,6 @@ pub fn quoted(bytes: &[u8], limit: usize) -> String {
 
 /// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing
 /// off: the rights were checked for the whole word.
-pub fn whole_name(word: &[u8]) -> String {
-    String::from_utf8_lossy(word).into_owned()
+pub fn name_from_arg(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg).into_owned()
 }

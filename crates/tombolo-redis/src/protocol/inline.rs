@@ -2,10 +2,10 @@
 
 use super::args::Span;
 
-/// Splits a line into words. Appends the words, with quotes and escapes resolved, to `words`, and
+/// Splits a line into words. Appends the words, with quotes and escapes resolved, to `out`, and
 /// the position of each to `spans`. Returns false if a quote is not closed, or if a closing quote
 /// is not followed by a space.
-pub fn split(line: &[u8], words: &mut Vec<u8>, spans: &mut Vec<Span>) -> bool {
+pub fn split_line(line: &[u8], out: &mut Vec<u8>, spans: &mut Vec<Span>) -> bool {
     let mut rest = line;
     loop {
         while let [first, tail @ ..] = rest
@@ -17,33 +17,33 @@ pub fn split(line: &[u8], words: &mut Vec<u8>, spans: &mut Vec<Span>) -> bool {
             return true;
         }
         // The word is copied, because its quotes and escapes are resolved.
-        let start = words.len();
-        match word(rest, words) {
+        let start = out.len();
+        match word(rest, out) {
             Some(tail) => rest = tail,
             None => return false,
         }
-        spans.push(Span::new(start, words.len() - start));
+        spans.push(Span::new(start, out.len() - start));
     }
 }
 
 /// Splits a line into words. Returns `None` if the quotes are wrong.
-pub fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub fn split_inline(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut bytes = Vec::new();
     let mut spans = Vec::new();
-    split(line, &mut bytes, &mut spans)
+    split_line(line, &mut bytes, &mut spans)
         .then(|| spans.iter().map(|span| span.of(&bytes).to_vec()).collect())
 }
 
 /// Parses one word and returns the rest of the line. A quote may begin inside a word, but its end
 /// is the end of the word.
-fn word<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn word<'a>(mut rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         match *rest {
             [] => return Some(rest),
             [byte, ..] if is_space(byte) || byte == 0 => return Some(&rest[1..]),
-            [quote @ (b'"' | b'\''), ref tail @ ..] => return quoted(quote, tail, words),
+            [quote @ (b'"' | b'\''), ref tail @ ..] => return quoted_word(quote, tail, out),
             [byte, ref tail @ ..] => {
-                words.push(byte);
+                out.push(byte);
                 rest = tail;
             }
         }
@@ -51,7 +51,7 @@ fn word<'a>(mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
 }
 
 /// Parses the rest of a word after its opening quote. Single quotes know only the escape `\'`.
-fn quoted<'a>(quote: u8, mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn quoted_word<'a>(quote: u8, mut rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
     loop {
         let (byte, tail): (u8, &[u8]) = match *rest {
@@ -70,7 +70,7 @@ fn quoted<'a>(quote: u8, mut rest: &'a [u8], words: &mut Vec<u8>) -> Option<&'a 
             }
             [byte, ref tail @ ..] => (byte, tail),
         };
-        words.push(byte);
+        out.push(byte);
         rest = tail;
     }
 }
@@ -96,10 +96,10 @@ fn is_space(byte: u8) -> bool {
 mod tests {
     use proptest::prelude::*;
 
-    use super::words;
+    use super::split_inline;
 
     fn expect(line: &str, expected: &[&[u8]]) {
-        assert_eq!(words(line.as_bytes()).as_deref(), Some(&*own(expected)), "{line}");
+        assert_eq!(split_inline(line.as_bytes()).as_deref(), Some(&*own(expected)), "{line}");
     }
 
     fn own(list: &[&[u8]]) -> Vec<Vec<u8>> {
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn unbalanced_quotes_are_refused() {
         for line in [r#"get "a"#, "get 'a", r#"get "a"b"#, "get 'a'b", r#"get "a\"#] {
-            assert_eq!(words(line.as_bytes()), None, "{line}");
+            assert_eq!(split_inline(line.as_bytes()), None, "{line}");
         }
     }
 
@@ -138,12 +138,12 @@ mod tests {
                 line.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
             }
             line.push(b'"');
-            prop_assert_eq!(words(&line), Some(vec![word]));
+            prop_assert_eq!(split_inline(&line), Some(vec![word]));
         }
 
         #[test]
         fn never_panics(line: Vec<u8>) {
-            words(&line);
+            split_inline(&line);
         }
     }
 }

@@ -14,10 +14,10 @@ pub(crate) use args::is_keyword;
 pub use args::{Args, Command, Span};
 pub use batch::{MAX_BATCH_COMMANDS, RequestBatch, Requests};
 pub use commands::{Commands, each_command};
-pub use failure::{Failure, quoted, whole_name};
-pub use inline::words;
-pub use number::{parse_float, parse_i64, shortest, without_zeros};
-pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError};
+pub use failure::{Failure, name_from_arg, quoted};
+pub use inline::split_inline;
+pub use number::{format_float, parse_float, parse_i64, trim_fraction_zeros};
+pub use parser::{Limits, ParseOutcome, ParseStep, Parser, ProtocolError};
 pub use reply::{Protocol, Reply};
 pub(crate) use upcoming::UpcomingKeys;
 
@@ -28,9 +28,9 @@ pub const REDIS_VERSION_NUMBER: u32 = 0x0007_0401;
 /// Number of databases that SELECT accepts.
 pub const DATABASES: u8 = 16;
 
-/// Calls `look` with the words of a command line.
+/// Calls `check` with the words of a command line.
 #[cfg(test)]
-pub(crate) fn with_args<R>(line: &str, look: impl FnOnce(Args<'_>) -> R) -> R {
-    let words = words(line.as_bytes()).expect(line);
-    look(words.iter().map(Vec::as_slice).collect::<Command>().args())
+pub(crate) fn with_args<R>(line: &str, check: impl FnOnce(Args<'_>) -> R) -> R {
+    let words = split_inline(line.as_bytes()).expect(line);
+    check(words.iter().map(Vec::as_slice).collect::<Command>().args())
 }

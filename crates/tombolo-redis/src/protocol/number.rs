@@ -33,8 +33,8 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// overflow.
 pub fn parse_float(text: &[u8]) -> Option<f64> {
     // Most scores are whole numbers. The cast rounds as the general parser does.
-    if let Some(whole) = parse_i64(text) {
-        return Some(whole as f64);
+    if let Some(integer) = parse_i64(text) {
+        return Some(integer as f64);
     }
     let text = std::str::from_utf8(text).ok()?;
     let number = text.parse().ok().or_else(|| hexadecimal(text))?;
@@ -49,31 +49,31 @@ fn hexadecimal(text: &str) -> Option<f64> {
     let sign = if text.starts_with('-') { -1.0 } else { 1.0 };
     let text = text.strip_prefix(['+', '-']).unwrap_or(&text).strip_prefix("0x")?;
     let (digits, exponent) = text.split_once('p').unwrap_or((text, "0"));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let digits = Some([whole, fraction].concat()).filter(|it| !it.starts_with('+'))?;
+    let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+    let digits = Some([integer, fraction].concat()).filter(|it| !it.starts_with('+'))?;
     let digits = u64::from_str_radix(&digits, 16).ok()?;
     let exponent = i32::from(exponent.parse::<i16>().ok()?) - 4 * fraction.len().min(999) as i32;
     // One power alone could overflow, or vanish.
     Some(sign * digits as f64 * 2_f64.powi(exponent / 2) * 2_f64.powi(exponent - exponent / 2))
 }
 
-/// Returns the integer whose digits [`shortest`] gives for `number`, if there is one.
+/// Returns the integer whose digits [`format_float`] gives for `number`, if there is one.
 #[inline]
-pub(super) fn as_whole(number: f64) -> Option<i64> {
-    let whole = number as i64;
+pub(super) fn as_integer(number: f64) -> Option<i64> {
+    let integer = number as i64;
     // Comparing the bits keeps the sign of -0.
-    let is_exact = (whole as f64).to_bits() == number.to_bits();
-    (is_exact && number.abs() <= (i64::MAX / 2) as f64).then_some(whole)
+    let is_exact = (integer as f64).to_bits() == number.to_bits();
+    (is_exact && number.abs() <= (i64::MAX / 2) as f64).then_some(integer)
 }
 
 /// Formats a number with the fewest digits that identify it, in the notation that Redis chooses.
-pub fn shortest(number: f64) -> String {
+pub fn format_float(number: f64) -> String {
     if !number.is_finite() || number == 0.0 {
         return number.to_string().to_lowercase();
     }
     // Most scores are whole numbers, which need no search for the right digits.
-    if let Some(whole) = as_whole(number) {
-        return whole.to_string();
+    if let Some(integer) = as_integer(number) {
+        return integer.to_string();
     }
     let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -85,13 +85,13 @@ pub fn shortest(number: f64) -> String {
 }
 
 /// Removes the zeros at the end of a decimal fraction. Those of a whole number stay.
-pub fn without_zeros(text: &str) -> &str {
+pub fn trim_fraction_zeros(text: &str) -> &str {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_float, parse_i64, shortest};
+    use super::{format_float, parse_float, parse_i64};
 
     #[test]
     fn valid_integers_are_accepted() {
@@ -143,7 +143,7 @@ mod tests {
             (f64::MAX, "1.7976931348623157e+308"),
         ];
         for (number, text) in cases {
-            assert_eq!(shortest(number), text);
+            assert_eq!(format_float(number), text);
         }
     }
 

@@ -15,12 +15,12 @@ use super::{
 };
 
 /// Length limit of an inline command, and of a line that announces a length.
-const LINE_LIMIT: usize = 64 * 1024;
-const ARGUMENT_LIMIT: i64 = 1024 * 1024;
+const MAX_LINE_LEN: usize = 64 * 1024;
+const MAX_ARGS: i64 = 1024 * 1024;
 /// Maximum number of arguments before authentication. AUTH and HELLO need no more.
-const UNAUTHENTICATED_ARGUMENT_LIMIT: i64 = 10;
+const MAX_UNAUTHENTICATED_ARGS: i64 = 10;
 /// Maximum size of a command before authentication, in bytes.
-const UNAUTHENTICATED_LIMIT: usize = 16 * 1024;
+const MAX_UNAUTHENTICATED_BYTES: usize = 16 * 1024;
 
 /// Size limits of requests.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ impl Limits {
 
 /// Result of one call of [`Parser::advance`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ParseOutcome {
     /// The input ends inside a command.
     Incomplete,
     /// An empty line or an empty array, which Redis ignores.
@@ -61,11 +61,11 @@ pub enum Outcome {
 
 /// An outcome, with the number of bytes at the front of the input that were consumed.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Advance {
+pub struct ParseStep {
     /// Number of bytes.
     pub used: usize,
     /// The command that they hold, if any.
-    pub outcome: Outcome,
+    pub outcome: ParseOutcome,
 }
 
 /// A malformed request. The connection is closed after the error has been sent.
@@ -116,7 +116,7 @@ pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, 
 /// Appends their positions to `spans`, and returns the position after the command. This takes a
 /// third of the time of the general path, which gets everything that is declined here.
 #[inline]
-pub(super) fn whole_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
+pub(super) fn complete_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
     let (count, mut at) = short_length(input, start, b'*').filter(|(count, _)| *count > 0)?;
     for _ in 0..count {
         let (length, argument) = short_length(input, at, b'$')?;
@@ -147,7 +147,7 @@ pub struct Parser {
     spans: Vec<Span>,
     /// The words of an inline command. They are copies, because quotes and escapes have been
     /// resolved.
-    words: Vec<u8>,
+    inline_args: Vec<u8>,
     inline: bool,
 }
 
@@ -164,19 +164,23 @@ impl Parser {
             oversize: None,
             dropping: 0,
             spans: Vec::new(),
-            words: Vec::new(),
+            inline_args: Vec::new(),
             inline: false,
         }
     }
 
     /// Continues to parse. `input` must begin with the first byte not yet reported as consumed.
-    pub fn advance(&mut self, input: &[u8], authenticated: bool) -> Result<Advance, ProtocolError> {
+    pub fn advance(
+        &mut self,
+        input: &[u8],
+        authenticated: bool,
+    ) -> Result<ParseStep, ProtocolError> {
         // Inside an array `remaining` is above 0, and the input goes on with a bulk string.
         if self.remaining == 0 {
             match input.first() {
                 None => return Ok(self.pause()),
-                Some(b'*') if authenticated && self.whole_command(input).is_some() => {
-                    return Ok(self.finish(Outcome::Command));
+                Some(b'*') if authenticated && self.try_complete_array(input).is_some() => {
+                    return Ok(self.finish(ParseOutcome::Command));
                 }
                 Some(b'*') => {}
                 Some(_) => return self.inline_command(input, authenticated),
@@ -185,13 +189,13 @@ impl Parser {
                 return Ok(self.pause());
             };
             let count = parse_i64(&line[1..])
-                .filter(|count| *count <= ARGUMENT_LIMIT)
+                .filter(|count| *count <= MAX_ARGS)
                 .ok_or(ProtocolError::InvalidMultibulkLength)?;
-            if count > UNAUTHENTICATED_ARGUMENT_LIMIT && !authenticated {
+            if count > MAX_UNAUTHENTICATED_ARGS && !authenticated {
                 return Err(ProtocolError::UnauthenticatedMultibulkLength);
             }
             if count <= 0 {
-                return Ok(self.finish(Outcome::Empty));
+                return Ok(self.finish(ParseOutcome::Empty));
             }
             self.remaining = count as usize;
             self.inline = false;
@@ -213,12 +217,12 @@ impl Parser {
 
     /// The words of the command that the last call of [`Parser::advance`] found in `input`.
     pub fn args<'a>(&'a self, input: &'a [u8]) -> Args<'a> {
-        Args::new(if self.inline { &self.words } else { input }, &self.spans)
+        Args::new(if self.inline { &self.inline_args } else { input }, &self.spans)
     }
 
     /// Bytes of memory that the parser holds.
-    pub fn held(&self) -> usize {
-        self.spans.capacity() * size_of::<Span>() + self.words.capacity()
+    pub fn allocated_bytes(&self) -> usize {
+        self.spans.capacity() * size_of::<Span>() + self.inline_args.capacity()
     }
 
     /// Frees the memory that earlier commands needed.
@@ -226,15 +230,15 @@ impl Parser {
         // An incomplete command still needs the spans of its first arguments.
         if self.remaining == 0 {
             self.spans = Vec::new();
-            self.words = Vec::new();
+            self.inline_args = Vec::new();
         }
     }
 
-    /// Tries [`whole_array`] on the command at the beginning of `input`.
+    /// Tries [`complete_array`] on the command at the beginning of `input`.
     #[inline]
-    fn whole_command(&mut self, input: &[u8]) -> Option<()> {
+    fn try_complete_array(&mut self, input: &[u8]) -> Option<()> {
         self.spans.clear();
-        let end = whole_array(input, 0, &mut self.spans)?;
+        let end = complete_array(input, 0, &mut self.spans)?;
         (end <= self.limits.smallest()).then(|| {
             self.inline = false;
             self.cursor = end;
@@ -245,7 +249,7 @@ impl Parser {
         &mut self,
         input: &[u8],
         authenticated: bool,
-    ) -> Result<Advance, ProtocolError> {
+    ) -> Result<ParseStep, ProtocolError> {
         while self.remaining > 0 {
             if self.dropping == 0 {
                 let Some(length) = self.bulk_header(input, authenticated)? else {
@@ -275,8 +279,8 @@ impl Parser {
             self.remaining -= 1;
         }
         let outcome = match self.oversize {
-            Some((size, limit)) => Outcome::Oversize { size, limit },
-            None => Outcome::Command,
+            Some((size, limit)) => ParseOutcome::Oversize { size, limit },
+            None => ParseOutcome::Command,
         };
         Ok(self.finish(outcome))
     }
@@ -302,7 +306,7 @@ impl Parser {
             .and_then(|length| usize::try_from(length).ok())
             .filter(|length| *length <= self.limits.bulk)
             .ok_or(ProtocolError::InvalidBulkLength)?;
-        if !authenticated && self.kept + length > UNAUTHENTICATED_LIMIT {
+        if !authenticated && self.kept + length > MAX_UNAUTHENTICATED_BYTES {
             return Err(ProtocolError::UnauthenticatedBulkLength);
         }
         // The first limit that a command exceeds is the one that its error names.
@@ -340,7 +344,7 @@ impl Parser {
                 self.searched += offset;
                 Ok(None)
             }
-            None if rest.len() > LINE_LIMIT => Err(too_long),
+            None if rest.len() > MAX_LINE_LEN => Err(too_long),
             None => {
                 self.searched = rest.len();
                 Ok(None)
@@ -352,9 +356,9 @@ impl Parser {
         &mut self,
         input: &[u8],
         authenticated: bool,
-    ) -> Result<Advance, ProtocolError> {
+    ) -> Result<ParseStep, ProtocolError> {
         let Some(offset) = input[self.searched..].iter().position(|byte| *byte == b'\n') else {
-            let limit = if authenticated { LINE_LIMIT } else { UNAUTHENTICATED_LIMIT };
+            let limit = if authenticated { MAX_LINE_LEN } else { MAX_UNAUTHENTICATED_BYTES };
             if input.len() > limit {
                 return Err(ProtocolError::TooBigInline);
             }
@@ -366,21 +370,21 @@ impl Parser {
         let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
         self.inline = true;
         self.spans.clear();
-        self.words.clear();
-        if !inline::split(line, &mut self.words, &mut self.spans) {
+        self.inline_args.clear();
+        if !inline::split_line(line, &mut self.inline_args, &mut self.spans) {
             return Err(ProtocolError::UnbalancedQuotes);
         }
         self.cursor = end + 1;
         let empty = self.spans.is_empty();
-        Ok(self.finish(if empty { Outcome::Empty } else { Outcome::Command }))
+        Ok(self.finish(if empty { ParseOutcome::Empty } else { ParseOutcome::Command }))
     }
 
     /// Reports that more input is needed. The parts of a discarded command count as consumed.
-    fn pause(&mut self) -> Advance {
+    fn pause(&mut self) -> ParseStep {
         // A kept command must stay in the buffer, because its arguments borrow from it. A discarded
         // command is consumed, which bounds its memory.
         let used = if self.oversize.is_some() { mem::take(&mut self.cursor) } else { 0 };
-        Advance { used, outcome: Outcome::Incomplete }
+        ParseStep { used, outcome: ParseOutcome::Incomplete }
     }
 
     /// Forgets the command that was begun. Its input is parsed again from the beginning.
@@ -389,11 +393,11 @@ impl Parser {
     }
 
     #[inline]
-    fn finish(&mut self, outcome: Outcome) -> Advance {
+    fn finish(&mut self, outcome: ParseOutcome) -> ParseStep {
         self.searched = 0;
         self.kept = 0;
         self.oversize = None;
-        Advance { used: mem::take(&mut self.cursor), outcome }
+        ParseStep { used: mem::take(&mut self.cursor), outcome }
     }
 }
 

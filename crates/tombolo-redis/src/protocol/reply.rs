@@ -5,7 +5,7 @@ use std::mem::take;
 use itoa::Buffer;
 use serde::{Deserialize, Serialize};
 
-use super::number::{as_whole, shortest};
+use super::number::{as_integer, format_float};
 
 /// Protocol version, which the client chooses by HELLO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ impl Protocol {
 
 /// Initial capacity of a buffer in bytes: enough for the replies to a short pipeline. It is the
 /// largest size that glibc's allocator takes from the cache of a thread.
-const FIRST_ROOM: usize = 1024;
+const INITIAL_CAPACITY: usize = 1024;
 
 /// The reply buffer of a connection.
 pub struct Reply {
@@ -37,8 +37,8 @@ pub struct Reply {
     /// The version in which replies are encoded.
     pub protocol: Protocol,
     /// Length of the buffer beyond which the current command may add nothing more.
-    most: usize,
-    /// The limit that `most` comes from.
+    max_len: usize,
+    /// The limit that `max_len` comes from.
     limit: usize,
     /// True if the current command tried to exceed the length limit.
     overflowed: bool,
@@ -52,7 +52,7 @@ impl Reply {
         Reply {
             bytes: Vec::new(),
             protocol,
-            most: usize::MAX,
+            max_len: usize::MAX,
             limit: usize::MAX,
             overflowed: false,
             pushed: false,
@@ -69,10 +69,10 @@ impl Reply {
     #[inline]
     pub fn begin(&mut self, limit: usize) -> usize {
         if self.bytes.capacity() == 0 {
-            self.bytes.reserve(FIRST_ROOM);
+            self.bytes.reserve(INITIAL_CAPACITY);
         }
         let start = self.bytes.len();
-        self.most = start.saturating_add(limit);
+        self.max_len = start.saturating_add(limit);
         self.limit = limit;
         self.overflowed = false;
         self.pushed = false;
@@ -114,7 +114,7 @@ impl Reply {
     }
 
     /// Bytes of memory that the buffer holds.
-    pub fn held(&self) -> usize {
+    pub fn allocated_bytes(&self) -> usize {
         self.bytes.capacity()
     }
 
@@ -149,7 +149,7 @@ impl Reply {
 
     /// A status reply. Line ends become spaces.
     pub fn simple(&mut self, text: &str) {
-        if self.has_room() {
+        if self.is_within_limit() {
             self.text_line(b'+', text);
         }
     }
@@ -177,7 +177,7 @@ impl Reply {
     /// A string of any bytes.
     #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
-        if self.has_room() {
+        if self.is_within_limit() {
             self.number_line(b'$', value.len());
             self.bytes.extend_from_slice(value);
             self.bytes.extend_from_slice(b"\r\n");
@@ -293,9 +293,9 @@ impl Reply {
 
     /// A floating-point number with the fewest digits that identify it.
     pub fn double(&mut self, value: f64) {
-        match as_whole(value) {
-            Some(whole) => self.number(Buffer::new().format(whole)),
-            None => self.number(&shortest(value)),
+        match as_integer(value) {
+            Some(integer) => self.number(Buffer::new().format(integer)),
+            None => self.number(&format_float(value)),
         }
     }
 
@@ -305,7 +305,7 @@ impl Reply {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
-                if self.has_room() {
+                if self.is_within_limit() {
                     self.text_line(b',', text);
                 }
             }
@@ -367,7 +367,7 @@ impl Reply {
 
     #[inline]
     fn header(&mut self, kind: u8, length: usize) {
-        if self.has_room() {
+        if self.is_within_limit() {
             self.number_line(kind, length);
         }
     }
@@ -392,7 +392,7 @@ impl Reply {
     }
 
     fn line(&mut self, kind: u8, text: &[u8]) {
-        if self.has_room() {
+        if self.is_within_limit() {
             self.bytes.push(kind);
             self.bytes.extend_from_slice(text);
             self.bytes.extend_from_slice(b"\r\n");
@@ -401,9 +401,9 @@ impl Reply {
 
     /// Returns false, and records the overflow, if the reply is over its limit.
     #[inline]
-    fn has_room(&mut self) -> bool {
+    fn is_within_limit(&mut self) -> bool {
         // The flag is sticky, so that nothing more is written after the first omission.
-        self.overflowed |= self.bytes.len() > self.most;
+        self.overflowed |= self.bytes.len() > self.max_len;
         !self.overflowed
     }
 }

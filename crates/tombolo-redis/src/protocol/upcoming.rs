@@ -9,22 +9,22 @@ use super::Span;
 use super::parser::short_length;
 
 /// Commands scanned at a time. The records of 32 lookups fit well into the first-level cache.
-const COMMANDS: usize = 32;
+const MAX_SCANNED_COMMANDS: usize = 32;
 
 /// Keys of the commands at the beginning of an input buffer.
 pub struct UpcomingKeys {
-    keys: [Span; COMMANDS],
+    keys: [Span; MAX_SCANNED_COMMANDS],
     count: usize,
 }
 
 impl UpcomingKeys {
     /// Scans `input`, which must begin with a command.
     pub fn scan(input: &[u8]) -> UpcomingKeys {
-        let mut ahead = UpcomingKeys { keys: [Span::new(0, 0); COMMANDS], count: 0 };
+        let mut ahead = UpcomingKeys { keys: [Span::new(0, 0); MAX_SCANNED_COMMANDS], count: 0 };
         let mut at = 0;
         // A wrong guess only costs a useless prefetch, so anything unusual ends the search.
-        while ahead.count < COMMANDS
-            && let Some((key, end)) = command(input, at)
+        while ahead.count < MAX_SCANNED_COMMANDS
+            && let Some((key, end)) = scan_command(input, at)
         {
             ahead.keys[ahead.count] = key;
             ahead.count += 1;
@@ -41,16 +41,16 @@ impl UpcomingKeys {
 
 /// The first argument of the command at `at`, and the position after the command. `None` unless the
 /// buffer holds the whole command, with at least one argument and no long one.
-fn command(input: &[u8], at: usize) -> Option<(Span, usize)> {
-    let (words, mut at) = short_length(input, at, b'*')?;
+fn scan_command(input: &[u8], at: usize) -> Option<(Span, usize)> {
+    let (arg_count, mut at) = short_length(input, at, b'*')?;
     let mut key = None;
-    for word in 0..words {
+    for index in 0..arg_count {
         let (length, start) = short_length(input, at, b'$')?;
         at = start + length + 2;
         if at > input.len() {
             return None;
         }
-        if word == 1 {
+        if index == 1 {
             key = Some(Span::new(start, length));
         }
     }
@@ -61,7 +61,7 @@ fn command(input: &[u8], at: usize) -> Option<(Span, usize)> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{COMMANDS, UpcomingKeys};
+    use super::{MAX_SCANNED_COMMANDS, UpcomingKeys};
 
     fn keys(input: &[u8]) -> Vec<Vec<u8>> {
         UpcomingKeys::scan(input).keys(input).map(<[u8]>::to_vec).collect()
@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(keys(&two[..two.len() - 1]), [b"a".to_vec()]);
         assert!(keys(b"*1\r\n$4\r\nPING\r\n").is_empty());
         assert!(keys(b"get a\r\n").is_empty());
-        assert_eq!(keys(&two.repeat(COMMANDS)).len(), COMMANDS);
+        assert_eq!(keys(&two.repeat(MAX_SCANNED_COMMANDS)).len(), MAX_SCANNED_COMMANDS);
     }
 
     #[test]

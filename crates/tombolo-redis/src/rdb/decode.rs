@@ -4,13 +4,13 @@ use std::io::Read;
 
 use super::format::{form, version};
 use super::input::{Input, ReadError};
-use super::item::{Item, See, Type};
+use super::item::{Item, ItemVisitor, Type};
 use super::packed::{Element, Packed, Packing};
 use super::stream_decode::read_stream;
 use crate::protocol::{parse_float, parse_i64};
 
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
-const LATEST: u64 = i64::MAX as u64;
+const MAX_FIELD_EXPIRY: u64 = i64::MAX as u64;
 
 /// Returns the type of the values that have a form, if [`read_value`] reads them.
 pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
@@ -37,38 +37,38 @@ pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     })
 }
 
-/// Calls `see` with each item of a value whose form has a type.
+/// Calls `visit` with each item of a value whose form has a type.
 pub(super) fn read_value<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     match type_of(form, input.version).expect("the caller has checked the form") {
-        Type::String => see(Item::String(&input.element()?)),
-        Type::List => read_list(form, input, see),
-        Type::Set => read_set(form, input, see),
-        Type::SortedSet => read_sorted_set(form, input, see),
-        Type::Hash => read_hash(form, input, see),
-        Type::Stream => read_stream(form, input, see),
+        Type::String => visit(Item::String(&input.element()?)),
+        Type::List => read_list(form, input, visit),
+        Type::Set => read_set(form, input, visit),
+        Type::SortedSet => read_sorted_set(form, input, visit),
+        Type::Hash => read_hash(form, input, visit),
+        Type::Stream => read_stream(form, input, visit),
     }
 }
 
 fn read_list<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
-    let mut see = |element: &[u8]| see(Item::Element(element));
+    let mut visit = |element: &[u8]| visit(Item::Element(element));
     match form {
-        form::LIST => input.many(|input| see(&input.element()?)),
-        form::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, |[it]| Some(see(it))),
+        form::LIST => input.many(|input| visit(&input.element()?)),
+        form::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, |[it]| Some(visit(it))),
         form::LIST_OF_ZIPLISTS => {
-            input.many(|input| read_packed(input, Packing::Ziplist, |[it]| Some(see(it))))
+            input.many(|input| read_packed(input, Packing::Ziplist, |[it]| Some(visit(it))))
         }
         // A part of the list is one long element, or a listpack with several.
         _ => input.many(|input| match input.length()? {
-            1 => see(&input.element()?),
-            2 => read_packed(input, Packing::Listpack, |[it]| Some(see(it))),
+            1 => visit(&input.element()?),
+            2 => read_packed(input, Packing::Listpack, |[it]| Some(visit(it))),
             _ => Err(input.damaged().into()),
         }),
     }
@@ -77,30 +77,32 @@ fn read_list<E: From<ReadError>>(
 fn read_set<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let packing = match form {
-        form::SET => return input.many(|input| see(Item::Member(&input.element()?))),
+        form::SET => return input.many(|input| visit(Item::Member(&input.element()?))),
         form::SET_INTSET => Packing::Intset,
         _ => Packing::Listpack,
     };
-    read_packed(input, packing, |[name]| Some(see(Item::Member(name))))
+    read_packed(input, packing, |[name]| Some(visit(Item::Member(name))))
 }
 
 fn read_sorted_set<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let packing = match form {
         form::SORTED_SET_ZIPLIST => Packing::Ziplist,
         form::SORTED_SET_LISTPACK => Packing::Listpack,
         _ => {
             return input
-                .many(|input| see(Item::Scored(&input.element()?, read_score(form, input)?)));
+                .many(|input| visit(Item::Scored(&input.element()?, read_score(form, input)?)));
         }
     };
-    read_packed(input, packing, |[name, score]| Some(see(Item::Scored(name, parse_float(score)?))))
+    read_packed(input, packing, |[name, score]| {
+        Some(visit(Item::Scored(name, parse_float(score)?)))
+    })
 }
 
 fn read_score(form: u8, input: &mut Input<'_, impl Read>) -> Result<f64, ReadError> {
@@ -121,7 +123,7 @@ fn read_score(form: u8, input: &mut Input<'_, impl Read>) -> Result<f64, ReadErr
 fn read_hash<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let packing = match form {
         form::HASH_ZIPMAP => Packing::Zipmap,
@@ -135,12 +137,12 @@ fn read_hash<E: From<ReadError>>(
             return read_packed(input, Packing::Listpack, |[name, value, expires]| {
                 // An expiry of 0 means that the field does not expire.
                 let expires = u64::try_from(parse_i64(expires)?).ok()?;
-                Some(see(Item::Field(name, value, Some(expires).filter(|at| *at > 0))))
+                Some(visit(Item::Field(name, value, Some(expires).filter(|at| *at > 0))))
             });
         }
         form::HASH_WITH_PLAIN_EXPIRY if input.version >= version::VALKEY_9 => {
             return input.many(|input| {
-                see(Item::Field(&input.element()?, &input.element()?, input.time()?))
+                visit(Item::Field(&input.element()?, &input.element()?, input.time()?))
             });
         }
         form::HASH_WITH_EXPIRY | form::HASH_WITH_PLAIN_EXPIRY => {
@@ -150,27 +152,27 @@ fn read_hash<E: From<ReadError>>(
             return input.many(|input| {
                 let expires = match input.length()? {
                     0 => None,
-                    after => {
-                        Some(input.valid(first.checked_add(after - 1).filter(|at| *at <= LATEST))?)
-                    }
+                    after => Some(input.valid(
+                        first.checked_add(after - 1).filter(|at| *at <= MAX_FIELD_EXPIRY),
+                    )?),
                 };
-                see(Item::Field(&input.element()?, &input.element()?, expires))
+                visit(Item::Field(&input.element()?, &input.element()?, expires))
             });
         }
         _ => {
             return input
-                .many(|input| see(Item::Field(&input.element()?, &input.element()?, None)));
+                .many(|input| visit(Item::Field(&input.element()?, &input.element()?, None)));
         }
     };
-    read_packed(input, packing, |[name, value]| Some(see(Item::Field(name, value, None))))
+    read_packed(input, packing, |[name, value]| Some(visit(Item::Field(name, value, None))))
 }
 
-/// Reads a string that holds a small collection, and calls `see` with each `N` of its elements.
+/// Reads a string that holds a small collection, and calls `visit` with each `N` of its elements.
 /// That returns `None` if they are damaged.
 fn read_packed<const N: usize, E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
     packing: Packing,
-    mut see: impl FnMut(&[Element<'_>; N]) -> Option<Result<(), E>>,
+    mut visit: impl FnMut(&[Element<'_>; N]) -> Option<Result<(), E>>,
 ) -> Result<(), E> {
     let bytes = input.string()?;
     let mut packed = input.valid(Packed::new(packing, &bytes))?;
@@ -179,7 +181,7 @@ fn read_packed<const N: usize, E: From<ReadError>>(
         for element in &mut group {
             *element = input.valid(packed.element())?;
         }
-        input.valid(see(&group))??;
+        input.valid(visit(&group))??;
     }
     Ok(())
 }

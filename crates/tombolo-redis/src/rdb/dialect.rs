@@ -7,7 +7,7 @@ use super::item::{Item, StreamItem};
 use crate::lua::Library;
 
 /// Lengths of the strings whose size in a listpack, with its prefix, depends on `pads_sizes`.
-const PADDED: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
+const PADDED_LENGTHS: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
 
 /// The encodings that one server reads. It is parsed from a name such as `redis-7.0` or
 /// `valkey-9.1.0`. A name without a version stands for the newest.
@@ -40,7 +40,7 @@ impl Dialect {
         match item {
             Item::Field(_, _, Some(_)) => Some("a field with an expiry"),
             Item::Stream(StreamItem::Entry { fields, .. }) => {
-                let is_padded = fields.iter().any(|text| PADDED.contains(&text.len()));
+                let is_padded = fields.iter().any(|text| PADDED_LENGTHS.contains(&text.len()));
                 is_padded.then_some("a value of exactly 16,378 or 2,097,146 bytes")
             }
             _ => None,

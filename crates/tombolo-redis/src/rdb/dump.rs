@@ -7,16 +7,16 @@ use tombolo_data::{Meter, Value};
 
 use super::decode::{read_value, type_of};
 use super::dialect::Dialect;
-use super::encode::Outline;
+use super::encode::ValueOutline;
 use super::format::{CHECKSUM, opcode, version};
 use super::input::{Input, ReadError};
-use super::item::{Item, See, Type, each_item};
+use super::item::{Item, ItemVisitor, Type, each_item};
 use super::output::write_string;
 use super::skip::skip_value;
 use crate::protocol::Failure;
 
 /// Maximum total size of the libraries in a dump after decompression, in bytes.
-const LIBRARIES: usize = 64 << 20;
+const MAX_LIBRARIES_BYTES: usize = 64 << 20;
 
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Failure {
@@ -24,7 +24,7 @@ impl From<ReadError> for Failure {
             ReadError::TooLarge { size, .. } => {
                 Failure::TooLarge { size: size as usize, limit: MAX_RECORD }
             }
-            ReadError::Unreadable { what, .. } => cannot_hold(&what),
+            ReadError::Unreadable { what, .. } => unsupported(&what),
             _ => damaged(),
         }
     }
@@ -34,30 +34,30 @@ fn damaged() -> Failure {
     Failure::other("ERR Bad data format")
 }
 
-fn cannot_hold(what: &str) -> Failure {
+fn unsupported(what: &str) -> Failure {
     Failure::Other(format!("ERR Bad data format: this server cannot read {what}"))
 }
 
-/// Calls `see` with each item of a dump.
+/// Calls `visit` with each item of a dump.
 ///
 /// # Errors
 ///
-/// If the dump is damaged, or the first error of `see`. Items may have been seen before.
+/// If the dump is damaged, or the first error of `visit`. Items may have been seen before.
 pub fn decode(
     dump: &[u8],
     meter: Option<&Meter>,
-    mut see: impl FnMut(Item<'_>) -> Result<(), Failure>,
+    mut visit: impl FnMut(Item<'_>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut input = open(dump, meter)?;
     let form = input.byte()?;
     if type_of(form, input.version).is_none() {
-        return Err(cannot_hold(&skip_value(form, &mut input)?));
+        return Err(unsupported(&skip_value(form, &mut input)?));
     }
     // An empty collection is damage, too.
     let mut is_empty = true;
     read_value(form, &mut input, &mut |item| {
         is_empty = false;
-        see(item)
+        visit(item)
     })?;
     // KeyDB appends the time of the last change.
     if input.source.first() == Some(&opcode::AUX) {
@@ -89,7 +89,7 @@ pub fn decode_libraries(dump: &[u8], meter: Option<&Meter>) -> Result<Vec<Vec<u8
         }
         let source = input.string()?;
         size += source.len();
-        if size > LIBRARIES {
+        if size > MAX_LIBRARIES_BYTES {
             return Err(Failure::other(
                 "ERR the dump unpacks to more than 64 MiB; load the libraries one by one",
             ));
@@ -108,21 +108,23 @@ fn open<'a>(dump: &'a [u8], meter: Option<&'a Meter>) -> Result<Input<'a, &'a [u
         .and_then(|(checked, _)| checked.split_last_chunk())
         .ok_or_else(|| Failure::other("ERR DUMP payload version or checksum are wrong"))?;
     let version = u16::from_le_bytes(*version);
-    Ok(Input { source, version, position: 0, largest: MAX_RECORD as u64, meter })
+    Ok(Input { source, version, position: 0, max_string_len: MAX_RECORD as u64, meter })
 }
 
 /// Returns the dump of a value. `None` if it is missing.
 pub(crate) fn dump(value: &Value<'_>) -> Option<Vec<u8>> {
-    dump_of(|see| each_item(value, see))
+    dump_of(|visit| each_item(value, visit))
 }
 
 /// Returns the dump of the value that has these items. `None` if there are none.
 pub fn encode(items: &[Item<'_>]) -> Option<Vec<u8>> {
-    dump_of(|see| items.iter().try_for_each(|item| see(*item)))
+    dump_of(|visit| items.iter().try_for_each(|item| visit(*item)))
 }
 
-fn dump_of(pass: impl Fn(See<'_, Infallible>) -> Result<(), Infallible>) -> Option<Vec<u8>> {
-    let mut outline = Outline::new(Dialect { has_producers: true, ..Dialect::default() });
+fn dump_of(
+    pass: impl Fn(ItemVisitor<'_, Infallible>) -> Result<(), Infallible>,
+) -> Option<Vec<u8>> {
+    let mut outline = ValueOutline::new(Dialect { has_producers: true, ..Dialect::default() });
     let Ok(()) = pass(&mut |item| {
         outline.add(item);
         Ok(())

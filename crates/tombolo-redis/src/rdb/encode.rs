@@ -4,25 +4,25 @@ use super::dialect::Dialect;
 use super::format::{form, version};
 use super::item::{Item, StreamItem};
 use super::output::{write_length, write_string};
-use super::stream_encode::{Counts, StreamEncoder};
+use super::stream_encode::{StreamCounts, StreamEncoder};
 
 /// The result of the first pass over the items of a value.
 #[derive(Default)]
-pub(super) struct Outline {
+pub(super) struct ValueOutline {
     dialect: Dialect,
     /// `None` while there is no item.
     form: Option<u8>,
     count: u64,
     /// The earliest expiry of a field.
     first_expiry: Option<u64>,
-    stream: Counts,
+    stream: StreamCounts,
     /// True if a stream has producers that the dialect cannot hold.
     pub(super) loses_producers: bool,
 }
 
-impl Outline {
-    pub(super) fn new(dialect: Dialect) -> Outline {
-        Outline { dialect, ..Outline::default() }
+impl ValueOutline {
+    pub(super) fn new(dialect: Dialect) -> ValueOutline {
+        ValueOutline { dialect, ..ValueOutline::default() }
     }
 
     pub(super) fn add(&mut self, item: Item<'_>) {
@@ -88,7 +88,7 @@ impl Outline {
 
 /// The second pass.
 pub(super) struct Encoder {
-    outline: Outline,
+    outline: ValueOutline,
     stream: StreamEncoder,
 }
 

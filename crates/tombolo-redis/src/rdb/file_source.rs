@@ -12,7 +12,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use super::format::{CHECKSUM, Sum};
+use super::format::{CHECKSUM, RunningChecksum};
 
 /// Largest number of bytes that are copied from the input at once.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
@@ -20,25 +20,25 @@ const MAX_CHUNK_BYTES: usize = 16 << 10;
 /// An input that keeps the checksum of the bytes that were read.
 pub(super) struct FileSource<'r> {
     input: Box<dyn BufRead + 'r>,
-    /// A copy of the next bytes of `input`. They are neither consumed nor in `sum` yet.
+    /// A copy of the next bytes of `input`. They are neither consumed nor in `checksum` yet.
     chunk: Vec<u8>,
     /// Number of the bytes in `chunk` that were read.
     read: usize,
-    sum: Sum,
+    checksum: RunningChecksum,
 }
 
 impl<'r> FileSource<'r> {
     pub(super) fn new(input: Box<dyn BufRead + 'r>) -> FileSource<'r> {
-        FileSource { input, chunk: Vec::new(), read: 0, sum: CHECKSUM.digest() }
+        FileSource { input, chunk: Vec::new(), read: 0, checksum: CHECKSUM.digest() }
     }
 
     /// Consumes the bytes that were read from the input, and returns the checksum of all so far.
-    pub(super) fn settle(&mut self) -> u64 {
-        self.sum.update(&self.chunk[..self.read]);
+    pub(super) fn consume_read_bytes(&mut self) -> u64 {
+        self.checksum.update(&self.chunk[..self.read]);
         self.input.consume(self.read);
         self.chunk.clear();
         self.read = 0;
-        self.sum.clone().finalize()
+        self.checksum.clone().finalize()
     }
 
     #[inline(never)]
@@ -58,7 +58,7 @@ impl<'r> FileSource<'r> {
 impl Read for FileSource<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.read == self.chunk.len() {
-            self.settle();
+            self.consume_read_bytes();
             let more = self.input.fill_buf()?;
             self.chunk.extend_from_slice(&more[..more.len().min(MAX_CHUNK_BYTES)]);
         }

@@ -5,7 +5,7 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 pub(super) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// The checksum of the bytes so far.
-pub(super) type Sum = Digest<'static, u64, Table<16>>;
+pub(super) type RunningChecksum = Digest<'static, u64, Table<16>>;
 
 /// Versions of the format.
 pub(super) mod version {

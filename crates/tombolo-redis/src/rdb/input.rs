@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use tombolo_data::{Bytes, Meter};
 
 /// Bytes that are allocated for a string before they have arrived.
-const IN_ADVANCE: u64 = 1 << 20;
+const MAX_PREALLOCATION: u64 = 1 << 20;
 
 /// Length of the longest string that is read without an allocation.
 const MAX_SHORT_STRING: usize = 38;
@@ -39,7 +39,7 @@ pub(super) struct Input<'m, R> {
     /// Number of bytes that were read.
     pub(super) position: u64,
     /// Length of the longest string that is accepted.
-    pub(super) largest: u64,
+    pub(super) max_string_len: u64,
     pub(super) meter: Option<&'m Meter>,
 }
 
@@ -99,10 +99,10 @@ impl<R: Read> Input<'_, R> {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < length {
             let read = bytes.len();
-            if read as u64 >= self.largest {
+            if read as u64 >= self.max_string_len {
                 return Err(ReadError::TooLarge { at: self.position, size: length });
             }
-            bytes.resize(read + (length - read as u64).min(IN_ADVANCE) as usize, 0);
+            bytes.resize(read + (length - read as u64).min(MAX_PREALLOCATION) as usize, 0);
             self.fill(&mut bytes[read..])?;
         }
         Ok(bytes)
@@ -170,7 +170,7 @@ impl<R: Read> Input<'_, R> {
         let size = self.length()?;
         let packed = self.bytes(packed_size)?;
         // A string can expand almost a hundredfold.
-        if size > self.largest {
+        if size > self.max_string_len {
             return Err(ReadError::TooLarge { at: self.position, size });
         }
         self.charge(size as usize)?;
@@ -195,7 +195,7 @@ impl<R: Read> Input<'_, R> {
 
 /// Unpacks a string that was compressed by LZF: runs of new bytes, and references to earlier ones.
 fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(length.min(IN_ADVANCE as usize));
+    let mut out = Vec::with_capacity(length.min(MAX_PREALLOCATION as usize));
     while let Some(&control) = packed.split_off_first() {
         let control = usize::from(control);
         if control < 0x20 {

@@ -7,7 +7,7 @@ use tombolo_data::time::millis_at;
 use tombolo_data::{Consumer, Group, Pending, Producers, Stream, StreamId, Value};
 
 /// Latest expiry of a field that Redis loads, in the year 10889. Valkey allows later ones.
-const LATEST_FOR_FIELDS: u64 = (1 << 48) - 1;
+const MAX_REDIS_FIELD_EXPIRY: u64 = (1 << 48) - 1;
 
 /// The type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,71 +75,82 @@ pub enum StreamItem<'a> {
 }
 
 /// Receives the items of a value. An error ends the value.
-pub(super) type See<'s, E> = &'s mut dyn FnMut(Item<'_>) -> Result<(), E>;
+pub(super) type ItemVisitor<'s, E> = &'s mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
-/// Calls `see` with each item of a value. Every call for one value passes the same items.
-pub(super) fn each_item<E>(value: &Value<'_>, see: See<'_, E>) -> Result<(), E> {
-    let millis = |at: SystemTime| millis_at(at).0.min(LATEST_FOR_FIELDS);
+/// Calls `visit` with each item of a value. Every call for one value passes the same items.
+pub(super) fn each_item<E>(value: &Value<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> {
+    let millis = |at: SystemTime| millis_at(at).0.min(MAX_REDIS_FIELD_EXPIRY);
     match value {
         Value::Missing => Ok(()),
-        Value::String(text) => see(Item::String(text.bytes())),
+        Value::String(text) => visit(Item::String(text.bytes())),
         Value::Hash(fields) => fields
             .iter()
-            .try_for_each(|it| see(Item::Field(it.name(), it.value(), it.expires().map(millis)))),
-        Value::Set(members) => members.iter().try_for_each(|it| see(Item::Member(it.name()))),
+            .try_for_each(|it| visit(Item::Field(it.name(), it.value(), it.expires().map(millis)))),
+        Value::Set(members) => members.iter().try_for_each(|it| visit(Item::Member(it.name()))),
         Value::SortedSet(members) => {
-            members.iter().try_for_each(|it| see(Item::Scored(it.name(), it.score())))
+            members.iter().try_for_each(|it| visit(Item::Scored(it.name(), it.score())))
         }
-        Value::List(elements) => elements.iter().try_for_each(|it| see(Item::Element(it.value()))),
-        Value::Stream(records) => each_of_stream(&Stream::from(records.clone()), see),
+        Value::List(elements) => {
+            elements.iter().try_for_each(|it| visit(Item::Element(it.value())))
+        }
+        Value::Stream(records) => each_of_stream(&Stream::from(records.clone()), visit),
     }
 }
 
-fn each_of_stream<E>(stream: &Stream, see: See<'_, E>) -> Result<(), E> {
+fn each_of_stream<E>(stream: &Stream, visit: ItemVisitor<'_, E>) -> Result<(), E> {
     let mut fields = Vec::new();
     let mut length = 0;
     for entry in stream.range(StreamId::MIN..=StreamId::MAX) {
         fields.clear();
         fields.extend(entry.fields());
-        see(Item::Stream(StreamItem::Entry { id: entry.id, fields: &fields }))?;
+        visit(Item::Stream(StreamItem::Entry { id: entry.id, fields: &fields }))?;
         length += 1;
     }
     let last = stream.last_id();
     let max_deleted = stream.max_deleted_id();
     let added = stream.entries_added().max(length);
-    see(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
-    stream.groups().try_for_each(|group| each_of_group(&group, see))?;
+    visit(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
+    stream.groups().try_for_each(|group| each_of_group(&group, visit))?;
     let messages = &stream.messages().collect::<Vec<_>>();
     let counts = stream.message_counts();
-    see_producers(Producers { remembering: stream.remembering(), messages, counts }, see)
+    visit_producers(Producers { remembering: stream.remembering(), messages, counts }, visit)
 }
 
 /// Passes the producers of a stream, unless it has never had any.
-pub(super) fn see_producers<E>(producers: Producers<'_>, see: See<'_, E>) -> Result<(), E> {
+pub(super) fn visit_producers<E>(
+    producers: Producers<'_>,
+    visit: ItemVisitor<'_, E>,
+) -> Result<(), E> {
     if producers == Producers::default() {
         return Ok(());
     }
-    see(Item::Stream(StreamItem::Producers(producers)))
+    visit(Item::Stream(StreamItem::Producers(producers)))
 }
 
-fn each_of_group<E>(of: &Group<'_>, see: See<'_, E>) -> Result<(), E> {
+fn each_of_group<E>(of: &Group<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> {
     let all = || StreamId::MIN..=StreamId::MAX;
     let group = of.name();
     // After a split one id cannot say what was delivered. The lower one loses no entry.
     let last_delivered = of.delivered_through();
     let read = of.entries_read().filter(|_| last_delivered == of.last_delivered());
-    see(Item::Stream(StreamItem::Group { name: group, last_delivered, read }))?;
+    visit(Item::Stream(StreamItem::Group { name: group, last_delivered, read }))?;
     // An island may have removed a consumer to which another has delivered.
     let mut removed = BTreeSet::new();
     removed.extend(of.pending(all()).map(|it| it.consumer).filter(|it| of.consumer(it).is_none()));
     let removed = removed.into_iter().map(|name| Consumer { name, seen: 0, active: None });
     for Consumer { name, seen, active } in of.consumers().chain(removed) {
-        see(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
+        visit(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
         // Released entries have no consumer. A file needs one, so they get the empty name.
         let released = name.is_empty().then(|| of.pending(all()).filter(Pending::is_released));
         let own = of.pending_of(name, all()).chain(released.into_iter().flatten());
         for Pending { id, consumer, delivered, deliveries } in own {
-            see(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))?;
+            visit(Item::Stream(StreamItem::Pending {
+                group,
+                consumer,
+                id,
+                delivered,
+                deliveries,
+            }))?;
         }
     }
     Ok(())

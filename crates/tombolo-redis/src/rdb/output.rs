@@ -78,10 +78,10 @@ impl Listpack {
         let size = prefix.len() + content.len();
         let early = usize::from(self.dialect.pads_sizes);
         let limits = [127, 16_383 - early, 2_097_151 - early];
-        let width = 1 + limits.iter().filter(|most| size > **most).count();
-        for place in 0..width {
-            let digit = (size >> (7 * (width - 1 - place))) as u8 & 0x7f;
-            self.bytes.push(if place == 0 { digit } else { digit | 0x80 });
+        let width = 1 + limits.iter().filter(|max| size > **max).count();
+        for index in 0..width {
+            let digit = (size >> (7 * (width - 1 - index))) as u8 & 0x7f;
+            self.bytes.push(if index == 0 { digit } else { digit | 0x80 });
         }
         self.count += 1;
     }

@@ -9,7 +9,7 @@ use crate::protocol::parse_i64;
 pub(super) type Element<'a> = Bytes<'a>;
 
 /// An element in the form in which it is stored.
-enum Stored<'a> {
+enum StoredElement<'a> {
     Number(i64),
     Text(&'a [u8]),
 }
@@ -47,8 +47,8 @@ impl<'a> Packed<'a> {
             Packing::Ziplist => rest = rest.get(10..)?.strip_suffix(&[END])?,
             Packing::Zipmap => rest = rest.get(1..)?.strip_suffix(&[END])?,
             Packing::Intset => {
-                width = u32::from_le_bytes(*take(&mut rest)?) as usize;
-                let count = u32::from_le_bytes(*take(&mut rest)?) as usize;
+                width = u32::from_le_bytes(*take_array(&mut rest)?) as usize;
+                let count = u32::from_le_bytes(*take_array(&mut rest)?) as usize;
                 if !matches!(width, 2 | 4 | 8) || rest.len() != width.checked_mul(count)? {
                     return None;
                 }
@@ -65,17 +65,17 @@ impl<'a> Packed<'a> {
     #[inline(always)]
     pub(super) fn element(&mut self) -> Option<Element<'a>> {
         Some(match self.stored()? {
-            Stored::Number(number) => Bytes::digits(number),
-            Stored::Text(text) => text.into(),
+            StoredElement::Number(number) => Bytes::digits(number),
+            StoredElement::Text(text) => text.into(),
         })
     }
 
     #[inline(always)]
-    fn stored(&mut self) -> Option<Stored<'a>> {
+    fn stored(&mut self) -> Option<StoredElement<'a>> {
         match self.packing {
             Packing::Listpack => listpack_element(&mut self.rest),
             Packing::Ziplist => ziplist_element(&mut self.rest),
-            Packing::Intset => integer(&mut self.rest, self.width).map(Stored::Number),
+            Packing::Intset => integer(&mut self.rest, self.width).map(StoredElement::Number),
             Packing::Zipmap => {
                 let element = zipmap_element(&mut self.rest, self.is_value);
                 self.is_value = !self.is_value;
@@ -88,36 +88,36 @@ impl<'a> Packed<'a> {
     #[inline]
     pub(super) fn number(&mut self) -> Option<i64> {
         match self.stored()? {
-            Stored::Number(number) => Some(number),
-            Stored::Text(text) => parse_i64(text),
+            StoredElement::Number(number) => Some(number),
+            StoredElement::Text(text) => parse_i64(text),
         }
     }
 }
 
 #[inline]
-fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
+fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<StoredElement<'a>> {
     let before = rest.len();
     let first = *rest.split_off_first()?;
     let element = match first {
-        0..0x80 => Stored::Number(first.into()),
+        0..0x80 => StoredElement::Number(first.into()),
         0x80..0xc0 => bytes(rest, (first & 0x3f).into())?,
         0xc0..0xe0 => {
             // The number has 13 bits, and the highest is its sign.
             let number = with_next(first & 0x1f, rest)? as i64;
-            Stored::Number(if number < 0x1000 { number } else { number - 0x2000 })
+            StoredElement::Number(if number < 0x1000 { number } else { number - 0x2000 })
         }
         0xe0..0xf0 => {
             let length = with_next(first & 0x0f, rest)?;
             bytes(rest, length)?
         }
         0xf0 => {
-            let length = u32::from_le_bytes(*take(rest)?);
+            let length = u32::from_le_bytes(*take_array(rest)?);
             bytes(rest, length as usize)?
         }
-        0xf1 => Stored::Number(integer(rest, 2)?),
-        0xf2 => Stored::Number(integer(rest, 3)?),
-        0xf3 => Stored::Number(integer(rest, 4)?),
-        0xf4 => Stored::Number(integer(rest, 8)?),
+        0xf1 => StoredElement::Number(integer(rest, 2)?),
+        0xf2 => StoredElement::Number(integer(rest, 3)?),
+        0xf3 => StoredElement::Number(integer(rest, 4)?),
+        0xf4 => StoredElement::Number(integer(rest, 8)?),
         _ => return None,
     };
     // Skip the element's trailing size, which serves readers that iterate backwards.
@@ -128,11 +128,11 @@ fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
     Some(element)
 }
 
-fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
+fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<StoredElement<'a>> {
     // Skip the previous element's size, which serves readers that iterate backwards.
     match *rest.split_off_first()? {
         END => return None,
-        0xfe => drop(take::<4>(rest)?),
+        0xfe => drop(take_array::<4>(rest)?),
         _ => {}
     }
     let first = *rest.split_off_first()?;
@@ -143,24 +143,24 @@ fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
             bytes(rest, length)?
         }
         0x80 => {
-            let length = u32::from_be_bytes(*take(rest)?);
+            let length = u32::from_be_bytes(*take_array(rest)?);
             bytes(rest, length as usize)?
         }
-        0xc0 => Stored::Number(integer(rest, 2)?),
-        0xd0 => Stored::Number(integer(rest, 4)?),
-        0xe0 => Stored::Number(integer(rest, 8)?),
-        0xf0 => Stored::Number(integer(rest, 3)?),
-        0xfe => Stored::Number(integer(rest, 1)?),
+        0xc0 => StoredElement::Number(integer(rest, 2)?),
+        0xd0 => StoredElement::Number(integer(rest, 4)?),
+        0xe0 => StoredElement::Number(integer(rest, 8)?),
+        0xf0 => StoredElement::Number(integer(rest, 3)?),
+        0xfe => StoredElement::Number(integer(rest, 1)?),
         // The low bits of the first byte hold a number from 0 to 12, plus one.
-        0xf1..=0xfd => Stored::Number(i64::from(first & 0x0f) - 1),
+        0xf1..=0xfd => StoredElement::Number(i64::from(first & 0x0f) - 1),
         _ => return None,
     })
 }
 
-fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Stored<'a>> {
+fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<StoredElement<'a>> {
     let length = match *rest.split_off_first()? {
         END => return None,
-        0xfe => u32::from_le_bytes(*take(rest)?) as usize,
+        0xfe => u32::from_le_bytes(*take_array(rest)?) as usize,
         short => short.into(),
     };
     // Unused bytes may follow a value. Their number comes before it.
@@ -170,12 +170,12 @@ fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Stored<'a>>
     Some(element)
 }
 
-fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N]> {
+fn take_array<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N]> {
     rest.split_off(..N)?.try_into().ok()
 }
 
-fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Option<Stored<'a>> {
-    rest.split_off(..length).map(Stored::Text)
+fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Option<StoredElement<'a>> {
+    rest.split_off(..length).map(StoredElement::Text)
 }
 
 /// A number whose high bits are `high`, and whose low ones are the next byte.

@@ -7,12 +7,12 @@ use super::decode::{read_value, type_of};
 use super::file_source::FileSource;
 use super::format::{opcode, version};
 use super::input::{Input, ReadError};
-use super::item::{Item, See, Type};
+use super::item::{Item, ItemVisitor, Type};
 use super::skip::{skip_module, skip_tagged, skip_value};
 use crate::protocol::parse_i64;
 
 /// Length of the longest string, as Redis limits it by default.
-const LARGEST: u64 = 512 << 20;
+const MAX_STRING_LEN: u64 = 512 << 20;
 
 /// A part of a file. All times are in milliseconds since the Unix epoch, and may have passed.
 #[derive(Debug, PartialEq, Eq)]
@@ -94,7 +94,8 @@ impl<'r> Reader<'r> {
     /// [`ReadError::NotRdb`] or [`ReadError::Io`].
     pub fn open(file: impl BufRead + 'r) -> Result<Reader<'r>, ReadError> {
         let source = FileSource::new(Box::new(file));
-        let mut input = Input { source, version: 0, position: 0, largest: LARGEST, meter: None };
+        let mut input =
+            Input { source, version: 0, position: 0, max_string_len: MAX_STRING_LEN, meter: None };
         let header: [u8; 9] = match input.array() {
             Err(ReadError::Truncated { .. }) => return Err(ReadError::NotRdb),
             read => read?,
@@ -131,19 +132,19 @@ impl<'r> Reader<'r> {
         self.has_checksum
     }
 
-    /// Calls `see` with each item of the key that [`Reader::next_entry`] has just returned. Old
+    /// Calls `visit` with each item of the key that [`Reader::next_entry`] has just returned. Old
     /// files may have collections without items.
     ///
     /// # Errors
     ///
-    /// A [`ReadError`], or the first error of `see`. The file cannot be read further.
+    /// A [`ReadError`], or the first error of `visit`. The file cannot be read further.
     pub fn items<E: From<ReadError>>(
         &mut self,
-        mut see: impl FnMut(Item<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(Item<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut failed = None;
         let read = self.read_items(&mut |item| {
-            see(item).map_err(|error| {
+            visit(item).map_err(|error| {
                 failed = Some(error);
                 None
             })
@@ -152,10 +153,13 @@ impl<'r> Reader<'r> {
     }
 
     /// Does [`Reader::items`] without a type parameter, so that the decoder is compiled only in
-    /// this crate. The error `None` is that of `see`.
+    /// this crate. The error `None` is that of `visit`.
     #[inline(never)]
-    fn read_items(&mut self, see: See<'_, Option<ReadError>>) -> Result<(), Option<ReadError>> {
-        self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, see))
+    fn read_items(
+        &mut self,
+        visit: ItemVisitor<'_, Option<ReadError>>,
+    ) -> Result<(), Option<ReadError>> {
+        self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, visit))
     }
 
     /// Returns the next entry, or `None` once the checksum was found right. Items that were not
@@ -252,7 +256,7 @@ impl<'r> Reader<'r> {
 
     fn end(&mut self) -> Result<(), ReadError> {
         if self.input.version >= version::CHECKSUM {
-            let computed = self.input.source.settle();
+            let computed = self.input.source.consume_read_bytes();
             let stored = u64::from_le_bytes(self.input.array()?);
             // A server with `rdbchecksum no` writes 0.
             self.has_checksum = stored != 0;
@@ -260,7 +264,7 @@ impl<'r> Reader<'r> {
                 return Err(ReadError::Checksum);
             }
         }
-        self.input.source.settle();
+        self.input.source.consume_read_bytes();
         self.has_ended = true;
         Ok(())
     }

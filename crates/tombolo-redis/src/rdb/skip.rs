@@ -48,7 +48,7 @@ pub(super) fn skip_tagged(input: &mut Input<'_, impl Read>) -> Result<(), ReadEr
 
 /// Returns the name in the id of a module type: nine characters of 6 bits, before a version.
 fn module_name(id: u64) -> String {
-    let character = |place: u64| match (id >> (58 - 6 * place)) as u8 & 0x3f {
+    let character = |index: u64| match (id >> (58 - 6 * index)) as u8 & 0x3f {
         code @ 0..26 => b'A' + code,
         code @ 26..52 => b'a' + (code - 26),
         code @ 52..62 => b'0' + (code - 52),

@@ -23,7 +23,7 @@ use super::dump::finish;
 use super::format::{form, version};
 use super::item::{Item, StreamItem};
 use super::output::{write_length, write_string};
-use super::stream_encode::{Counts, StreamEncoder};
+use super::stream_encode::{StreamCounts, StreamEncoder};
 
 /// Number of items at which a piece is full. A node locks its table for a few milliseconds, and
 /// needs less than the 8 MiB that even a full node leaves to its clients.
@@ -249,7 +249,7 @@ struct StreamPiece {
     /// The sum of [`estimated_size`] for the items. The lengths of `nodes` and `groups` would leave
     /// out the node and the group that the encoders have not written yet.
     bytes: usize,
-    counts: Counts,
+    counts: StreamCounts,
     /// The encoder of the entries, and its output. The head comes between them and the groups, and
     /// has the number of groups. So the groups are encoded apart.
     entry_encoder: StreamEncoder,

@@ -10,7 +10,7 @@ use tombolo_data::{Message, Producers, Remembering, StreamId};
 
 use super::format::form;
 use super::input::{Input, ReadError};
-use super::item::{Item, See, StreamItem, see_producers};
+use super::item::{Item, ItemVisitor, StreamItem, visit_producers};
 use super::packed::{Element, Packed, Packing};
 
 /// Flag of an entry that was deleted, and only keeps its place in the node.
@@ -18,14 +18,14 @@ const DELETED: i64 = 1;
 /// Flag of an entry that has the field names of its node, and stores only the values.
 pub(super) const SAME_NAMES: i64 = 2;
 /// Maximum number of fields in an entry. Each takes some fifty times the memory of its encoding.
-const FIELDS: i64 = 1 << 20;
+const MAX_ENTRY_FIELDS: i64 = 1 << 20;
 
 /// Number of names and values up to which an entry is passed on without an allocation.
-const FEW_WORDS: usize = 8;
+const MAX_INLINE_STRINGS: usize = 8;
 
 /// The entries that were read.
 #[derive(Default)]
-struct Entries {
+struct EntriesRead {
     count: u64,
     first: StreamId,
     last: StreamId,
@@ -35,14 +35,14 @@ struct Entries {
 /// number of their deliveries.
 type Unclaimed = BTreeMap<StreamId, (u64, u64)>;
 
-/// Calls `see` with each item of a stream.
+/// Calls `visit` with each item of a stream.
 pub(super) fn read_stream<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
-    let mut entries = Entries::default();
-    input.many(|input| read_node(input, &mut entries, see))?;
+    let mut entries = EntriesRead::default();
+    input.many(|input| read_node(input, &mut entries, visit))?;
     // Redis 5 could count deleted entries in its length, so that is no sign of damage.
     let length = input.length()?;
     let last = read_id(input)?;
@@ -55,7 +55,7 @@ pub(super) fn read_stream<E: From<ReadError>>(
         max_deleted = read_id(input)?;
         added = input.length()?.max(entries.count);
     }
-    see(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
+    visit(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
     let mut names = std::collections::BTreeSet::new();
     input.many(|input| {
         let name = input.string()?;
@@ -65,13 +65,13 @@ pub(super) fn read_stream<E: From<ReadError>>(
             form::STREAM => entries.up_to(last_delivered, last),
             _ => Some(input.length()?).filter(|read| i64::try_from(*read).is_ok()),
         };
-        see(Item::Stream(StreamItem::Group { name: &name, last_delivered, read }))?;
-        read_consumers(form, &name, input, see)
+        visit(Item::Stream(StreamItem::Group { name: &name, last_delivered, read }))?;
+        read_consumers(form, &name, input, visit)
     })?;
-    if form >= form::STREAM_WITH_PRODUCERS { read_producers(input, see) } else { Ok(()) }
+    if form >= form::STREAM_WITH_PRODUCERS { read_producers(input, visit) } else { Ok(()) }
 }
 
-impl Entries {
+impl EntriesRead {
     /// Returns the number of entries up to `id` in a stream whose last id is `last`, if the ends of
     /// the stream tell it.
     fn up_to(&self, id: StreamId, last: StreamId) -> Option<u64> {
@@ -85,8 +85,8 @@ impl Entries {
 
 fn read_node<E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
-    entries: &mut Entries,
-    see: See<'_, E>,
+    entries: &mut EntriesRead,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let base = input.string()?;
     let base = id_of(input.valid(base.try_into().ok())?);
@@ -114,20 +114,20 @@ fn read_node<E: From<ReadError>>(
             continue;
         }
         input.valid((id > entries.last && count > 0).then_some(()))?;
-        let word = |at: usize| match has_same_names {
+        let string_at = |at: usize| match has_same_names {
             true if at.is_multiple_of(2) => &*names[at / 2],
             true => &*stored[at / 2],
             false => &*stored[at],
         };
-        let words = if has_same_names { 2 * count } else { count };
-        let mut few = [&[][..]; FEW_WORDS];
+        let string_count = if has_same_names { 2 * count } else { count };
+        let mut few = [&[][..]; MAX_INLINE_STRINGS];
         let mut many = Vec::new();
-        let fields = few.get_mut(..words).unwrap_or_else(|| {
-            many.resize(words, &[][..]);
+        let fields = few.get_mut(..string_count).unwrap_or_else(|| {
+            many.resize(string_count, &[][..]);
             &mut many
         });
-        fields.iter_mut().enumerate().for_each(|(at, field)| *field = word(at));
-        see(Item::Stream(StreamItem::Entry { id, fields }))?;
+        fields.iter_mut().enumerate().for_each(|(at, field)| *field = string_at(at));
+        visit(Item::Stream(StreamItem::Entry { id, fields }))?;
         if entries.count == 0 {
             entries.first = id;
         }
@@ -141,7 +141,7 @@ fn read_node<E: From<ReadError>>(
 fn read_count(input: &Input<'_, impl Read>, node: &mut Packed<'_>) -> Result<usize, ReadError> {
     match input.valid(node.number())? {
         ..0 => Err(input.damaged()),
-        count @ 0..=FIELDS => Ok(count as usize),
+        count @ 0..=MAX_ENTRY_FIELDS => Ok(count as usize),
         count => Err(input.unreadable(format!("an entry of a stream with {count} fields"))),
     }
 }
@@ -167,7 +167,7 @@ fn read_consumers<E: From<ReadError>>(
     form: u8,
     group: &[u8],
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let mut unclaimed = Unclaimed::new();
     input.many(|input| {
@@ -179,17 +179,17 @@ fn read_consumers<E: From<ReadError>>(
         let name = input.string()?;
         let seen = input.time()?.unwrap_or(0);
         let active = if form >= form::STREAM_WITH_ACTIVITY { input.time()? } else { Some(seen) };
-        see(Item::Stream(StreamItem::Consumer { group, name: &name, seen, active }))?;
-        read_claims(group, &name, &mut unclaimed, input, see)
+        visit(Item::Stream(StreamItem::Consumer { group, name: &name, seen, active }))?;
+        read_claims(group, &name, &mut unclaimed, input, visit)
     })?;
     if form >= form::STREAM_WITH_RELEASED {
         // Entries that XNACK has released have no consumer. XPENDING shows an empty name for them.
         // An encoder assigns a pending entry to the latest consumer, so this item is needed even if
         // the group has a real consumer with an empty name. RESTORE ignores the item.
         if !unclaimed.is_empty() {
-            see(Item::Stream(StreamItem::Consumer { group, name: b"", seen: 0, active: None }))?;
+            visit(Item::Stream(StreamItem::Consumer { group, name: b"", seen: 0, active: None }))?;
         }
-        read_claims(group, b"", &mut unclaimed, input, see)?;
+        read_claims(group, b"", &mut unclaimed, input, visit)?;
     }
     Ok(input.valid(unclaimed.is_empty().then_some(()))?)
 }
@@ -200,18 +200,18 @@ fn read_claims<E: From<ReadError>>(
     consumer: &[u8],
     unclaimed: &mut Unclaimed,
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     input.many(|input| {
         let id = id_of(input.array()?);
         let (delivered, deliveries) = input.valid(unclaimed.remove(&id))?;
-        see(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))
+        visit(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))
     })
 }
 
 fn read_producers<E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
-    see: See<'_, E>,
+    visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
     let remembering = Remembering { seconds: input.length()?, messages: input.length()? };
     input.valid((remembering.seconds > 0 && remembering.messages > 0).then_some(()))?;
@@ -232,7 +232,7 @@ fn read_producers<E: From<ReadError>>(
     });
     let messages = &messages.collect::<Vec<_>>();
     let counts = [input.length()?, input.length()?];
-    see_producers(Producers { remembering, messages, counts }, see)
+    visit_producers(Producers { remembering, messages, counts }, visit)
 }
 
 fn read_id(input: &mut Input<'_, impl Read>) -> Result<StreamId, ReadError> {

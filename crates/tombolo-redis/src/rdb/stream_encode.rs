@@ -14,18 +14,18 @@ const NODE_BYTES: usize = 4_096;
 
 /// The room in the latest node.
 #[derive(Default)]
-struct Room {
+struct NodeSpace {
     entries: usize,
     bytes: usize,
 }
 
-impl Room {
+impl NodeSpace {
     /// Takes room for an entry. Returns true if the entry begins a node.
     fn take(&mut self, fields: &[&[u8]]) -> bool {
         let size = fields.iter().map(|it| it.len() + 2).sum();
         let begins = self.entries == 0 || size > self.bytes;
         if begins {
-            *self = Room { entries: NODE_ENTRIES, bytes: NODE_BYTES };
+            *self = NodeSpace { entries: NODE_ENTRIES, bytes: NODE_BYTES };
         }
         self.entries -= 1;
         self.bytes = self.bytes.saturating_sub(size);
@@ -35,16 +35,16 @@ impl Room {
 
 /// The numbers that a stream's encoding has before the things that they count.
 #[derive(Default)]
-pub(super) struct Counts {
-    room: Room,
+pub(super) struct StreamCounts {
+    space: NodeSpace,
     pub(super) nodes: u64,
     groups: u64,
 }
 
-impl Counts {
+impl StreamCounts {
     pub(super) fn add(&mut self, item: StreamItem<'_>) {
         match item {
-            StreamItem::Entry { fields, .. } => self.nodes += u64::from(self.room.take(fields)),
+            StreamItem::Entry { fields, .. } => self.nodes += u64::from(self.space.take(fields)),
             StreamItem::Group { .. } => self.groups += 1,
             _ => {}
         }
@@ -52,17 +52,17 @@ impl Counts {
 }
 
 /// A node that is being filled.
-struct Node {
+struct StreamNode {
     base: StreamId,
     names: Vec<Vec<u8>>,
     count: i64,
     entries: Listpack,
 }
 
-impl Node {
-    fn new(base: StreamId, fields: &[&[u8]], dialect: Dialect) -> Node {
+impl StreamNode {
+    fn new(base: StreamId, fields: &[&[u8]], dialect: Dialect) -> StreamNode {
         let names = fields.iter().step_by(2).map(|name| name.to_vec()).collect();
-        Node { base, names, count: 0, entries: Listpack::new(dialect) }
+        StreamNode { base, names, count: 0, entries: Listpack::new(dialect) }
     }
 
     fn add(&mut self, id: StreamId, fields: &[&[u8]]) {
@@ -100,12 +100,12 @@ impl Node {
 
 /// A list that is being built. Its length comes before it.
 #[derive(Default)]
-struct List {
+struct CountedList {
     length: u64,
     bytes: Vec<u8>,
 }
 
-impl List {
+impl CountedList {
     /// Returns the place for one more element.
     fn element(&mut self) -> &mut Vec<u8> {
         self.length += 1;
@@ -120,14 +120,14 @@ impl List {
 
 /// The lists of a group. They are kept until its end, because they have each pending entry twice.
 #[derive(Default)]
-struct Group {
-    pending: List,
-    consumers: List,
+struct GroupLists {
+    pending: CountedList,
+    consumers: CountedList,
     /// The pending ids of the latest consumer.
-    claims: Option<List>,
+    claims: Option<CountedList>,
 }
 
-impl Group {
+impl GroupLists {
     fn end_consumer(&mut self) {
         if let Some(claims) = self.claims.take() {
             claims.write(&mut self.consumers.bytes);
@@ -139,11 +139,11 @@ impl Group {
 #[derive(Default)]
 pub(super) struct StreamEncoder {
     dialect: Dialect,
-    room: Room,
+    space: NodeSpace,
     length: u64,
     first: Option<StreamId>,
-    node: Option<Node>,
-    group: Option<Group>,
+    node: Option<StreamNode>,
+    group: Option<GroupLists>,
 }
 
 impl StreamEncoder {
@@ -151,14 +151,14 @@ impl StreamEncoder {
         StreamEncoder { dialect, ..StreamEncoder::default() }
     }
 
-    pub(super) fn add(&mut self, item: StreamItem<'_>, counts: &Counts, out: &mut Vec<u8>) {
+    pub(super) fn add(&mut self, item: StreamItem<'_>, counts: &StreamCounts, out: &mut Vec<u8>) {
         match item {
             StreamItem::Entry { id, fields } => {
-                if self.room.take(fields) {
+                if self.space.take(fields) {
                     self.flush(out);
                 }
                 self.node
-                    .get_or_insert_with(|| Node::new(id, fields, self.dialect))
+                    .get_or_insert_with(|| StreamNode::new(id, fields, self.dialect))
                     .add(id, fields);
                 self.first.get_or_insert(id);
                 self.length += 1;
@@ -181,7 +181,7 @@ impl StreamEncoder {
                 if self.dialect.stream() >= form::STREAM_WITH_COUNTS {
                     write_length(out, read.unwrap_or(u64::MAX));
                 }
-                self.group = Some(Group::default());
+                self.group = Some(GroupLists::default());
             }
             StreamItem::Consumer { name, seen, active, .. } => {
                 let group = self.group.get_or_insert_default();
@@ -192,7 +192,7 @@ impl StreamEncoder {
                 if self.dialect.stream() >= form::STREAM_WITH_ACTIVITY {
                     consumer.extend(active.unwrap_or(u64::MAX).to_le_bytes());
                 }
-                group.claims = Some(List::default());
+                group.claims = Some(CountedList::default());
             }
             StreamItem::Pending { id, delivered, deliveries, .. } => {
                 let group = self.group.get_or_insert_default();

@@ -66,7 +66,7 @@ fn field(name: &str, value: &str, expires: Option<u64>) -> Field {
 }
 
 /// Adds the version and the checksum.
-fn sealed(body: &[u8]) -> Vec<u8> {
+fn with_footer(body: &[u8]) -> Vec<u8> {
     let body = [body, &[10, 0]].concat();
     let checksum = CHECKSUM.checksum(&body).to_le_bytes();
     [&body[..], &checksum].concat()
@@ -127,8 +127,8 @@ fn dumps_of_redis_are_read() {
 
 #[test]
 fn the_time_that_keydb_appends_to_a_dump_is_skipped() {
-    let plain = decode(&sealed(b"\x00\x01a")).unwrap();
-    assert_eq!(decode(&sealed(b"\x00\x01a\xfa\x0bmvcc-tstamp\x0217")), Ok(plain));
+    let plain = decode(&with_footer(b"\x00\x01a")).unwrap();
+    assert_eq!(decode(&with_footer(b"\x00\x01a\xfa\x0bmvcc-tstamp\x0217")), Ok(plain));
 }
 
 #[test]
@@ -142,14 +142,14 @@ fn ziplists_of_older_versions_are_read() {
     let items = ["2", "-128", "70000", "abc", &long, "-32768"];
     let mut body = vec![10, 0x40 | (list.len() >> 8) as u8, list.len() as u8];
     body.extend(&list);
-    assert_eq!(decode(&sealed(&body)), Ok(Content::List(strings(&items))));
+    assert_eq!(decode(&with_footer(&body)), Ok(Content::List(strings(&items))));
     body[0] = 13;
     let pairs = vec![field("2", "-128", None), field("70000", "abc", None)];
-    let Ok(Content::Hash(fields)) = decode(&sealed(&body)) else { panic!("no hash") };
+    let Ok(Content::Hash(fields)) = decode(&with_footer(&body)) else { panic!("no hash") };
     assert_eq!(fields[..2], pairs);
     // The name of a member, where its score has to be.
     body[0] = 12;
-    assert_eq!(decode(&sealed(&body)), Err("ERR Bad data format".into()));
+    assert_eq!(decode(&with_footer(&body)), Err("ERR Bad data format".into()));
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn damage_is_refused() {
         damaged[at] ^= 1;
         assert_eq!(decode(&damaged), Err(FOOTER.into()));
     }
-    assert_eq!(decode(&sealed(&[1, 0])), Err("ERR Bad data format".into()));
-    assert!(decode(&sealed(&[7, 0, 0])).unwrap_err().contains("the module type AAAAAAAAA"));
+    assert_eq!(decode(&with_footer(&[1, 0])), Err("ERR Bad data format".into()));
+    assert!(decode(&with_footer(&[7, 0, 0])).unwrap_err().contains("the module type AAAAAAAAA"));
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn the_strings_of_a_short_dump_unpack_to_a_limited_size() {
         [&[0xc3][..], &length(packed.len()), &length(1 + 264 * references), &packed].concat()
     };
     let list = |elements: &[Vec<u8>]| {
-        sealed(&[&[1, elements.len() as u8][..], &elements.concat()].concat())
+        with_footer(&[&[1, elements.len() as u8][..], &elements.concat()].concat())
     };
     let short = Content::List(vec![vec![0; 265], vec![0; 529]]);
     assert_eq!(decode(&list(&[zeros(1), zeros(2)])), Ok(short));
@@ -196,7 +196,8 @@ fn any_bytes_with_a_right_checksum_are_read_or_refused() {
     for _ in 0..200_000 {
         let mut body = vec![next() as u8 % 30, 1 + next() as u8 % 3, next() as u8 % 64];
         body.extend((0..next() % 60).map(|_| next() as u8));
-        if let Some(content) = decode(&sealed(&body)).ok().filter(|it| *it != Content::Stream) {
+        if let Some(content) = decode(&with_footer(&body)).ok().filter(|it| *it != Content::Stream)
+        {
             assert_eq!(decode(&encode(&content)), Ok(content));
         }
     }

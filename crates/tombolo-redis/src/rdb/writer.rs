@@ -7,9 +7,9 @@ use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 
 use super::dialect::Dialect;
-use super::encode::Outline;
-use super::format::{CHECKSUM, Sum, opcode, version};
-use super::item::{Item, See, each_item};
+use super::encode::ValueOutline;
+use super::format::{CHECKSUM, RunningChecksum, opcode, version};
+use super::item::{Item, ItemVisitor, each_item};
 use super::output::{write_length, write_string};
 use crate::lua::Library;
 
@@ -20,7 +20,7 @@ pub const LEFT_OUT: &str = "tombolo-left-out";
 pub const WARNING: &str = "tombolo-warning";
 
 /// Bytes that are gathered before they are written.
-const CHUNK: usize = 64 << 10;
+const FLUSH_BYTES: usize = 64 << 10;
 
 /// A file that is being written. Its methods fail only if the sink does.
 ///
@@ -33,7 +33,7 @@ pub struct Writer<W> {
     /// The number of streams that were written without their producers.
     without_producers: u64,
     sink: W,
-    sum: Sum,
+    checksum: RunningChecksum,
     buffer: Vec<u8>,
     /// The database of the latest key.
     database: Option<u8>,
@@ -49,7 +49,7 @@ impl<W: Write> Writer<W> {
             without_expiries: 0,
             without_producers: 0,
             sink,
-            sum: CHECKSUM.digest(),
+            checksum: CHECKSUM.digest(),
             buffer,
             database: None,
         }
@@ -60,7 +60,7 @@ impl<W: Write> Writer<W> {
         self.buffer.push(opcode::AUX);
         write_string(&mut self.buffer, name.as_bytes());
         write_string(&mut self.buffer, value.as_bytes());
-        self.settle()
+        self.flush_if_full()
     }
 
     /// Adds a library of functions.
@@ -77,7 +77,7 @@ impl<W: Write> Writer<W> {
         }
         self.buffer.push(opcode::LIBRARY);
         write_string(&mut self.buffer, source);
-        self.settle()
+        self.flush_if_full()
     }
 
     /// Adds a key with its value and expiry. The databases may come in any order.
@@ -93,7 +93,7 @@ impl<W: Write> Writer<W> {
         value: &Value<'_>,
         expires: Option<SystemTime>,
     ) -> io::Result<()> {
-        self.write_key(database, name, expires, |see| each_item(value, see))
+        self.write_key(database, name, expires, |visit| each_item(value, visit))
     }
 
     /// Adds a set. Its `members` must differ from each other.
@@ -104,8 +104,8 @@ impl<W: Write> Writer<W> {
         members: &[&[u8]],
         expires: Option<SystemTime>,
     ) -> io::Result<()> {
-        self.write_key(database, name, expires, |see| {
-            members.iter().try_for_each(|member| see(Item::Member(member)))
+        self.write_key(database, name, expires, |visit| {
+            members.iter().try_for_each(|member| visit(Item::Member(member)))
         })
     }
 
@@ -115,9 +115,9 @@ impl<W: Write> Writer<W> {
         database: u8,
         name: &[u8],
         expires: Option<SystemTime>,
-        items: impl Fn(See<'_, io::Error>) -> io::Result<()>,
+        items: impl Fn(ItemVisitor<'_, io::Error>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut outline = Outline::new(self.dialect);
+        let mut outline = ValueOutline::new(self.dialect);
         items(&mut |item| {
             outline.add(item);
             io::Result::Ok(())
@@ -139,10 +139,10 @@ impl<W: Write> Writer<W> {
         let mut encoder = outline.begin(out);
         items(&mut |item| {
             encoder.add(item, &mut self.buffer);
-            self.settle()
+            self.flush_if_full()
         })?;
         encoder.end(&mut self.buffer);
-        self.settle()
+        self.flush_if_full()
     }
 
     /// Ends the file with its checksum.
@@ -158,17 +158,17 @@ impl<W: Write> Writer<W> {
             self.aux(LEFT_OUT, &format!("{note}: only Redis 8.6 and later have them"))?;
         }
         self.buffer.push(opcode::END);
-        self.sum.update(&self.buffer);
-        self.buffer.extend(self.sum.finalize().to_le_bytes());
+        self.checksum.update(&self.buffer);
+        self.buffer.extend(self.checksum.finalize().to_le_bytes());
         self.sink.write_all(&self.buffer)
     }
 
-    fn settle(&mut self) -> io::Result<()> {
-        if self.buffer.len() >= CHUNK {
-            self.sum.update(&self.buffer);
+    fn flush_if_full(&mut self) -> io::Result<()> {
+        if self.buffer.len() >= FLUSH_BYTES {
+            self.checksum.update(&self.buffer);
             self.sink.write_all(&self.buffer)?;
             self.buffer.clear();
-            self.buffer.shrink_to(2 * CHUNK);
+            self.buffer.shrink_to(2 * FLUSH_BYTES);
         }
         Ok(())
     }

@@ -58,8 +58,8 @@ impl Category {
 
     /// Finds a category by its name in any case.
     pub fn find(name: &[u8]) -> Option<Category> {
-        let is_meant = |(_, known): &&(Category, &str)| known.as_bytes().eq_ignore_ascii_case(name);
-        Category::ALL.iter().find(is_meant).map(|(category, _)| *category)
+        let has_name = |(_, known): &&(Category, &str)| known.as_bytes().eq_ignore_ascii_case(name);
+        Category::ALL.iter().find(has_name).map(|(category, _)| *category)
     }
 
     /// The name in rules, without the `@`.
@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn names_and_numbers_agree() {
-        for (place, (category, name)) in Category::ALL.iter().enumerate() {
-            assert_eq!(*category as usize, place);
+        for (index, (category, name)) in Category::ALL.iter().enumerate() {
+            assert_eq!(*category as usize, index);
             assert_eq!(category.name(), *name);
             assert_eq!(Category::find(name.to_ascii_uppercase().as_bytes()), Some(*category));
         }

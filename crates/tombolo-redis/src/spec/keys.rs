@@ -20,24 +20,24 @@ pub const PAIRS: Keys = Keys(1, -1, 2);
 pub(crate) const BUT_LAST: Keys = Keys(1, -2, 1);
 
 impl Keys {
-    /// Returns the positions in a command of `words` words.
-    pub(super) fn positions(self, words: usize) -> impl Iterator<Item = usize> {
+    /// Returns the positions in a command of `arg_count` words.
+    pub(super) fn positions(self, arg_count: usize) -> impl Iterator<Item = usize> {
         let Keys(first, last, step) = self;
-        let last = if last < 0 { words as i64 + last } else { last };
-        let end = if first == 0 { 0 } else { (last + 1).clamp(0, words as i64) };
+        let last = if last < 0 { arg_count as i64 + last } else { last };
+        let end = if first == 0 { 0 } else { (last + 1).clamp(0, arg_count as i64) };
         (first as usize..end as usize).step_by(step.max(1) as usize)
     }
 }
 
 /// Options that name a key for the result. Without one, the command only reads.
 #[derive(Clone, Copy)]
-pub(crate) struct Store {
+pub(crate) struct StoreOptions {
     /// Position of the first option.
     pub(crate) from: usize,
     pub(crate) options: &'static [&'static str],
 }
 
-impl Store {
+impl StoreOptions {
     /// Returns the positions of the words that follow one of the options.
     pub(crate) fn positions(self, args: Args<'_>) -> impl Iterator<Item = usize> {
         (self.from + 1..args.len()).filter(move |at| {

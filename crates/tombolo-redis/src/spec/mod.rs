@@ -10,12 +10,15 @@ mod run;
 
 pub use category::{Category, Group};
 pub use keys::{ALL, Access, BOTH, Channels, Keys, NONE, ONE, PAIRS, Scope};
-pub(crate) use keys::{BUT_LAST, Store};
+pub(crate) use keys::{BUT_LAST, StoreOptions};
 pub use row::{
-    ADMIN, AT_ONCE, FAST, FLUSHES, LISTENING, MAY_REPLICATE, NO_AUTH, READ, READS_TIME, REMOVES,
-    Spec, WHILE_JOINING, WRITE,
+    ADMIN, FAST, FLUSHES, MAY_REPLICATE, NO_AUTH, NOT_QUEUED, READ, READS_TIME, REMOVES, Spec,
+    WHILE_JOINING, WHILE_SUBSCRIBED, WRITE,
 };
-pub(crate) use row::{LEADER, row};
-pub(crate) use row::{WITH_WORDS, WRAPS};
-pub use run::{ClaimWait, ClientUser, Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};
-pub(crate) use run::{Divided, Nothing, PORTION, Waits};
+pub(crate) use row::{LEADER, command};
+pub(crate) use row::{WRAPPER_ARG_COUNT, WRAPS};
+pub use run::{
+    BlockingCommand, ClaimWait, ClientUser, CommandResult, Executed, Route, Run, ScriptKind,
+    Transfer, Wait,
+};
+pub(crate) use run::{EmptyReplyFn, ParseWait, REMOVAL_CHUNK_LEN, RemovalSplit};

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use super::{
     category::{Category, Group},
-    keys::{Access, Channels, Keys, NONE, ONE, Scope, Store},
-    run::{Divide, Done, Route, Run, Wait},
+    keys::{Access, Channels, Keys, NONE, ONE, Scope, StoreOptions},
+    run::{CommandResult, Route, Run, SplitRemovalFn, Wait},
 };
 use crate::protocol::{Args, Failure, Reply, parse_i64};
 
@@ -22,9 +22,9 @@ pub const ADMIN: u16 = 1 << 4;
 /// Flag: the command must take effect only once in an island, so its route is [`Route::Leader`].
 pub(crate) const LEADER: u16 = 1 << 6;
 /// Flag: the command is available to a RESP2 client that has subscribed to channels.
-pub const LISTENING: u16 = 1 << 7;
+pub const WHILE_SUBSCRIBED: u16 = 1 << 7;
 /// Flag: the command is executed immediately even after MULTI, and is not queued.
-pub const AT_ONCE: u16 = 1 << 8;
+pub const NOT_QUEUED: u16 = 1 << 8;
 /// Flag: Redis treats the command as a write in pauses and read-only scripts, although it is none.
 pub const MAY_REPLICATE: u16 = 1 << 9;
 /// Flag: the command is served before the node knows the users of its cluster. Clients connect with
@@ -36,11 +36,11 @@ pub const FLUSHES: u16 = 1 << 11;
 pub const REMOVES: u16 = 1 << 12;
 /// The command reads the time of the selected table, and none of its keys.
 pub const READS_TIME: u16 = 1 << 13;
-/// Flag: another command begins behind [`WITH_WORDS`] words, and the rights are those to that one.
+/// Flag: another command begins behind [`WRAPPER_ARG_COUNT`] words, and the rights are those to that one.
 pub(crate) const WRAPS: u16 = 1 << 14;
 
 /// Number of the words before the command inside TOMBOLO WITH.
-pub(crate) const WITH_WORDS: usize = 3;
+pub(crate) const WRAPPER_ARG_COUNT: usize = 3;
 
 /// Description and implementation of a command or subcommand.
 #[derive(Clone, Copy)]
@@ -67,32 +67,32 @@ pub struct Spec {
     pub(crate) categories: Option<&'static [Category]>,
     flags: u16,
     /// Position of the word that says how many keys follow it.
-    count_at: Option<usize>,
+    numkeys_index: Option<usize>,
     /// Returns the positions of keys that options name.
     find_keys: Option<fn(Args<'_>) -> Range<usize>>,
     /// Number of words from one of these keys to the next.
     key_step: fn(Args<'_>) -> usize,
-    store: Option<Store>,
+    store: Option<StoreOptions>,
     channels: Option<Channels>,
-    needs: Needs,
+    needs: KeyAccess,
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
     route: Option<fn(Args<'_>) -> Route>,
-    line: Option<fn(Args<'_>) -> &[u8]>,
-    pub(crate) divide: Option<Divide>,
+    wait_queue: Option<fn(Args<'_>) -> &[u8]>,
+    pub(crate) split_removal: Option<SplitRemovalFn>,
     /// Answers a script that calls this command of the server.
-    pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> Done>,
+    pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> CommandResult>,
 }
 
 /// The rights that a command needs on its first key, and on its other keys.
 #[derive(Clone, Copy)]
-enum Needs {
+enum KeyAccess {
     Always([Access; 2]),
     ByArguments(fn(Args<'_>) -> Access),
 }
 
 /// Makes a row. Its group is that of the list in which it stands.
-pub(crate) const fn row(
+pub(crate) const fn command(
     name: &'static str,
     arity: i64,
     flags: u16,
@@ -114,17 +114,17 @@ pub(crate) const fn row(
         subcommands: 0,
         categories: None,
         flags,
-        count_at: None,
+        numkeys_index: None,
         find_keys: None,
         key_step: |_| 1,
         store: None,
         channels: None,
-        needs: Needs::Always([access; 2]),
+        needs: KeyAccess::Always([access; 2]),
         needs_on_all: None,
         scope: None,
         route: None,
-        line: None,
-        divide: None,
+        wait_queue: None,
+        split_removal: None,
         in_script: None,
     }
 }
@@ -140,17 +140,17 @@ impl Spec {
         usage: &'static str,
         summary: &'static str,
     ) -> Spec {
-        Spec { group, ..row(name, arity, flags, NONE, usage, summary, Run::Server(0)) }
+        Spec { group, ..command(name, arity, flags, NONE, usage, summary, Run::Server(0)) }
     }
 
     /// Makes the row of a command that only has subcommands. Their rows must follow it.
     pub const fn container(name: &'static str, group: Group, summary: &'static str) -> Spec {
-        Spec { group, ..row(name, -2, 0, NONE, "", summary, Run::Help) }
+        Spec { group, ..command(name, -2, 0, NONE, "", summary, Run::Help) }
     }
 
     /// Makes the row of a subcommand HELP.
     pub const fn help(name: &'static str, group: Group) -> Spec {
-        Spec { group, ..row(name, 2, 0, NONE, "", "This text.", Run::Help) }
+        Spec { group, ..command(name, 2, 0, NONE, "", "This text.", Run::Help) }
     }
 
     /// Sets the positions of the keys.
@@ -159,8 +159,8 @@ impl Spec {
     }
 
     /// Says that the word at `position` is a number of keys, which follow it.
-    pub(crate) const fn counted_at(self, position: usize) -> Spec {
-        Spec { count_at: Some(position), ..self }
+    pub(crate) const fn numkeys_at(self, position: usize) -> Spec {
+        Spec { numkeys_index: Some(position), ..self }
     }
 
     /// Says that the positions of the keys follow from the options.
@@ -184,7 +184,7 @@ impl Spec {
     }
 
     /// Says that the command writes only with an option that names a destination.
-    pub(crate) const fn stores(self, store: Store) -> Spec {
+    pub(crate) const fn stores(self, store: StoreOptions) -> Spec {
         Spec { store: Some(store), ..self.needs(Access::READ, Access::WRITE) }
     }
 
@@ -195,22 +195,22 @@ impl Spec {
 
     /// Sets the rights on the first key and on the others. By default they follow from the flags.
     pub const fn needs(self, first: Access, others: Access) -> Spec {
-        Spec { needs: Needs::Always([first, others]), ..self }
+        Spec { needs: KeyAccess::Always([first, others]), ..self }
     }
 
     /// Says that the command only shows the existence, type or size of its keys.
-    pub(crate) const fn shows_no_content(self) -> Spec {
+    pub(crate) const fn reveals_no_content(self) -> Spec {
         self.needs(Access::NEITHER, Access::NEITHER)
     }
 
     /// Says that the command shows the content of the keys that it writes.
-    pub(crate) const fn shows_content(self) -> Spec {
+    pub(crate) const fn reveals_content(self) -> Spec {
         self.needs(Access::BOTH, Access::BOTH)
     }
 
     /// Sets rights on the keys that depend on the arguments.
     pub(crate) const fn needs_by(self, needs: fn(Args<'_>) -> Access) -> Spec {
-        Spec { needs: Needs::ByArguments(needs), ..self }
+        Spec { needs: KeyAccess::ByArguments(needs), ..self }
     }
 
     /// Sets the rights on all keys, for a command that may access keys that it does not name.
@@ -239,17 +239,17 @@ impl Spec {
     }
 
     /// Says that the command may take what the clients of a [line](Wait::line) wait for.
-    pub(crate) const fn takes_from(self, line: fn(Args<'_>) -> &[u8]) -> Spec {
-        Spec { line: Some(line), ..self }
+    pub(crate) const fn takes_from(self, wait_queue: fn(Args<'_>) -> &[u8]) -> Spec {
+        Spec { wait_queue: Some(wait_queue), ..self }
     }
 
     /// Says that the command only removes data, and how it can do so in portions.
-    pub(crate) const fn removes_in_portions(self, divide: Divide) -> Spec {
-        Spec { divide: Some(divide), ..self.removes() }
+    pub(crate) const fn removes_in_chunks(self, split_removal: SplitRemovalFn) -> Spec {
+        Spec { split_removal: Some(split_removal), ..self.removes() }
     }
 
     /// Lets scripts call a command of the server. They get their reply from `answer`.
-    pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> Done) -> Spec {
+    pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> CommandResult) -> Spec {
         Spec { in_script: Some(answer), ..self }
     }
 
@@ -261,15 +261,15 @@ impl Spec {
 
 impl Spec {
     /// Returns the name without the parent command: `list` for `client|list`.
-    pub fn own_name(&self) -> &'static str {
-        self.name.rsplit_once('|').map_or(self.name, |(_, own)| own)
+    pub fn short_name(&self) -> &'static str {
+        self.name.rsplit_once('|').map_or(self.name, |(_, short)| short)
     }
 
     /// True if the command takes this number of words, including its name.
     #[inline]
-    pub fn takes(&self, words: usize) -> bool {
-        let words = words as i64;
-        if self.arity < 0 { words >= -self.arity } else { words == self.arity }
+    pub fn accepts_arity(&self, arg_count: usize) -> bool {
+        let arg_count = arg_count as i64;
+        if self.arity < 0 { arg_count >= -self.arity } else { arg_count == self.arity }
     }
 
     /// True if any of `flags` is set.
@@ -292,8 +292,8 @@ impl Spec {
 
     /// True if the command runs as several transactions when the memory is too short for one. It
     /// never does in EXEC, in a script or in a strict table.
-    pub fn has_portions(&self) -> bool {
-        self.divide.is_some() || self.has(FLUSHES)
+    pub fn is_chunkable(&self) -> bool {
+        self.split_removal.is_some() || self.has(FLUSHES)
     }
 
     /// True if scripts may call the command.
@@ -320,24 +320,24 @@ impl Spec {
     /// If the timeout or the number of keys is not valid.
     #[inline]
     pub fn wait<'a>(&self, args: Args<'a>) -> Result<Option<Wait<'a>>, Failure> {
-        let Run::Pop(pop) = &self.run else { return Ok(None) };
-        (pop.waits)(args)
+        let Run::Blocking(blocking) = &self.run else { return Ok(None) };
+        (blocking.parse_wait)(args)
     }
 
     /// Returns the [line](Wait::line) of the clients that the command competes with, if any.
-    pub(crate) fn line<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
-        self.line.map(|line| line(args))
+    pub(crate) fn wait_queue<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
+        self.wait_queue.map(|wait_queue| wait_queue(args))
     }
 
     /// True if the command has keys among its words.
     #[inline]
     pub fn has_keys(&self) -> bool {
-        self.fixed_keys() != NONE || self.count_at.is_some() || self.find_keys.is_some()
+        self.fixed_keys() != NONE || self.numkeys_index.is_some() || self.find_keys.is_some()
     }
 
     /// True if arguments besides those at the fixed positions may name keys.
     pub fn has_movable_keys(&self) -> bool {
-        self.count_at.is_some()
+        self.numkeys_index.is_some()
             || self.find_keys.is_some()
             || self.store.is_some()
             || self.needs_on_all.is_some() && self.keys != NONE
@@ -352,7 +352,7 @@ impl Spec {
     /// Returns the positions of all keys among the words of a command.
     pub fn key_positions<'a>(&self, args: Args<'a>) -> impl Iterator<Item = usize> + use<'a> {
         // The count may exceed the number of arguments.
-        let counted = self.count_at.and_then(|at| {
+        let counted = self.numkeys_index.and_then(|at| {
             let count = usize::try_from(parse_i64(args.get(at)?)?).ok()?;
             Some(at + 1..args.len().min((at + 1).saturating_add(count)))
         });
@@ -368,22 +368,22 @@ impl Spec {
         self.key_positions(args).map(move |at| args.at(at))
     }
 
-    /// Returns the positions of the channels in a command of `words` words, and true if they are
+    /// Returns the positions of the channels in a command of `arg_count` words, and true if they are
     /// patterns.
-    pub(crate) fn channel_positions(&self, words: usize) -> (Range<usize>, bool) {
+    pub(crate) fn channel_positions(&self, arg_count: usize) -> (Range<usize>, bool) {
         match self.channels {
             None => (0..0, false),
-            Some(Channels::First) => (1..words.min(2), false),
-            Some(Channels::All) => (1..words, false),
-            Some(Channels::Patterns) => (1..words, true),
+            Some(Channels::First) => (1..arg_count.min(2), false),
+            Some(Channels::All) => (1..arg_count, false),
+            Some(Channels::Patterns) => (1..arg_count, true),
         }
     }
 
     /// Returns the rights that the command needs on its first key, and on its other keys.
     pub fn access(&self, args: Args<'_>) -> [Access; 2] {
         match self.needs {
-            Needs::Always(access) => access,
-            Needs::ByArguments(needs) => [needs(args); 2],
+            KeyAccess::Always(access) => access,
+            KeyAccess::ByArguments(needs) => [needs(args); 2],
         }
     }
 
@@ -405,7 +405,7 @@ impl Spec {
     pub fn is_in(&self, category: Category) -> bool {
         // For scripts and transactions, READ and WRITE only say what they might do. The commands
         // inside them are checked one by one.
-        let is_frame = matches!(self.group, Group::Scripting | Group::Transactions);
+        let is_container_of_commands = matches!(self.group, Group::Scripting | Group::Transactions);
         let is_listed = match self.categories {
             Some(given) => given.contains(&category),
             None => self.group.category() == Some(category),
@@ -414,12 +414,12 @@ impl Spec {
             Category::Fast => self.has(FAST),
             Category::Slow => !self.has(FAST),
             // A command that only has subcommands does nothing by itself.
-            _ if self.subcommands > 0 && !self.takes(1) => false,
-            Category::Read if self.has(READ) && !is_frame => true,
-            Category::Write if self.has(WRITE) && !is_frame => true,
+            _ if self.subcommands > 0 && !self.accepts_arity(1) => false,
+            Category::Read if self.has(READ) && !is_container_of_commands => true,
+            Category::Write if self.has(WRITE) && !is_container_of_commands => true,
             Category::Admin | Category::Dangerous if self.has(ADMIN) => true,
             Category::Operate => self.has(ADMIN) && is_listed,
-            Category::Blocking => matches!(self.run, Run::Pop(_)),
+            Category::Blocking => matches!(self.run, Run::Blocking(_)),
             _ => is_listed,
         }
     }

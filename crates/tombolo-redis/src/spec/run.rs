@@ -7,7 +7,7 @@ use tombolo_data::Transaction;
 use crate::protocol::{Args, Command, Failure, Reply};
 
 /// Result of a command that has written its reply, or is refused.
-pub type Done = Result<(), Failure>;
+pub type CommandResult = Result<(), Failure>;
 
 /// The user that has sent a command, as the commands on leases need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,11 +22,11 @@ pub struct ClientUser {
 #[derive(Clone, Copy)]
 pub enum Run {
     /// A function on the data of one table.
-    Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Done),
+    Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> CommandResult),
     /// The same, with the client's user.
-    OfUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut Reply) -> Done),
+    DataWithUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut Reply) -> CommandResult),
     /// A function that takes an element or reads an entry, for which a client may wait.
-    Pop(Pop),
+    Blocking(BlockingCommand),
     /// A script in Lua. The first argument is its text or its name.
     Script(ScriptKind),
     /// The list of the subcommands.
@@ -57,11 +57,11 @@ pub enum ScriptKind {
 
 /// A blocking command.
 #[derive(Clone, Copy)]
-pub struct Pop {
+pub struct BlockingCommand {
     /// Takes an element and replies with it.
     pub(crate) run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Result<Executed, Failure>,
-    pub(crate) waits: Waits,
-    pub(crate) nothing: Nothing,
+    pub(crate) parse_wait: ParseWait,
+    pub(crate) empty_reply: EmptyReplyFn,
 }
 
 /// Result of a command that has not failed.
@@ -70,25 +70,26 @@ pub enum Executed {
     /// The reply is written.
     Replied,
     /// A blocking command found no element. It has written no reply, and may be repeated.
-    Nothing,
+    WouldBlock,
 }
 
 /// Parses the wait of a blocking command. `None` if its arguments ask for none.
-pub(crate) type Waits = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
+pub(crate) type ParseWait = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 
 /// Writes the reply of a blocking command that finds nothing in EXEC or a script. It does not wait
 /// there.
-pub(crate) type Nothing = fn(&mut Reply);
+pub(crate) type EmptyReplyFn = fn(&mut Reply);
 
 /// Number of members that a portion of a large removal has.
-pub(crate) const PORTION: usize = 2_048;
+pub(crate) const REMOVAL_CHUNK_LEN: usize = 2_048;
 
 /// Divides a removal, given the present state of its key.
-pub(crate) type Divide = fn(&mut Transaction<'_>, Args<'_>) -> Result<Divided, Failure>;
+pub(crate) type SplitRemovalFn =
+    fn(&mut Transaction<'_>, Args<'_>) -> Result<RemovalSplit, Failure>;
 
 /// The command that removes the first portion, and the one that does the rest afterwards. `None` if
 /// the removal is small.
-pub(crate) type Divided = Option<[Command; 2]>;
+pub(crate) type RemovalSplit = Option<[Command; 2]>;
 
 /// The wait of a blocking command. Its reply after the timeout is a null array.
 pub struct Wait<'a> {
@@ -98,7 +99,7 @@ pub struct Wait<'a> {
     pub timeout: Option<Duration>,
     /// Name of the line of the clients that compete for the same elements, and so are served in
     /// turn. `None` if the command takes nothing away from others.
-    pub line: Option<&'a [u8]>,
+    pub queue: Option<&'a [u8]>,
     /// `Some` if the command also takes the entries that others have left idle.
     pub claim: Option<ClaimWait>,
     /// Returns true if this copy of the table is worth another attempt. It gets `keys`.

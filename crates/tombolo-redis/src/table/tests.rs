@@ -10,17 +10,18 @@ use crate::{
 
 /// A table with one row of each kind that a server has.
 pub(crate) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
-    let row = |name, arity, flags, group| Spec::server(name, arity, flags, group, "", "A test.");
+    let command =
+        |name, arity, flags, group| Spec::server(name, arity, flags, group, "", "A test.");
     CommandTable::new([
-        row("auth", -2, NO_AUTH, Group::Connection),
-        row("subscribe", -2, 0, Group::Pubsub).channels(Channels::All),
-        row("psubscribe", -2, 0, Group::Pubsub).channels(Channels::Patterns),
+        command("auth", -2, NO_AUTH, Group::Connection),
+        command("subscribe", -2, 0, Group::Pubsub).channels(Channels::All),
+        command("psubscribe", -2, 0, Group::Pubsub).channels(Channels::Patterns),
         Spec::container("config", Group::Server, "Settings."),
-        row("config|get", -3, ADMIN, Group::Server),
-        row("config|set", -4, ADMIN, Group::Server),
+        command("config|get", -3, ADMIN, Group::Server),
+        command("config|set", -4, ADMIN, Group::Server),
         Spec::container("tombolo", Group::Server, "More.").listed_in(&[Category::Operate]),
-        row("tombolo|first", 2, READ, Group::Server).needs_on_all(|_| Some(Access::READ)),
-        row("tombolo|drop", 3, ADMIN, Group::Server).scope(|_| Scope::Named(2)),
+        command("tombolo|first", 2, READ, Group::Server).needs_on_all(|_| Some(Access::READ)),
+        command("tombolo|drop", 3, ADMIN, Group::Server).scope(|_| Scope::Named(2)),
     ])
 });
 
@@ -28,8 +29,8 @@ pub(crate) fn named(name: &[u8]) -> Option<&'static Spec> {
     TABLE.named(name)
 }
 
-fn ask<R>(line: &str, ask: impl FnOnce(&Spec, crate::protocol::Args<'_>) -> R) -> R {
-    with_args(line, |args| ask(TABLE.resolve(args).unwrap().unwrap(), args))
+fn with_spec<R>(line: &str, with_spec: impl FnOnce(&Spec, crate::protocol::Args<'_>) -> R) -> R {
+    with_args(line, |args| with_spec(TABLE.resolve(args).unwrap().unwrap(), args))
 }
 
 #[test]
@@ -40,7 +41,7 @@ fn every_command_is_found_in_any_case() {
         assert_eq!(TABLE.by_number(spec.number).unwrap().name, spec.name);
         assert_eq!(named(spec.name.as_bytes()).unwrap().name, spec.name);
         let line = spec.name.replace('|', " ").to_ascii_uppercase();
-        assert_eq!(ask(&line, |found, _| found.name), spec.name);
+        assert_eq!(with_spec(&line, |found, _| found.name), spec.name);
     }
     assert!(matches!(named(b"config|set").unwrap().run, Run::Server(5)));
 }
@@ -54,23 +55,23 @@ fn unknown_names_are_not_found() {
 }
 
 #[test]
-fn the_number_of_words_is_checked() {
+fn the_arity_is_checked() {
     let get = named(b"GET").unwrap();
-    assert!(!get.takes(1) && get.takes(2) && !get.takes(3));
+    assert!(!get.accepts_arity(1) && get.accepts_arity(2) && !get.accepts_arity(3));
     let del = named(b"DEL").unwrap();
-    assert!(!del.takes(1) && del.takes(2) && del.takes(3));
+    assert!(!del.accepts_arity(1) && del.accepts_arity(2) && del.accepts_arity(3));
 }
 
 #[test]
-fn a_row_says_where_its_number_of_keys_stands() {
+fn a_spec_says_where_its_number_of_keys_stands() {
     for spec in TABLE.all() {
-        let Some(place) = spec.usage.split(' ').position(|word| word == "numkeys") else {
+        let Some(index) = spec.usage.split(' ').position(|word| word == "numkeys") else {
             continue;
         };
         let value = if spec.usage.starts_with("numkeys key value") { " value" } else { "" };
-        let line = format!("{} {}1 key{value}", spec.name, "x ".repeat(place));
-        let last = ask(&line, |spec, args| spec.key_positions(args).last());
-        assert_eq!(last, Some(place + 2), "{line}");
+        let line = format!("{} {}1 key{value}", spec.name, "x ".repeat(index));
+        let last = with_spec(&line, |spec, args| spec.key_positions(args).last());
+        assert_eq!(last, Some(index + 2), "{line}");
     }
 }
 
@@ -105,14 +106,14 @@ fn every_key_is_found() {
         ("xread streams a b 0", &[]),
     ];
     for (line, expected) in cases {
-        let found: Vec<usize> = ask(line, |spec, args| spec.key_positions(args).collect());
+        let found: Vec<usize> = with_spec(line, |spec, args| spec.key_positions(args).collect());
         assert_eq!(found, *expected, "{line}");
     }
 }
 
 #[test]
-fn each_key_needs_the_rights_of_its_command() {
-    let of = |line| ask(line, Spec::access);
+fn each_key_needs_the_permissions_of_its_command() {
+    let of = |line| with_spec(line, Spec::access);
     assert_eq!(of("get"), [Access::READ; 2]);
     assert_eq!(of("del"), [Access::WRITE; 2]);
     assert_eq!(of("getdel"), [Access::BOTH; 2]);
@@ -147,14 +148,15 @@ fn the_route_follows_from_the_arguments() {
         ("move a 3", transfer(1, false, true)),
     ];
     for (line, expected) in cases {
-        assert_eq!(ask(line, Spec::route), expected, "{line}");
+        assert_eq!(with_spec(line, Spec::route), expected, "{line}");
     }
 }
 
 #[test]
 fn a_blocking_command_names_the_keys_that_it_waits_for() {
-    let parse =
-        |line| ask(line, |spec, args| Some(spec.wait(args).ok()?.map(|it| (it.keys, it.timeout))));
+    let parse = |line| {
+        with_spec(line, |spec, args| Some(spec.wait(args).ok()?.map(|it| (it.keys, it.timeout))))
+    };
     let wait = |line| parse(line).unwrap();
     let second = Some(std::time::Duration::from_secs(1));
     assert_eq!(wait("lpop a"), None);
@@ -167,7 +169,7 @@ fn a_blocking_command_names_the_keys_that_it_waits_for() {
 }
 
 #[test]
-fn categories_follow_from_the_row_of_a_command() {
+fn categories_follow_from_the_spec_of_a_command() {
     let cases = [
         ("get", "read string fast"),
         ("set", "write string slow"),

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use tombolo_core::{Kind, LeaseId, OwnerDown, Policy, TableConfig};
 use tombolo_data::{Allowance, Meter, Transaction, TransactionError};
 use tombolo_redis::protocol::{Failure, Reply};
-use tombolo_redis::{Executor, Header, Host};
+use tombolo_redis::{CallHeader, Executor, ExecutorHost};
 
 use crate::costs::{SIZES, Work};
 use crate::support::{Database, TABLE, command, quote, show, spec_of, strings};
@@ -32,10 +32,10 @@ fn revoke(database: &mut Database, lease: LeaseId) {
 /// Executes a command in a transaction, as TOMBOLO WITH does if there is a lease.
 fn call(at: &mut Transaction<'_>, lease: Option<LeaseId>, line: &str) -> String {
     let command = command(line);
-    let header = Header::default();
+    let header = CallHeader::default();
     let mut reply = Reply::new(header.protocol);
     let mut run = |at: &mut Transaction<'_>| {
-        let host = Host::new(&TABLE);
+        let host = ExecutorHost::new(&TABLE);
         Executor::new(&host, &header).execute(at, spec_of(line), command.args(), &mut reply)
     };
     let done = match lease {
@@ -147,7 +147,7 @@ fn a_large_revocation_is_indexed_in_steps_and_only_once() {
         meter.begin(Allowance::SHORT);
         database.meter = Some(meter);
         let reply = database.run("scard room");
-        if reply != format!("-{} ", Failure::Long) {
+        if reply != format!("-{} ", Failure::NeedsLongRun) {
             break reply;
         }
         halted += 1;

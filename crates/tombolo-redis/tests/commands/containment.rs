@@ -5,13 +5,13 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use tombolo_redis::lua::{self, Library, Limits};
-use tombolo_redis::{Header, protocol::Protocol};
+use tombolo_redis::{CallHeader, protocol::Protocol};
 
 use crate::support::{Database, quote};
 
 fn eval_in(protocol: Protocol, script: &str) -> String {
     let time_limit = Some(Duration::from_millis(300));
-    let header = Header { time_limit, protocol, ..Header::default() };
+    let header = CallHeader { time_limit, protocol, ..CallHeader::default() };
     Database::new().execute(&header, &format!("eval {} 0", quote(script.as_bytes())))
 }
 
@@ -288,9 +288,9 @@ fn cve_2026_23631_a_function_keeps_its_library_while_it_runs() {
     let text = b"#!lua name=l\nredis.register_function('f', function() \
                  return redis.pcall('function', 'flush').err and 1 end)";
     let sources =
-        vec![tombolo_redis::Source { name: b"f", text, is_library: true, only_reads: false }];
+        vec![tombolo_redis::ScriptSource { name: b"f", text, is_library: true, only_reads: false }];
     assert_eq!(
-        Database::new().execute(&Header { sources, ..Header::default() }, "fcall f 0"),
+        Database::new().execute(&CallHeader { sources, ..CallHeader::default() }, "fcall f 0"),
         ":1 "
     );
 }

@@ -119,7 +119,7 @@ fn the_table_has_every_command_on_data() {
     let excused = table().filter_map(|line| line.strip_prefix('~')?.split_once(": "));
     let excused = excused.flat_map(|(_, names)| names.split(' '));
     let listed: BTreeSet<_> = flat_lines().map(|line| spec_of(line).name).chain(excused).collect();
-    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Pop(_)));
+    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Blocking(_)));
     assert_eq!(listed, on_data.map(|spec| spec.name).collect());
 }
 

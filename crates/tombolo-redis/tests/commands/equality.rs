@@ -7,7 +7,7 @@ use proptest::{
     prelude::*,
     sample::{Index, select},
 };
-use tombolo_redis::{Header, protocol::Protocol, spec::Run};
+use tombolo_redis::{CallHeader, protocol::Protocol, spec::Run};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, quote, spec_of};
 
@@ -20,16 +20,16 @@ const SCRIPT: &str = "local replies, at = {}, 1
     return replies";
 
 fn alone(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
-    let header = Header { protocol, ..Header::default() };
+    let header = CallHeader { protocol, ..CallHeader::default() };
     lines.iter().map(|line| database.execute(&header, line)).collect()
 }
 
 fn pipelined(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
-    database.call(&Header { protocol, ..Header::default() }, lines).unwrap().0
+    database.call(&CallHeader { protocol, ..CallHeader::default() }, lines).unwrap().0
 }
 
 fn in_exec(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
-    database.call(&Header { protocol, ..Header::default() }.for_exec(), lines).unwrap().0
+    database.call(&CallHeader { protocol, ..CallHeader::default() }.for_exec(), lines).unwrap().0
 }
 
 /// Runs as many commands as possible in one script.
@@ -69,7 +69,7 @@ fn gives_the_same(way: Way, protocol: Protocol, show: fn(Vec<String>) -> String)
 #[test]
 fn the_corpus_has_every_command_on_data() {
     let used: BTreeSet<_> = paragraphs().flatten().map(|line| spec_of(plain(line)).name).collect();
-    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Pop(_)));
+    let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Blocking(_)));
     assert_eq!(used, on_data.map(|spec| spec.name).collect());
 }
 

@@ -1,7 +1,7 @@
 //! The meter of work, which every command is under.
 
 use tombolo_data::{Allowance, Meter};
-use tombolo_redis::{Header, protocol::Failure};
+use tombolo_redis::{CallHeader, protocol::Failure};
 
 use crate::costs::{filled, flat_lines};
 use crate::support::Database;
@@ -18,7 +18,7 @@ fn limit(database: &mut Database, allowance: Allowance) -> Meter {
 fn a_command_that_is_halted_anywhere_fails_and_changes_nothing() {
     let [mut halted, mut free] = [600; 2].map(filled);
     let growing = ["hgetall bighash", "sunionstore result bigset set", "sort biglist store result"];
-    let long = format!("-{} ", Failure::Long);
+    let long = format!("-{} ", Failure::NeedsLongRun);
     for line in flat_lines().chain(growing) {
         let is_random = line.contains("rand") || line.starts_with("spop");
         let written = halted.writes;
@@ -84,13 +84,13 @@ fn a_transaction_is_halted_as_a_whole_and_a_pipeline_stops_before_the_command() 
     let mut database = filled(600);
     let lines = ["incr n", "hgetall bighash", "incr n"];
     limit(&mut database, Allowance::Fixed(500));
-    let exec = Header::default().for_exec();
-    assert!(matches!(database.call(&exec, &lines), Err(Failure::Long)));
+    let exec = CallHeader::default().for_exec();
+    assert!(matches!(database.call(&exec, &lines), Err(Failure::NeedsLongRun)));
     limit(&mut database, Allowance::Fixed(500));
-    assert_eq!(database.call(&Header::default(), &lines).unwrap().0, [":1 "]);
+    assert_eq!(database.call(&CallHeader::default(), &lines).unwrap().0, [":1 "]);
     limit(&mut database, Allowance::Fixed(500));
     let caught = r#"eval "redis.call('incr', 'n') pcall(redis.pcall, 'hgetall', 'bighash')" 0"#;
-    assert!(matches!(database.call(&Header::default(), &[caught]), Err(Failure::Long)));
+    assert!(matches!(database.call(&CallHeader::default(), &[caught]), Err(Failure::NeedsLongRun)));
     database.meter = None;
     assert_eq!(database.run("get n"), "$1 1 ");
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_data::Pressure;
-use tombolo_redis::{Portions, protocol::Reply, spec::REMOVES};
+use tombolo_redis::{ChunkedRemoval, protocol::Reply, spec::REMOVES};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, show, spec_of};
 
@@ -33,7 +33,7 @@ fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
 }
 
 #[test]
-fn a_removal_in_portions_has_the_result_of_the_whole_one() {
+fn a_removal_in_chunks_has_the_same_result_as_an_undivided_one() {
     let by_rank = ["0 9", "-9 -1", "4200 -1", "7 -4300", "-2300 2300", "1 0", "-9999 -4400"];
     let cases = [
         ("'rpush', 'k', i", by_rank.map(|ranks| format!("ltrim k {ranks}")).join(";")),
@@ -49,7 +49,7 @@ fn a_removal_in_portions_has_the_result_of_the_whole_one() {
         ),
     ];
     let mut untried: BTreeSet<_> =
-        TABLE.all().iter().filter(|spec| spec.has_portions()).map(|spec| spec.name).collect();
+        TABLE.all().iter().filter(|spec| spec.is_chunkable()).map(|spec| spec.name).collect();
     for (add, lines) in &cases {
         for line in lines.split(';') {
             untried.remove(spec_of(line).name);
@@ -58,11 +58,11 @@ fn a_removal_in_portions_has_the_result_of_the_whole_one() {
                 database.run(&format!("eval \"for i = 1, 4500 do redis.call({add}) end\" 0"));
                 database.pressure = Pressure::Over;
             }
-            let mut portions = Portions::new(command(line).args());
+            let mut removal = ChunkedRemoval::new(command(line).args());
             let mut reply = Reply::default();
-            while let Some(call) = portions.next_call() {
-                let answer = divided.transact(|at| Portions::serve(at, &TABLE, call));
-                portions.answered(&answer, &mut reply).unwrap();
+            while let Some(call) = removal.next_call() {
+                let response = divided.transact(|at| ChunkedRemoval::serve(at, &TABLE, call));
+                removal.apply_response(&response, &mut reply).unwrap();
             }
             assert_eq!(show(reply.bytes()), whole.run(line), "{line}");
             assert!((1..5).contains(&(divided.writes - whole.writes)), "{line}");

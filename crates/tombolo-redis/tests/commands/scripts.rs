@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tombolo_redis::{Answer, Call, Header, Host, Source, protocol::Failure, serve};
+use tombolo_redis::{
+    Call, CallHeader, CallResponse, ExecutorHost, ScriptSource, protocol::Failure, serve,
+};
 
 use crate::support::{Database, TABLE, command, quote};
 
@@ -15,11 +17,14 @@ fn a_script_that_fails_leaves_no_write_and_no_message() {
     let mut database = Database::new();
     let script = "redis.call('incr', 'n') redis.call('publish', 'c', 'm')";
     let lines = [&eval(script)[..], &eval(&format!("{script} error('no')")), "get n"];
-    let (replies, notes) = database.call(&Header::default(), &lines).unwrap();
+    let (replies, side_effects) = database.call(&CallHeader::default(), &lines).unwrap();
     assert!(replies[1].starts_with("-ERR"));
     assert_eq!(replies[2], "$1 1 ");
-    assert_eq!(notes.messages.len(), 1);
-    assert_eq!(notes.ran, ["incr", "publish", "incr", "publish"].map(|name| (name.into(), 1)));
+    assert_eq!(side_effects.messages.len(), 1);
+    assert_eq!(
+        side_effects.command_counts,
+        ["incr", "publish", "incr", "publish"].map(|name| (name.into(), 1))
+    );
 }
 
 #[test]
@@ -30,15 +35,15 @@ fn named_scripts_come_with_their_sources() {
     let library = b"#!lua name=l\nredis.register_function('f', function(keys) \
                     return redis.call('incr', keys[1]) end)";
     let sources = vec![
-        Source {
+        ScriptSource {
             name: b"abc",
             text: b"return redis.call('incr', 'n')",
             is_library: false,
             only_reads: false,
         },
-        Source { name: b"f", text: library, is_library: true, only_reads: false },
+        ScriptSource { name: b"f", text: library, is_library: true, only_reads: false },
     ];
-    let header = Header { sources, ..Header::default() };
+    let header = CallHeader { sources, ..CallHeader::default() };
     let lines = ["evalsha abc 0", "fcall f 1 n", "evalsha_ro abc 0", "fcall_ro f 1 n"];
     let (replies, _) = database.call(&header, &lines).unwrap();
     assert_eq!(replies[..2], [":1 ", ":2 "]);
@@ -49,10 +54,11 @@ fn named_scripts_come_with_their_sources() {
 #[test]
 fn a_function_and_a_script_may_have_the_same_name() {
     let library = b"#!lua name=l\nredis.register_function('abc', function() return 2 end)";
-    let script = Source { name: b"abc", text: b"return 1", is_library: false, only_reads: false };
-    let function = Source { text: library, is_library: true, ..script };
+    let script =
+        ScriptSource { name: b"abc", text: b"return 1", is_library: false, only_reads: false };
+    let function = ScriptSource { text: library, is_library: true, ..script };
     let replies = |sources| {
-        let header = Header { sources, ..Header::default() };
+        let header = CallHeader { sources, ..CallHeader::default() };
         Database::new().call(&header, &["evalsha abc 0", "fcall abc 0"]).unwrap().0
     };
     assert_eq!(replies(vec![script, function]), [":1 ", ":2 "]);
@@ -89,25 +95,30 @@ fn a_large_library_is_fetched_and_loaded_once() {
     };
     let mut database = Database::new();
     let mut call = |text: &[u8], line: &str| {
-        let sources = vec![Source { name: b"count", text, is_library: true, only_reads: false }];
-        let mut call = Call::new(&Header { sources, ..Header::default() });
+        let sources =
+            vec![ScriptSource { name: b"count", text, is_library: true, only_reads: false }];
+        let mut call = Call::new(&CallHeader { sources, ..CallHeader::default() });
         call.push(command(line).args());
-        let host = Host { text_of, ..Host::new(&TABLE) };
-        let answer = database.transact(|at| serve(at, &host, call.bytes()));
-        Answer::parse(&answer).map(|_| String::from_utf8_lossy(&answer[..2]).into_owned())
+        let host = ExecutorHost { text_of, ..ExecutorHost::new(&TABLE) };
+        let response = database.transact(|at| serve(at, &host, call.bytes()));
+        CallResponse::parse(&response).map(|_| String::from_utf8_lossy(&response[..2]).into_owned())
     };
     let lines = ["fcall count 0", "fcall count 0", "fcall count 0 fails", "fcall count 0"];
     assert_eq!(lines.map(|line| call(b"\0known", line).unwrap()), [":1", ":2", "-E", ":1"]);
     assert_eq!(fetches.get(), 1);
-    assert!(matches!(call(b"\0unknown", "fcall count 0"), Err(Failure::Long)));
+    assert!(matches!(call(b"\0unknown", "fcall count 0"), Err(Failure::NeedsLongRun)));
 }
 
 #[test]
 fn a_script_may_select_another_database_before_its_first_access() {
     let mut database = Database::new();
-    let header = |here| Header { here: Some(here), selected: Some(0), ..Header::default() };
+    let header = |table_database| CallHeader {
+        table_database: Some(table_database),
+        selected: Some(0),
+        ..CallHeader::default()
+    };
     let early = eval("redis.call('select', 3) pcall(redis.call, 'incr', 'n') return 7");
-    assert!(matches!(database.call(&header(0), &[&early]), Err(Failure::Elsewhere(3))));
+    assert!(matches!(database.call(&header(0), &[&early]), Err(Failure::OtherDatabase(3))));
     assert_eq!(database.call(&header(3), &[&early]).unwrap().0, [":7 "]);
     let late = eval("redis.call('incr', 'n') redis.call('select', 3) redis.call('incr', 'n')");
     assert!(database.execute(&header(0), &late).contains("can use only one database"));
@@ -116,21 +127,25 @@ fn a_script_may_select_another_database_before_its_first_access() {
 
 #[test]
 fn the_commands_of_a_script_are_checked_and_noted() {
-    let header = Header { rights: b"off (~a +get)", shown: 1, ..Header::default() };
+    let header =
+        CallHeader { permissions: b"off (~a +get)", monitor_limit: 1, ..CallHeader::default() };
     let script = eval("redis.call('get', 'a') redis.call('get', 'a') redis.call('get', 'b')");
-    let (replies, notes) = Database::new().call(&header, &[&script]).unwrap();
+    let (replies, side_effects) = Database::new().call(&header, &[&script]).unwrap();
     assert!(replies[0].contains("ACL failure in script: No permissions to access a key"));
-    assert_eq!((&notes.refused[0].reason[..], &notes.refused[0].object[..]), ("key", &b"b"[..]));
-    assert_eq!(notes.called.len(), 1);
-    assert_eq!(notes.called[0].words, [&b"get"[..], b"a"]);
+    assert_eq!(
+        (&side_effects.denials[0].reason[..], &side_effects.denials[0].object[..]),
+        ("key", &b"b"[..])
+    );
+    assert_eq!(side_effects.monitored.len(), 1);
+    assert_eq!(side_effects.monitored[0].args, [&b"get"[..], b"a"]);
 }
 
 #[test]
 fn a_script_is_ended_by_its_limits() {
     let mut database = Database::new();
-    let header = Header { time_limit: Some(Duration::from_millis(1)), ..Header::default() };
+    let header = CallHeader { time_limit: Some(Duration::from_millis(1)), ..CallHeader::default() };
     assert!(database.execute(&header, &eval("while true do end")).contains("took too long"));
-    let header = Header { max_reply: 1_000, ..Header::default() };
+    let header = CallHeader { max_reply: 1_000, ..CallHeader::default() };
     let huge = eval("local t = {1} for i = 1, 60 do t = {t, t} end return t");
     assert_eq!(database.execute(&header, &huge), format!("-{} ", Failure::ReplyTooLarge(1_000)));
 }
@@ -138,7 +153,7 @@ fn a_script_is_ended_by_its_limits() {
 /// Lua as it comes hashes every 32nd byte of these jobs, and compares each with all the others.
 #[test]
 fn long_strings_that_differ_in_few_bytes_do_not_collide() {
-    let header = Header { time_limit: Some(Duration::from_secs(4)), ..Header::default() };
+    let header = CallHeader { time_limit: Some(Duration::from_secs(4)), ..CallHeader::default() };
     let script = "local jobs, text = {}, ('x'):rep(1000) \
                   for id = 100001, 140000 do jobs[id] = text .. id .. '}' end return 1";
     assert_eq!(Database::new().execute(&header, &eval(script)), ":1 ");
@@ -197,6 +212,9 @@ fn scripts_have_what_came_after_redis_7_0() {
     }
     let text = b"#!lua name=l\nserver.register_function('f', function() \
                  return server.LOG_NOTICE end)";
-    let sources = vec![Source { name: b"f", text, is_library: true, only_reads: false }];
-    assert_eq!(database.execute(&Header { sources, ..Header::default() }, "fcall f 0"), ":2 ");
+    let sources = vec![ScriptSource { name: b"f", text, is_library: true, only_reads: false }];
+    assert_eq!(
+        database.execute(&CallHeader { sources, ..CallHeader::default() }, "fcall f 0"),
+        ":2 "
+    );
 }

@@ -7,8 +7,9 @@ use tombolo_core::{Kind, OwnerDown, Store, Sweep};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
-    Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
-    protocol::{Command, Failure, Reply, words},
+    Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
+    SideEffects,
+    protocol::{Command, Failure, Reply, split_inline},
     serve,
     spec::{Route, Spec},
 };
@@ -24,7 +25,7 @@ const ME: Incarnation = Incarnation(1);
 const NOW: Millis = Millis(1_800_000_000_000);
 
 pub fn command(line: &str) -> Command {
-    words(line.as_bytes()).expect(line).iter().map(Vec::as_slice).collect()
+    split_inline(line.as_bytes()).expect(line).iter().map(Vec::as_slice).collect()
 }
 
 /// Returns the paragraphs of the corpus, which has every command on data.
@@ -186,52 +187,53 @@ impl Database {
     }
 
     /// Executes a command alone, and returns its reply. Checks that it keeps to its route.
-    pub fn execute(&mut self, header: &Header<'_>, line: &str) -> String {
+    pub fn execute(&mut self, header: &CallHeader<'_>, line: &str) -> String {
         let command = command(line);
         let args = command.args();
         let spec = spec_of(line);
-        assert!(spec.takes(args.len()), "{line}");
+        assert!(spec.accepts_arity(args.len()), "{line}");
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
             reply.truncate(0);
             // The daemon drops the transaction of a command that fails.
             at.attempt(|at| {
-                Executor::new(&Host::new(&TABLE), header).execute(at, spec, args, &mut reply)
+                Executor::new(&ExecutorHost::new(&TABLE), header)
+                    .execute(at, spec, args, &mut reply)
             })
         });
         assert!(!has_written || spec.route(args) != Route::Read, "{line}");
         match done {
             Ok(Executed::Replied) => {}
-            Ok(Executed::Nothing) => reply.raw(NOTHING.as_bytes()),
+            Ok(Executed::WouldBlock) => reply.raw(NOTHING.as_bytes()),
             Err(failure) => reply.error(&failure.to_string()),
         }
         show(reply.bytes())
     }
 
     pub fn run(&mut self, line: &str) -> String {
-        self.execute(&Header::default(), line)
+        self.execute(&CallHeader::default(), line)
     }
 
     /// Executes commands as the leader does, and returns their replies.
     pub fn call(
         &mut self,
-        header: &Header<'_>,
+        header: &CallHeader<'_>,
         lines: &[&str],
-    ) -> Result<(Vec<String>, Notes), Failure> {
+    ) -> Result<(Vec<String>, SideEffects), Failure> {
         let mut call = Call::new(header);
         lines.iter().for_each(|line| call.push(command(line).args()));
-        let (answer, _) = self.commit(|at| serve(at, &Host::new(&TABLE), call.bytes()));
-        let Answer { replies, notes } = Answer::parse(&answer)?;
+        let (response, _) = self.commit(|at| serve(at, &ExecutorHost::new(&TABLE), call.bytes()));
+        let CallResponse { replies, side_effects } = CallResponse::parse(&response)?;
         let replies = replies.map(|ended| match ended {
-            Ended::Replied(reply) => show(reply),
-            Ended::Nothing => NOTHING.to_owned(),
+            CommandOutcome::Replied(reply) => show(reply),
+            CommandOutcome::WouldBlock => NOTHING.to_owned(),
         });
-        Ok((replies.collect(), notes))
+        Ok((replies.collect(), side_effects))
     }
 
     /// Executes commands in EXEC, and returns their replies.
     pub fn exec(&mut self, lines: &[&str]) -> Vec<String> {
-        self.call(&Header::default().for_exec(), lines).unwrap().0
+        self.call(&CallHeader::default().for_exec(), lines).unwrap().0
     }
 
     /// Checks the core's live dots and its count of records against the store. First frees the

@@ -7,14 +7,14 @@ use tombolo_data::{Text, Transaction};
 use crate::{
     commands::arguments::{parse_integer, ranks},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Maximum number of bits in a Redis string.
-const MOST_BITS: i64 = 1 << 32;
+const MAX_BITS: i64 = 1 << 32;
 
 pub(super) fn parse_offset(text: &[u8]) -> Result<usize, Failure> {
-    let offset = parse_i64(text).filter(|offset| (0..MOST_BITS).contains(offset));
+    let offset = parse_i64(text).filter(|offset| (0..MAX_BITS).contains(offset));
     let text = "ERR bit offset is not an integer or out of range";
     offset.map(|offset| offset as usize).ok_or_else(|| Failure::other(text))
 }
@@ -42,16 +42,20 @@ pub(super) fn set_bit(value: &mut [u8], index: usize, bit: bool) {
 }
 
 /// Returns the length of a string, if that decides an announcement: growth counts as a change.
-pub(super) fn length_if_announcing(at: &mut Transaction<'_>, key: &[u8]) -> usize {
+pub(super) fn length_if_announcing(txn: &mut Transaction<'_>, key: &[u8]) -> usize {
     let length = |text: Option<Text<'_>>| text.map_or(0, |text| text.bytes().len());
-    if at.is_announcing() { at.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
+    if txn.is_announcing() { txn.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
 }
 
-pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn setbit(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let index = parse_offset(args.at(2))?;
     let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
-    let length = length_if_announcing(at, args.at(1));
-    let old = at.update(
+    let length = length_if_announcing(txn, args.at(1));
+    let old = txn.update(
         args.at(1),
         |_| index / 8..index / 8 + 1,
         |value| {
@@ -62,15 +66,19 @@ pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         },
     )?;
     if old != new || length <= index / 8 {
-        at.announce(b'$', "setbit", args.at(1));
+        txn.announce(b'$', "setbit", args.at(1));
     }
     reply.integer(old.into());
     Ok(())
 }
 
-pub(super) fn getbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn getbit(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let index = parse_offset(args.at(2))?;
-    let is_set = at.string_part(
+    let is_set = txn.string_part(
         args.at(1),
         |_| 1,
         |text| text.is_some_and(|text| bit(text.bytes(), index)),
@@ -80,8 +88,8 @@ pub(super) fn getbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// Parses the unit of a range. Returns true for BIT, and false for BYTE, the default.
-fn counts_bits(word: Option<&[u8]>) -> Result<bool, Failure> {
-    match word.map(<[u8]>::to_ascii_lowercase).as_deref() {
+fn counts_bits(arg: Option<&[u8]>) -> Result<bool, Failure> {
+    match arg.map(<[u8]>::to_ascii_lowercase).as_deref() {
         None | Some(b"byte") => Ok(false),
         Some(b"bit") => Ok(true),
         _ => Err(Failure::Syntax),
@@ -100,19 +108,24 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
     if count_bits { found } else { found.start * 8..found.end * 8 }
 }
 
-pub(super) fn bitcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn bitcount(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     // Wrong arguments are an error whatever the key holds.
-    counted(0, args)?;
-    let used = |length| counted(length, args).map_or(0, |bits| bits.len() / 8);
-    let count = |value: &[u8]| counted(value.len(), args).map(|bits| count_ones(value, bits));
+    bitcount_range(0, args)?;
+    let used = |length| bitcount_range(length, args).map_or(0, |bits| bits.len() / 8);
+    let count =
+        |value: &[u8]| bitcount_range(value.len(), args).map(|bits| count_ones(value, bits));
     reply.count(
-        at.string_part(args.at(1), used, |text| text.map_or(Ok(0), |it| count(it.bytes())))??,
+        txn.string_part(args.at(1), used, |text| text.map_or(Ok(0), |it| count(it.bytes())))??,
     );
     Ok(())
 }
 
 /// Returns the bits that BITCOUNT counts in a string of `length` bytes.
-fn counted(length: usize, args: Args<'_>) -> Result<Range<usize>, Failure> {
+fn bitcount_range(length: usize, args: Args<'_>) -> Result<Range<usize>, Failure> {
     Ok(match args.len() {
         2 => 0..length * 8,
         // The optional fifth word, BYTE or BIT, gives the unit of the range.
@@ -131,23 +144,27 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
     let last = (within.end / 8 * 8).max(first);
     let ones = |bits: Range<usize>| bits.filter(|index| bit(value, *index)).count();
     let bytes = value.get(first / 8..last / 8).unwrap_or_default();
-    let whole: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
-    ones(within.start..first) + whole as usize + ones(last..within.end)
+    let in_full_bytes: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
+    ones(within.start..first) + in_full_bytes as usize + ones(last..within.end)
 }
 
-pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn bitpos(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     parse_integer(args.at(2))?;
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
     // Wrong arguments are an error whatever the key holds.
-    find(&[], wanted, args, drop)?;
-    let meter = at.meter().cloned();
+    find_bit(&[], wanted, args, drop)?;
+    let meter = txn.meter().cloned();
     // The search mostly ends early, so it is charged afterwards.
     let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
-    reply.integer(at.string_part(
+    reply.integer(txn.string_part(
         args.at(1),
         |_| 0,
         |text| match text {
-            Some(text) => find(text.bytes(), wanted, args, charge),
+            Some(text) => find_bit(text.bytes(), wanted, args, charge),
             // A missing key counts as a string of zero bits.
             None => Ok(if wanted { -1 } else { 0 }),
         },
@@ -156,7 +173,7 @@ pub(super) fn bitpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// Returns the answer of BITPOS for a string. `passed` gets the number of bits that were searched.
-fn find(
+fn find_bit(
     value: &[u8],
     wanted: bool,
     args: Args<'_>,
@@ -187,7 +204,7 @@ fn find(
     })
 }
 
-pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let name = args.at(1).to_ascii_uppercase();
     let refuse = |sources| {
         let name = String::from_utf8_lossy(&name);
@@ -208,17 +225,17 @@ pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         (b"ANDOR", _) => (or, |first, rest| first & rest),
         _ => return Err(Failure::Syntax),
     };
-    let mut result = args.get(4).map_or(Ok(None), |key| at.get(key))?.unwrap_or_default();
+    let mut result = args.get(4).map_or(Ok(None), |key| txn.get(key))?.unwrap_or_default();
     // The bits that more than one source has.
     let mut several = Vec::new();
     // Read the sources one at a time, because many large values together could fill the memory.
     for (key, operation) in
         args.from(5.min(args.len())).map(|key| (key, fold)).chain([(args.at(3), finish)])
     {
-        let mut value = at.get(key)?.unwrap_or_default();
+        let mut value = txn.get(key)?.unwrap_or_default();
         // The shorter operand is padded with zeros.
         let length = result.len().max(value.len());
-        at.charge(length as u64 / 8, length)?;
+        txn.charge(length as u64 / 8, length)?;
         result.resize(length, 0);
         value.resize(length, 0);
         if name == b"ONE" {
@@ -228,12 +245,12 @@ pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         result.iter_mut().zip(value).for_each(|(rest, source)| *rest = operation(source, *rest));
     }
     result.iter_mut().zip(several).for_each(|(byte, several)| *byte &= !several);
-    at.delete_stored(args.at(2))?;
+    txn.delete_stored(args.at(2))?;
     if !result.is_empty() {
-        at.put(args.at(2), &result, None)?;
+        txn.put(args.at(2), &result, None)?;
     }
-    at.announce(b'o', "overwritten", args.at(2));
-    at.announce(b'$', "set", args.at(2));
+    txn.announce(b'o', "overwritten", args.at(2));
+    txn.announce(b'$', "set", args.at(2));
     reply.count(result.len());
     Ok(())
 }

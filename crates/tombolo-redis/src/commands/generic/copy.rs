@@ -5,35 +5,43 @@ use tombolo_data::Transaction;
 use crate::{
     commands::arguments::parse_database,
     protocol::{Args, Failure, Reply},
-    spec::{Done, Route, Scope, Transfer},
+    spec::{CommandResult, Route, Scope, Transfer},
 };
 
-pub(super) fn rename(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    if !at.rename(args.at(1), args.at(2))? {
+pub(super) fn rename(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    if !txn.rename(args.at(1), args.at(2))? {
         return Err(no_such_key());
     }
-    announce_rename(at, args);
+    announce_rename(txn, args);
     reply.ok();
     Ok(())
 }
 
-pub(super) fn renamenx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    if !at.exists(args.at(1)) {
+pub(super) fn renamenx(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    if !txn.exists(args.at(1)) {
         return Err(no_such_key());
     }
-    let moved = !at.exists(args.at(2)) && at.rename(args.at(1), args.at(2))?;
+    let moved = !txn.exists(args.at(2)) && txn.rename(args.at(1), args.at(2))?;
     if moved {
-        announce_rename(at, args);
+        announce_rename(txn, args);
     }
     reply.integer(moved.into());
     Ok(())
 }
 
-fn announce_rename(at: &mut Transaction<'_>, args: Args<'_>) {
+fn announce_rename(txn: &mut Transaction<'_>, args: Args<'_>) {
     if args.at(1) != args.at(2) {
-        at.announce(b'n', "new", args.at(2));
-        at.announce(b'g', "rename_from", args.at(1));
-        at.announce(b'g', "rename_to", args.at(2));
+        txn.announce(b'n', "new", args.at(2));
+        txn.announce(b'g', "rename_from", args.at(1));
+        txn.announce(b'g', "rename_to", args.at(2));
     }
 }
 
@@ -43,20 +51,21 @@ fn no_such_key() -> Failure {
 
 /// Options of COPY.
 #[derive(Default)]
-struct Options {
+struct CopyOptions {
     database: Option<u8>,
     replaces: bool,
 }
 
-impl Options {
-    fn parse(args: Args<'_>) -> Result<Options, Failure> {
-        let mut options = Options::default();
-        let mut words = args.from(3);
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+impl CopyOptions {
+    fn parse(args: Args<'_>) -> Result<CopyOptions, Failure> {
+        let mut options = CopyOptions::default();
+        let mut remaining = args.from(3);
+        while let Some(arg) = remaining.next() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"replace" => options.replaces = true,
                 b"db" => {
-                    options.database = Some(parse_database(words.next().ok_or(Failure::Syntax)?)?)
+                    options.database =
+                        Some(parse_database(remaining.next().ok_or(Failure::Syntax)?)?)
                 }
                 _ => return Err(Failure::Syntax),
             }
@@ -66,7 +75,7 @@ impl Options {
 }
 
 pub(super) fn copy_route(args: Args<'_>) -> Route {
-    let Ok(Options { database: Some(database), replaces }) = Options::parse(args) else {
+    let Ok(CopyOptions { database: Some(database), replaces }) = CopyOptions::parse(args) else {
         return Route::Leader;
     };
     Route::Transfer(Transfer { to: 2, database, replaces, moves: false })
@@ -76,8 +85,8 @@ pub(super) fn copy_scope(args: Args<'_>) -> Scope {
     if args.has_option(3, "db") { Scope::All } else { Scope::Selected }
 }
 
-pub(super) fn copy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let Options { database, replaces } = Options::parse(args)?;
+pub(super) fn copy(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let CopyOptions { database, replaces } = CopyOptions::parse(args)?;
     // The option DB gets here only in a script, which is limited to one table.
     if database.is_some() {
         return Err(Failure::other(
@@ -87,10 +96,10 @@ pub(super) fn copy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     if args.at(1) == args.at(2) {
         return Err(Failure::other("ERR source and destination objects are the same"));
     }
-    let copied = (replaces || !at.exists(args.at(2))) && at.copy(args.at(1), args.at(2))?;
+    let copied = (replaces || !txn.exists(args.at(2))) && txn.copy(args.at(1), args.at(2))?;
     if copied {
-        at.announce(b'n', "new", args.at(2));
-        at.announce(b'g', "copy_to", args.at(2));
+        txn.announce(b'n', "new", args.at(2));
+        txn.announce(b'g', "copy_to", args.at(2));
     }
     reply.integer(copied.into());
     Ok(())
@@ -103,7 +112,7 @@ pub(super) fn move_route(args: Args<'_>) -> Route {
 }
 
 /// MOVE in a script, which is limited to one table.
-pub(super) fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> Done {
+pub(super) fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> CommandResult {
     parse_database(args.at(2))?;
     Err(Failure::NotInside("move"))
 }

@@ -11,18 +11,18 @@ use tombolo_data::{
 };
 
 use crate::{
-    commands::deadline::{millis, moment},
+    commands::deadline::{from_unix_millis, millis},
     protocol::{Args, Failure, Reply, parse_i64},
     rdb::{self, Item, StreamItem},
-    spec::{Done, Route},
+    spec::{CommandResult, Route},
 };
 
 /// Length of a collection's dump from which on RESTORE skips its short run, in bytes. That run
 /// would probably be undone after some milliseconds.
-const MIN_LONG_DUMP: usize = 32 << 10;
+const MIN_LONG_DUMP_BYTES: usize = 32 << 10;
 
-pub(super) fn dump(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let dump = at.whole_value(args.at(1), |value| rdb::dump(&value));
+pub(super) fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let dump = txn.whole_value(args.at(1), |value| rdb::dump(&value));
     reply.bulk_or_null(dump.as_deref());
     Ok(())
 }
@@ -34,37 +34,41 @@ pub(super) fn restore_route(args: Args<'_>) -> Route {
     if args.has_option(4, "replace") && !is_stream() { Route::Write } else { Route::Leader }
 }
 
-pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options::parse(args)?;
+pub(super) fn restore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let options = RestoreOptions::parse(args)?;
     let key = args.at(1);
     let dump = args.at(3);
     // Check the key before decoding the payload, which may take long.
-    if !options.replace && !options.append && at.exists(key) {
+    if !options.replace && !options.append && txn.exists(key) {
         return Err(Failure::other("BUSYKEY Target key name already exists."));
     }
-    let expires = options.expiry(args.at(2), at.now())?;
+    let expires = options.expiry(args.at(2), txn.now())?;
     let of = rdb::type_of_dump(dump);
-    let is_long = dump.len() >= MIN_LONG_DUMP && of != Some(rdb::Type::String);
-    if let Some(meter) = at.meter().filter(|meter| is_long && !meter.is_proportional()) {
+    let is_long = dump.len() >= MIN_LONG_DUMP_BYTES && of != Some(rdb::Type::String);
+    if let Some(meter) = txn.meter().filter(|meter| is_long && !meter.is_proportional()) {
         meter.exhaust();
-        at.charge(0, 0)?;
+        txn.charge(0, 0)?;
     }
     if !options.append {
-        at.delete_stored(key)?;
+        txn.delete_stored(key)?;
     }
-    write(at, key, dump, options.append)?;
+    restore_value(txn, key, dump, options.append)?;
     if expires.is_some() {
-        at.set_expiry(key, expires)?;
+        txn.set_expiry(key, expires)?;
     }
     match of.filter(|_| options.append) {
-        Some(rdb::Type::List) => at.announce(b'l', "rpush", key),
-        Some(rdb::Type::Set) => at.announce(b's', "sadd", key),
-        Some(rdb::Type::SortedSet) => at.announce(b'z', "zadd", key),
-        Some(rdb::Type::Hash) => at.announce(b'h', "hset", key),
-        Some(rdb::Type::Stream) => at.announce(b't', "xadd", key),
+        Some(rdb::Type::List) => txn.announce(b'l', "rpush", key),
+        Some(rdb::Type::Set) => txn.announce(b's', "sadd", key),
+        Some(rdb::Type::SortedSet) => txn.announce(b'z', "zadd", key),
+        Some(rdb::Type::Hash) => txn.announce(b'h', "hset", key),
+        Some(rdb::Type::Stream) => txn.announce(b't', "xadd", key),
         Some(rdb::Type::String) | None => {
-            at.announce(b'n', "new", key);
-            at.announce(b'g', "restore", key);
+            txn.announce(b'n', "new", key);
+            txn.announce(b'g', "restore", key);
         }
     }
     reply.ok();
@@ -73,42 +77,51 @@ pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 
 /// Decodes a dump straight into the transaction, whose meter ends one with too many members. Unless
 /// the command `appends`, the key must be missing.
-fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8], appends: bool) -> Done {
-    let now = millis(at.now());
+fn restore_value(
+    txn: &mut Transaction<'_>,
+    key: &[u8],
+    dump: &[u8],
+    appends: bool,
+) -> CommandResult {
+    let now = millis(txn.now());
     // The collection is opened only once, because reading it again would copy it.
-    let meter = at.meter().cloned();
-    let mut unopened = Some(at);
+    let meter = txn.meter().cloned();
+    let mut unopened = Some(txn);
     let mut open = None;
     rdb::decode(dump, meter.as_ref(), |item| {
-        if let Some(at) = unopened.take() {
+        if let Some(txn) = unopened.take() {
             open = Some(match item {
                 Item::String(_) if appends => {
                     return Err(Failure::other("ERR APPEND needs the dump of a collection"));
                 }
-                Item::String(value) => return Ok(at.put(key, value, None)?),
-                Item::Field(..) => Open::Hash(at.hash_mut(key)?),
-                Item::Member(_) => Open::Set(at.set_mut(key)?),
-                Item::Scored(..) => Open::SortedSet(at.sorted_set_mut(key)?),
-                Item::Element(_) => Open::List(at.list_appender(key)?),
-                Item::Stream(_) => Open::Stream(at.stream_mut(key)?),
+                Item::String(value) => return Ok(txn.put(key, value, None)?),
+                Item::Field(..) => RestoreTarget::Hash(txn.hash_mut(key)?),
+                Item::Member(_) => RestoreTarget::Set(txn.set_mut(key)?),
+                Item::Scored(..) => RestoreTarget::SortedSet(txn.sorted_set_mut(key)?),
+                Item::Element(_) => RestoreTarget::List(txn.list_appender(key)?),
+                Item::Stream(_) => RestoreTarget::Stream(txn.stream_mut(key)?),
             });
         }
         match (open.as_mut(), item) {
             (_, Item::Field(_, _, Some(expires))) if expires <= now => {}
-            (Some(Open::Hash(hash)), Item::Field(name, value, expires)) => {
-                hash.append(name, value, expires.map(moment))?;
+            (Some(RestoreTarget::Hash(hash)), Item::Field(name, value, expires)) => {
+                hash.append(name, value, expires.map(from_unix_millis))?;
             }
-            (Some(Open::Set(set)), Item::Member(name)) => set.append(name)?,
-            (Some(Open::SortedSet(set)), Item::Scored(name, score)) => set.set(name, score)?,
-            (Some(Open::List(list)), Item::Element(value)) => list.push(value)?,
-            (Some(Open::Stream(stream)), Item::Stream(item)) => write_to_stream(stream, item)?,
+            (Some(RestoreTarget::Set(set)), Item::Member(name)) => set.append(name)?,
+            (Some(RestoreTarget::SortedSet(set)), Item::Scored(name, score)) => {
+                set.set(name, score)?
+            }
+            (Some(RestoreTarget::List(list)), Item::Element(value)) => list.push(value)?,
+            (Some(RestoreTarget::Stream(stream)), Item::Stream(item)) => {
+                write_to_stream(stream, item)?
+            }
             _ => unreachable!("all items of a dump are of one kind"),
         }
         Ok(())
     })
 }
 
-fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done {
+fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> CommandResult {
     match item {
         // The head follows the entries of every dump.
         StreamItem::Entry { id, fields } => stream.append(id, fields.iter().copied())?,
@@ -138,7 +151,7 @@ fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done
 }
 
 /// The collection that RESTORE writes.
-enum Open<'t, 'a> {
+enum RestoreTarget<'t, 'a> {
     Hash(HashMut<'t, 'a>),
     Set(SetMut<'t, 'a>),
     SortedSet(SortedSetMut<'t, 'a>),
@@ -147,37 +160,37 @@ enum Open<'t, 'a> {
 }
 
 #[derive(Default)]
-struct Options {
+struct RestoreOptions {
     replace: bool,
     append: bool,
     /// True if the TTL argument is an absolute time (ABSTTL) and not a duration.
-    is_moment: bool,
+    is_absolute: bool,
 }
 
-impl Options {
+impl RestoreOptions {
     /// The time at which the value expires, if it does.
     fn expiry(&self, ttl: &[u8], now: SystemTime) -> Result<Option<SystemTime>, Failure> {
         let ttl = parse_i64(ttl).ok_or(Failure::NotInteger)?;
         let ttl = u64::try_from(ttl)
             .map_err(|_| Failure::other("ERR Invalid TTL value, must be >= 0"))?;
-        let expires = if self.is_moment { ttl } else { millis(now).saturating_add(ttl) };
-        Ok((ttl > 0).then(|| moment(expires)))
+        let expires = if self.is_absolute { ttl } else { millis(now).saturating_add(ttl) };
+        Ok((ttl > 0).then(|| from_unix_millis(expires)))
     }
 
-    fn parse(args: Args<'_>) -> Result<Options, Failure> {
-        let mut options = Options::default();
-        let mut words = args.from(4);
-        while let Some(word) = words.next() {
+    fn parse(args: Args<'_>) -> Result<RestoreOptions, Failure> {
+        let mut options = RestoreOptions::default();
+        let mut remaining = args.from(4);
+        while let Some(arg) = remaining.next() {
             let mut number = |name: &str, range: std::ops::RangeInclusive<i64>, limits: &str| {
-                let number = words.next().ok_or(Failure::Syntax)?;
+                let number = remaining.next().ok_or(Failure::Syntax)?;
                 let number = parse_i64(number).ok_or(Failure::NotInteger)?;
                 let refusal = format!("ERR Invalid {name} value, must be {limits}");
                 range.contains(&number).then_some(()).ok_or(Failure::Other(refusal))
             };
-            match word.to_ascii_lowercase().as_slice() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"replace" if !options.append => options.replace = true,
                 b"append" if !options.replace => options.append = true,
-                b"absttl" => options.is_moment = true,
+                b"absttl" => options.is_absolute = true,
                 // IDLETIME and FREQ are validated but ignored: a restored key always counts as just
                 // used.
                 b"idletime" => number("IDLETIME", 0..=i64::MAX, ">= 0")?,

@@ -5,14 +5,14 @@ use tombolo_data::{Transaction, Value};
 use crate::{
     commands::small::{is_intset, is_listpack},
     protocol::{Args, Reply, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
-pub(super) fn del(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn del(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut deleted = 0;
     for key in args.from(1) {
-        if at.delete_owned(key)? {
-            at.announce(b'g', "del", key);
+        if txn.delete_owned(key)? {
+            txn.announce(b'g', "del", key);
             deleted += 1;
         }
     }
@@ -20,15 +20,23 @@ pub(super) fn del(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -
     Ok(())
 }
 
-pub(super) fn exists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn exists(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     // As in Redis, a key that is named twice counts twice.
-    reply.count(args.from(1).filter(|key| at.exists(key)).count());
+    reply.count(args.from(1).filter(|key| txn.exists(key)).count());
     Ok(())
 }
 
-pub(super) fn type_of(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_set = at.has_sets() && at.exists(args.at(1));
-    reply.simple(if is_set { "set" } else { at.value(args.at(1), type_name) });
+pub(super) fn type_of(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let is_set = txn.has_sets() && txn.exists(args.at(1));
+    reply.simple(if is_set { "set" } else { txn.value(args.at(1), type_name) });
     Ok(())
 }
 
@@ -47,8 +55,12 @@ pub(super) fn type_name(value: Value<'_>) -> &'static str {
 
 /// OBJECT ENCODING. Replies with the encoding that Redis would choose with its default settings,
 /// because tools tell by it what a value looks like.
-pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = at.value(args.at(2), |value| {
+pub(super) fn object_encoding(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let name = txn.value(args.at(2), |value| {
         Some(match value {
             Value::Missing => return None,
             Value::String(text) if parse_i64(text.bytes()).is_some() => "int",
@@ -68,8 +80,12 @@ pub(super) fn encoding(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
     Ok(())
 }
 
-pub(super) fn refcount(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    match at.exists(args.at(2)) {
+pub(super) fn object_refcount(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    match txn.exists(args.at(2)) {
         true => reply.integer(1),
         false => reply.null(),
     }

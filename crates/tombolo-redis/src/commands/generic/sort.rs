@@ -8,15 +8,15 @@ use tombolo_data::{CollectionType, End, Member, Members, Transaction, Value};
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply, parse_float},
-    spec::{Access, Done, Store},
+    spec::{Access, CommandResult, StoreOptions},
 };
 
 /// Maximum memory for the values that one request looks up in other keys, in bytes.
-const MOST: usize = 64 << 20;
+const MAX_SORT_LOOKUP_BYTES: usize = 64 << 20;
 
 /// Options of SORT.
 #[derive(Default)]
-struct Request<'a> {
+struct SortOptions<'a> {
     /// BY pattern of the keys whose values decide the order. A pattern without `*` turns sorting
     /// off.
     by: Option<&'a [u8]>,
@@ -31,23 +31,23 @@ struct Request<'a> {
 }
 
 /// Values of other keys by which elements are sorted, or that are returned for them.
-struct LookUps<'t, 'a> {
-    at: &'t mut Transaction<'a>,
+struct SortLookups<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
     /// Memory that the results take, in bytes.
     size: usize,
 }
 
-impl LookUps<'_, '_> {
+impl SortLookups<'_, '_> {
     /// Looks up the key that `pattern` names for an element, and counts the result against the
     /// memory limit.
     fn find(&mut self, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        self.at.charge(pattern.len() as u64 / 8 + 2, element.len())?;
-        let found = look_up(self.at, pattern, element);
+        self.txn.charge(pattern.len() as u64 / 8 + 2, element.len())?;
+        let found = look_up(self.txn, pattern, element);
         self.size += size_of_val(&found) + found.as_ref().map_or(0, Vec::len);
         // A pattern may name the same large value for every element.
-        if self.size > MOST {
+        if self.size > MAX_SORT_LOOKUP_BYTES {
             let text = format!(
-                "ERR SORT would read more than {MOST} bytes from other keys; add a LIMIT, or use \
+                "ERR SORT would read more than {MAX_SORT_LOOKUP_BYTES} bytes from other keys; add a LIMIT, or use \
                  fewer patterns"
             );
             return Err(Failure::Other(text));
@@ -57,55 +57,59 @@ impl LookUps<'_, '_> {
 }
 
 /// The sort key of an element.
-enum Weight {
+enum SortWeight {
     Number(f64),
     /// A textual sort key. `None` stands for a missing value, which sorts first.
     Text(Option<Vec<u8>>),
 }
 
-impl Weight {
-    fn compare(&self, other: &Weight) -> Ordering {
+impl SortWeight {
+    fn compare(&self, other: &SortWeight) -> Ordering {
         match (self, other) {
-            (Weight::Number(one), Weight::Number(other)) => {
+            (SortWeight::Number(one), SortWeight::Number(other)) => {
                 one.partial_cmp(other).unwrap_or(Ordering::Equal)
             }
-            (Weight::Text(one), Weight::Text(other)) => one.cmp(other),
+            (SortWeight::Text(one), SortWeight::Text(other)) => one.cmp(other),
             // All weights of one request are numbers, or all are texts.
             _ => Ordering::Equal,
         }
     }
 }
 
-impl<'a> Request<'a> {
-    fn parse(args: Args<'a>) -> Result<Request<'a>, Failure> {
-        let mut request = Request::default();
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(Failure::Syntax);
-            match word.to_ascii_lowercase().as_slice() {
-                b"asc" => request.descending = false,
-                b"desc" => request.descending = true,
-                b"alpha" => request.alphabetic = true,
-                b"by" => request.by = Some(value()?),
-                b"get" => request.get.push(value()?),
-                b"store" => request.store = Some(value()?),
+impl<'a> SortOptions<'a> {
+    fn parse(args: Args<'a>) -> Result<SortOptions<'a>, Failure> {
+        let mut options = SortOptions::default();
+        let mut remaining = args.from(2);
+        while let Some(arg) = remaining.next() {
+            let mut value = || remaining.next().ok_or(Failure::Syntax);
+            match arg.to_ascii_lowercase().as_slice() {
+                b"asc" => options.descending = false,
+                b"desc" => options.descending = true,
+                b"alpha" => options.alphabetic = true,
+                b"by" => options.by = Some(value()?),
+                b"get" => options.get.push(value()?),
+                b"store" => options.store = Some(value()?),
                 b"limit" => {
                     let skip = parse_integer(value()?)?;
-                    request.limit = Some((skip, parse_integer(value()?)?));
+                    options.limit = Some((skip, parse_integer(value()?)?));
                 }
                 _ => return Err(Failure::Syntax),
             }
         }
-        Ok(request)
+        Ok(options)
     }
 
-    fn weight(&self, others: &mut LookUps<'_, '_>, element: &[u8]) -> Result<Weight, Failure> {
+    fn weight(
+        &self,
+        others: &mut SortLookups<'_, '_>,
+        element: &[u8],
+    ) -> Result<SortWeight, Failure> {
         let text = match self.by {
             Some(pattern) => others.find(pattern, element)?,
             None => Some(element.to_vec()),
         };
         if self.alphabetic {
-            return Ok(Weight::Text(text));
+            return Ok(SortWeight::Text(text));
         }
         let number = match text.as_deref() {
             None | Some(b"") => Some(0.0),
@@ -113,13 +117,13 @@ impl<'a> Request<'a> {
             Some(text) => parse_float(text.trim_ascii_start()),
         };
         let text = "ERR One or more scores can't be converted into double";
-        number.map(Weight::Number).ok_or_else(|| Failure::other(text))
+        number.map(SortWeight::Number).ok_or_else(|| Failure::other(text))
     }
 
     /// Brings the elements into the order of the request, and drops those outside of its limit.
     fn arrange(
         &self,
-        others: &mut LookUps<'_, '_>,
+        others: &mut SortLookups<'_, '_>,
         members: &Members,
     ) -> Result<Vec<Vec<u8>>, Failure> {
         let len = members.len();
@@ -136,10 +140,11 @@ impl<'a> Request<'a> {
             });
         }
         let mut elements: Vec<Vec<u8>> = members.iter().map(text).collect();
-        others.at.charge(len as u64 * u64::from(len.max(1).ilog2()), 0)?;
+        others.txn.charge(len as u64 * u64::from(len.max(1).ilog2()), 0)?;
         if sorts {
             let weighed = elements.into_iter().map(|it| Ok((self.weight(others, &it)?, it)));
-            let mut weighed: Vec<(Weight, Vec<u8>)> = weighed.collect::<Result<_, Failure>>()?;
+            let mut weighed: Vec<(SortWeight, Vec<u8>)> =
+                weighed.collect::<Result<_, Failure>>()?;
             weighed.sort_unstable_by(|(one, first), (other, second)| {
                 // Redis also orders elements of equal weight by their bytes.
                 let order = one.compare(other).then_with(|| first.cmp(second));
@@ -155,8 +160,8 @@ impl<'a> Request<'a> {
 }
 
 /// Returns the elements of a list, set or sorted set.
-fn elements(at: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
-    at.value(key, |value| match value {
+fn sortable_elements(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
+    txn.value(key, |value| match value {
         Value::Missing => Ok(Members::none(CollectionType::List)),
         Value::List(all) | Value::Set(all) | Value::SortedSet(all) => Ok(all),
         Value::String(_) | Value::Hash(_) | Value::Stream(_) => Err(Failure::WrongType),
@@ -165,7 +170,7 @@ fn elements(at: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
 
 /// Looks up the key that a pattern names for an element. `weight_*` names a string, and
 /// `object_*->weight` a field of a hash.
-fn look_up(at: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
+fn look_up(txn: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
     if pattern == b"#" {
         return Some(element.to_vec());
     }
@@ -175,7 +180,7 @@ fn look_up(at: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<V
     let arrow = arrow.filter(|arrow| arrow + 2 < rest.len());
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
 
-    at.whole_value(&key, |value| match (value, arrow) {
+    txn.whole_value(&key, |value| match (value, arrow) {
         (Value::String(text), None) => Some(text.bytes().to_vec()),
         (Value::Hash(fields), Some(arrow)) => {
             fields.get(&rest[arrow + 2..]).map(|field| field.value().to_vec())
@@ -185,22 +190,22 @@ fn look_up(at: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<V
     })
 }
 
-pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let request = Request::parse(args)?;
-    let elements = elements(at, args.at(1))?;
-    let mut others = LookUps { at, size: 0 };
-    let elements = request.arrange(&mut others, &elements)?;
+pub(super) fn sort(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let options = SortOptions::parse(args)?;
+    let elements = sortable_elements(txn, args.at(1))?;
+    let mut others = SortLookups { txn, size: 0 };
+    let elements = options.arrange(&mut others, &elements)?;
     let mut found = Vec::new();
     for element in elements {
-        for pattern in &request.get {
+        for pattern in &options.get {
             found.push(others.find(pattern, &element)?);
         }
         // Without GET, the result has the elements themselves.
-        if request.get.is_empty() {
+        if options.get.is_empty() {
             found.push(Some(element));
         }
     }
-    let Some(destination) = request.store else {
+    let Some(destination) = options.store else {
         reply.array(found.len());
         found.iter().for_each(|value| match value {
             Some(value) => reply.bulk(value),
@@ -209,24 +214,28 @@ pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         return Ok(());
     };
     // Delete the old value first, because it may have another type.
-    at.delete_stored(destination)?;
+    txn.delete_stored(destination)?;
     let elements = found.iter().map(|it| it.as_deref().unwrap_or_default());
-    at.list_mut(destination)?.push(End::Right, elements)?;
-    at.announce(b'o', "overwritten", destination);
-    at.announce(b'l', "sortstore", destination);
+    txn.list_mut(destination)?.push(End::Right, elements)?;
+    txn.announce(b'o', "overwritten", destination);
+    txn.announce(b'l', "sortstore", destination);
     reply.count(found.len());
     Ok(())
 }
 
-pub(super) fn sort_ro(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    match Request::parse(args)?.store {
+pub(super) fn sort_ro(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    match SortOptions::parse(args)?.store {
         Some(_) => Err(Failure::Syntax),
-        None => sort(at, args, reply),
+        None => sort(txn, args, reply),
     }
 }
 
 /// Patterns of BY and GET build key names from the elements, so they can read any key.
-pub(super) fn needs_on_all(args: Args<'_>) -> Option<Access> {
-    let mut patterns = Store { from: 2, options: &["by", "get"] }.positions(args);
-    patterns.any(|at| args.at(at).contains(&b'*')).then_some(Access::READ)
+pub(super) fn sort_access_to_all(args: Args<'_>) -> Option<Access> {
+    let mut patterns = StoreOptions { from: 2, options: &["by", "get"] }.positions(args);
+    patterns.any(|index| args.at(index).contains(&b'*')).then_some(Access::READ)
 }

@@ -4,9 +4,9 @@ use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction};
 
 use super::positions::{Position, parse_unit, reply_position};
 use crate::{
-    commands::sorted_set::store,
+    commands::sorted_set::store_sorted_set,
     protocol::{Args, Failure, Reply, parse_float, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Area around the centre, in metres.
@@ -45,7 +45,7 @@ impl Shape {
 }
 
 /// Options of a search.
-struct Request<'a> {
+struct GeoSearch<'a> {
     centre: Option<Position>,
     shape: Option<Shape>,
     /// Length of the unit of the replies, in metres.
@@ -62,25 +62,25 @@ struct Request<'a> {
     event: &'static str,
 }
 
-struct Found<'m> {
+struct GeoMatch<'m> {
     member: Member<'m>,
     distance: f64,
 }
 
-fn float(text: Option<&[u8]>, refusal: &str) -> Result<f64, Failure> {
+fn parse_number(text: Option<&[u8]>, refusal: &str) -> Result<f64, Failure> {
     parse_float(text.ok_or(Failure::Syntax)?).ok_or_else(|| Failure::other(refusal))
 }
 
 /// Parses a length, which must not be negative.
 fn length(text: Option<&[u8]>, name: &str) -> Result<f64, Failure> {
-    let length = float(text, &format!("ERR need numeric {name}"))?;
+    let length = parse_number(text, &format!("ERR need numeric {name}"))?;
     let refusal = || Failure::Other(format!("ERR {name} cannot be negative"));
     if length < 0.0 { Err(refusal()) } else { Ok(length) }
 }
 
-impl<'a> Request<'a> {
-    fn new() -> Request<'a> {
-        Request {
+impl<'a> GeoSearch<'a> {
+    fn new() -> GeoSearch<'a> {
+        GeoSearch {
             event: "georadiusstore",
             centre: None,
             shape: None,
@@ -95,15 +95,15 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Parses the options. `old` is true for the commands that begin with GEORADIUS.
+    /// Parses the options. `is_georadius` is true for the commands that begin with GEORADIUS.
     fn options(
         mut self,
         members: &Members,
-        mut words: impl Iterator<Item = &'a [u8]>,
-        old: bool,
-    ) -> Result<Request<'a>, Failure> {
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+        mut remaining: impl Iterator<Item = &'a [u8]>,
+        is_georadius: bool,
+    ) -> Result<GeoSearch<'a>, Failure> {
+        while let Some(arg) = remaining.next() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"withdist" => self.with_distance = true,
                 b"withhash" => self.with_hash = true,
                 b"withcoord" => self.with_position = true,
@@ -111,37 +111,40 @@ impl<'a> Request<'a> {
                 b"desc" => self.descending = Some(true),
                 b"any" => self.any = true,
                 b"count" => {
-                    let count = parse_i64(words.next().ok_or(Failure::Syntax)?);
+                    let count = parse_i64(remaining.next().ok_or(Failure::Syntax)?);
                     let count = count.ok_or(Failure::NotInteger)?;
                     let refusal = || Failure::other("ERR COUNT must be > 0");
                     self.count =
                         usize::try_from(count).ok().filter(|it| *it > 0).ok_or_else(refusal)?;
                 }
-                b"store" if old => self.store = Some((words.next().ok_or(Failure::Syntax)?, false)),
-                b"storedist" if old => {
-                    self.store = Some((words.next().ok_or(Failure::Syntax)?, true))
+                b"store" if is_georadius => {
+                    self.store = Some((remaining.next().ok_or(Failure::Syntax)?, false))
+                }
+                b"storedist" if is_georadius => {
+                    self.store = Some((remaining.next().ok_or(Failure::Syntax)?, true))
                 }
                 // In GEOSEARCHSTORE, STOREDIST takes no key: the destination precedes the options.
                 b"storedist" if self.store.is_some() => {
                     self.store = self.store.map(|(key, _)| (key, true));
                 }
-                b"frommember" if !old && self.centre.is_none() => {
-                    self.centre = Some(centre_at(members, words.next().ok_or(Failure::Syntax)?)?);
+                b"frommember" if !is_georadius && self.centre.is_none() => {
+                    self.centre =
+                        Some(centre_at(members, remaining.next().ok_or(Failure::Syntax)?)?);
                 }
-                b"fromlonlat" if !old && self.centre.is_none() => {
-                    let longitude = words.next().ok_or(Failure::Syntax)?;
-                    let latitude = words.next().ok_or(Failure::Syntax)?;
+                b"fromlonlat" if !is_georadius && self.centre.is_none() => {
+                    let longitude = remaining.next().ok_or(Failure::Syntax)?;
+                    let latitude = remaining.next().ok_or(Failure::Syntax)?;
                     self.centre = Some(Position::parse(longitude, latitude)?);
                 }
-                b"byradius" if !old && self.shape.is_none() => {
-                    let radius = length(words.next(), "radius")?;
-                    self.unit = parse_unit(words.next().ok_or(Failure::Syntax)?)?;
+                b"byradius" if !is_georadius && self.shape.is_none() => {
+                    let radius = length(remaining.next(), "radius")?;
+                    self.unit = parse_unit(remaining.next().ok_or(Failure::Syntax)?)?;
                     self.shape = Some(Shape::Circle { radius: radius * self.unit });
                 }
-                b"bybox" if !old && self.shape.is_none() => {
-                    let width = length(words.next(), "width")?;
-                    let height = length(words.next(), "height")?;
-                    self.unit = parse_unit(words.next().ok_or(Failure::Syntax)?)?;
+                b"bybox" if !is_georadius && self.shape.is_none() => {
+                    let width = length(remaining.next(), "width")?;
+                    let height = length(remaining.next(), "height")?;
+                    self.unit = parse_unit(remaining.next().ok_or(Failure::Syntax)?)?;
                     let [width, height] = [width, height].map(|it| it * self.unit);
                     self.shape = Some(Shape::Rectangle { width, height });
                 }
@@ -154,7 +157,7 @@ impl<'a> Request<'a> {
         Ok(self)
     }
 
-    fn search<'m>(&self, members: &'m Members) -> Result<Vec<Found<'m>>, Failure> {
+    fn search<'m>(&self, members: &'m Members) -> Result<Vec<GeoMatch<'m>>, Failure> {
         let centre = self.centre.ok_or_else(|| {
             Failure::other("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified")
         })?;
@@ -163,11 +166,11 @@ impl<'a> Request<'a> {
         })?;
         let inside = shape.candidates(centre, members).filter_map(|member| {
             let distance = shape.distance(centre, Position::of_score(member.score()))?;
-            Some(Found { member, distance })
+            Some(GeoMatch { member, distance })
         });
         // ANY accepts arbitrary matches, so the search can stop as soon as it has enough.
-        let most = if self.any { self.count } else { usize::MAX };
-        let mut found: Vec<Found<'m>> = inside.take(most).collect();
+        let max = if self.any { self.count } else { usize::MAX };
+        let mut found: Vec<GeoMatch<'m>> = inside.take(max).collect();
         // If COUNT truncates the result, the nearest members must be kept, so sort by distance.
         if self.descending.is_some() || self.count < found.len() {
             found.sort_by(|one, other| one.distance.total_cmp(&other.distance));
@@ -179,7 +182,12 @@ impl<'a> Request<'a> {
         Ok(found)
     }
 
-    fn answer(&self, at: &mut Transaction<'_>, members: &Members, reply: &mut Reply) -> Done {
+    fn execute(
+        &self,
+        txn: &mut Transaction<'_>,
+        members: &Members,
+        reply: &mut Reply,
+    ) -> CommandResult {
         let found = self.search(members)?;
         let Some((key, distances)) = self.store else {
             self.write(&found, reply);
@@ -192,19 +200,19 @@ impl<'a> Request<'a> {
             ));
         }
         // With STOREDIST, the distance becomes the score of the member.
-        let score = |it: &Found<'_>| match distances {
+        let score = |it: &GeoMatch<'_>| match distances {
             true => it.distance / self.unit,
             false => it.member.score(),
         };
         reply.count(found.len());
-        store(at, key, self.event, found.iter().map(|it| (it.member.name(), score(it))))
+        store_sorted_set(txn, key, self.event, found.iter().map(|it| (it.member.name(), score(it))))
     }
 
-    fn write(&self, found: &[Found<'_>], reply: &mut Reply) {
+    fn write(&self, found: &[GeoMatch<'_>], reply: &mut Reply) {
         let more = [self.with_distance, self.with_hash, self.with_position];
         let more = more.into_iter().filter(|wanted| *wanted).count();
         reply.array(found.len());
-        for Found { member, distance } in found {
+        for GeoMatch { member, distance } in found {
             if more > 0 {
                 reply.array(1 + more);
             }
@@ -230,41 +238,49 @@ fn centre_at(members: &Members, name: &[u8]) -> Result<Position, Failure> {
     member.map(|member| Position::of_score(member.score())).ok_or_else(refusal)
 }
 
-pub(super) fn geosearch(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(1), SortedSet)?;
+pub(super) fn geosearch(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let members = txn.members(args.at(1), SortedSet)?;
     if members.is_empty() {
         reply.array(0);
         return Ok(());
     }
-    Request::new().options(&members, args.from(2), false)?.answer(at, &members, reply)
+    GeoSearch::new().options(&members, args.from(2), false)?.execute(txn, &members, reply)
 }
 
-pub(super) fn geosearchstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(2), SortedSet)?;
+pub(super) fn geosearchstore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let members = txn.members(args.at(2), SortedSet)?;
     if members.is_empty() {
-        store(at, args.at(1), "geosearchstore", std::iter::empty())?;
+        store_sorted_set(txn, args.at(1), "geosearchstore", std::iter::empty())?;
         reply.integer(0);
         return Ok(());
     }
     let request =
-        Request { store: Some((args.at(1), false)), event: "geosearchstore", ..Request::new() };
-    request.options(&members, args.from(3), false)?.answer(at, &members, reply)
+        GeoSearch { store: Some((args.at(1), false)), event: "geosearchstore", ..GeoSearch::new() };
+    request.options(&members, args.from(3), false)?.execute(txn, &members, reply)
 }
 
 /// Searches around a position. The radius is the argument at index `radius`, followed by its unit.
-fn around(
-    at: &mut Transaction<'_>,
+fn search_radius(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     centre: impl FnOnce(&Members) -> Result<Position, Failure>,
     radius: usize,
-) -> Done {
-    let members = at.members(args.at(1), SortedSet)?;
+) -> CommandResult {
+    let members = txn.members(args.at(1), SortedSet)?;
     // An empty source gives an empty result, so a STORE destination is deleted.
     if members.is_empty() {
-        match Request::new().options(&members, args.from(radius + 2), true)?.store {
+        match GeoSearch::new().options(&members, args.from(radius + 2), true)?.store {
             Some((destination, _)) => {
-                store(at, destination, "georadiusstore", std::iter::empty())?;
+                store_sorted_set(txn, destination, "georadiusstore", std::iter::empty())?;
                 reply.integer(0);
             }
             None => reply.array(0),
@@ -275,40 +291,47 @@ fn around(
     let length = length(args.get(radius), "radius")?;
     let unit = parse_unit(args.at(radius + 1))?;
     let shape = Shape::Circle { radius: length * unit };
-    let request = Request { centre: Some(centre), shape: Some(shape), unit, ..Request::new() };
-    request.options(&members, args.from(radius + 2), true)?.answer(at, &members, reply)
+    let request = GeoSearch { centre: Some(centre), shape: Some(shape), unit, ..GeoSearch::new() };
+    request.options(&members, args.from(radius + 2), true)?.execute(txn, &members, reply)
 }
 
-pub(super) fn georadius(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    around(at, args, reply, |_| Position::parse(args.at(2), args.at(3)), 4)
+pub(super) fn georadius(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    search_radius(txn, args, reply, |_| Position::parse(args.at(2), args.at(3)), 4)
 }
 
 pub(super) fn georadiusbymember(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-) -> Done {
-    around(at, args, reply, |members| centre_at(members, args.at(2)), 3)
+) -> CommandResult {
+    search_radius(txn, args, reply, |members| centre_at(members, args.at(2)), 3)
 }
 
 /// Refuses the options that write.
-fn read_only(args: Args<'_>) -> Done {
-    let writes = |word: &[u8]| {
-        word.eq_ignore_ascii_case(b"store") || word.eq_ignore_ascii_case(b"storedist")
-    };
+fn reject_store_options(args: Args<'_>) -> CommandResult {
+    let writes =
+        |arg: &[u8]| arg.eq_ignore_ascii_case(b"store") || arg.eq_ignore_ascii_case(b"storedist");
     if args.from(5).any(writes) { Err(Failure::Syntax) } else { Ok(()) }
 }
 
-pub(super) fn georadius_ro(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    read_only(args)?;
-    georadius(at, args, reply)
+pub(super) fn georadius_ro(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    reject_store_options(args)?;
+    georadius(txn, args, reply)
 }
 
 pub(super) fn georadiusbymember_ro(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-) -> Done {
-    read_only(args)?;
-    georadiusbymember(at, args, reply)
+) -> CommandResult {
+    reject_store_options(args)?;
+    georadiusbymember(txn, args, reply)
 }

@@ -9,9 +9,9 @@ use super::{
     fields::reply_value,
 };
 use crate::{
-    commands::deadline::Expiry,
+    commands::deadline::ExpiryUnit,
     protocol::{Args, Failure, Reply},
-    spec::{Done, Route},
+    spec::{CommandResult, Route},
 };
 
 /// Expiry that a command gives to fields.
@@ -33,13 +33,17 @@ impl NewExpiry {
     }
 }
 
-fn expiry_of(member: Option<Member<'_>>) -> Option<SystemTime> {
-    member?.expires()
+fn expiry_of(entry: Option<Member<'_>>) -> Option<SystemTime> {
+    entry?.expires()
 }
 
-pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn hgetdel(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let wanted = parse_fields(args, 2)?;
-    let mut hash = at.hash_mut(args.at(1))?;
+    let mut hash = txn.hash_mut(args.at(1))?;
     let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
@@ -47,23 +51,27 @@ pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         has_changed |= hash.remove(field)?;
     }
     if has_changed {
-        at.announce(b'h', "hdel", args.at(1));
+        txn.announce(b'h', "hdel", args.at(1));
     }
     Ok(())
 }
 
-pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn hgetex(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let [options, wanted] = options_and_fields(args, 2, 1)?;
     let expiry = match options[..] {
         [] => NewExpiry::Unchanged,
         [option] if option.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
         [option, time] => {
-            let kind = Expiry::from_word(option).ok_or(Failure::Syntax)?;
-            NewExpiry::At(parse_time(time, kind, at.now(), args)?)
+            let kind = ExpiryUnit::from_arg(option).ok_or(Failure::Syntax)?;
+            NewExpiry::At(parse_time(time, kind, txn.now(), args)?)
         }
         _ => return Err(Failure::Syntax),
     };
-    let mut hash = at.hash_mut(args.at(1))?;
+    let mut hash = txn.hash_mut(args.at(1))?;
     let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
@@ -79,14 +87,14 @@ pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         has_changed |= is_there && (before != after || matches!(expiry, NewExpiry::At(_)));
     }
     if has_changed {
-        announce_expiry(at, args.at(1), expiry.after(None));
+        announce_expiry(txn, args.at(1), expiry.after(None));
     }
     Ok(())
 }
 
 /// Options of HSETEX.
 #[derive(Debug, PartialEq, Eq)]
-struct Options {
+struct HsetexOptions {
     /// Condition on the fields: true if all must exist (FXX), false if none may exist (FNX).
     exist: Option<bool>,
     /// The same for the key (XX and NX).
@@ -94,20 +102,24 @@ struct Options {
     expiry: NewExpiry,
 }
 
-impl Options {
-    fn parse(words: &[&[u8]], args: Args<'_>, now: SystemTime) -> Result<Options, Failure> {
+impl HsetexOptions {
+    fn parse(
+        option_args: &[&[u8]],
+        args: Args<'_>,
+        now: SystemTime,
+    ) -> Result<HsetexOptions, Failure> {
         let mut exist = None;
         let mut key_exists = None;
         let mut expiry = None;
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let is_new = match word.to_ascii_lowercase().as_slice() {
+        let mut remaining = option_args.iter();
+        while let Some(arg) = remaining.next() {
+            let is_new = match arg.to_ascii_lowercase().as_slice() {
                 b"fnx" => exist.replace(false).is_none(),
                 b"fxx" => exist.replace(true).is_none(),
                 b"nx" => key_exists.replace(false).is_none(),
                 b"xx" => key_exists.replace(true).is_none(),
                 b"keepttl" => expiry.replace(NewExpiry::Unchanged).is_none(),
-                other => match (Expiry::from_word(other), words.next()) {
+                other => match (ExpiryUnit::from_arg(other), remaining.next()) {
                     (Some(kind), Some(time)) => {
                         let when = parse_time(time, kind, now, args)?;
                         expiry.replace(NewExpiry::At(when)).is_none()
@@ -118,10 +130,10 @@ impl Options {
             if !is_new {
                 let known = "one of NX and XX, one of FNX and FXX, and one of EX, PX, EXAT, PXAT \
                              and KEEPTTL";
-                return Err(Failure::option(word, known));
+                return Err(Failure::option(arg, known));
             }
         }
-        Ok(Options { exist, key_exists, expiry: expiry.unwrap_or(NewExpiry::Never) })
+        Ok(HsetexOptions { exist, key_exists, expiry: expiry.unwrap_or(NewExpiry::Never) })
     }
 }
 
@@ -132,16 +144,21 @@ pub(super) fn hsetex_route(args: Args<'_>) -> Route {
 /// Returns true if an HSETEX has a condition on its key or its fields.
 fn has_condition(args: Args<'_>) -> bool {
     let [options, _] = options_and_fields(args, 2, 2).unwrap_or_default();
-    let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-    options.iter().any(|word| ["nx", "xx", "fnx", "fxx"].iter().any(|name| is(word, name)))
+    let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
+    options.iter().any(|arg| ["nx", "xx", "fnx", "fxx"].iter().any(|name| is(arg, name)))
 }
 
-pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn hsetex(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let [options, pairs] = options_and_fields(args, 2, 2)?;
-    let Options { exist, key_exists, expiry } = Options::parse(&options, args, at.now())?;
+    let HsetexOptions { exist, key_exists, expiry } =
+        HsetexOptions::parse(&options, args, txn.now())?;
     let key = args.at(1);
     if exist.or(key_exists).is_some() {
-        let members = at.members(key, Hash)?;
+        let members = txn.members(key, Hash)?;
         let mut fields = pairs.iter().step_by(2);
         if exist.is_some_and(|exist| fields.any(|field| members.get(field).is_some() != exist))
             || key_exists == Some(members.is_empty())
@@ -150,8 +167,8 @@ pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
             return Ok(());
         }
     }
-    let now = at.now();
-    let mut hash = at.hash_mut(key)?;
+    let now = txn.now();
+    let mut hash = txn.hash_mut(key)?;
     for pair in pairs.chunks_exact(2) {
         let expires = expiry.after(expiry_of(hash.get(pair[0])?));
         match expires {
@@ -159,9 +176,9 @@ pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
             _ => hash.insert(pair[0], pair[1], expires)?,
         };
     }
-    at.announce(b'h', "hset", key);
+    txn.announce(b'h', "hset", key);
     if let NewExpiry::At(when) = expiry {
-        announce_expiry(at, key, Some(when));
+        announce_expiry(txn, key, Some(when));
     }
     reply.integer(1);
     Ok(())
@@ -169,22 +186,22 @@ pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 #[cfg(test)]
 mod tests {
-    use super::{Failure, NewExpiry, Options, has_condition, options_and_fields};
-    use crate::commands::deadline::moment;
+    use super::{Failure, HsetexOptions, NewExpiry, has_condition, options_and_fields};
+    use crate::commands::deadline::from_unix_millis;
     use crate::protocol::with_args;
 
-    fn parsed(line: &str) -> Result<Options, Failure> {
+    fn parsed(line: &str) -> Result<HsetexOptions, Failure> {
         with_args(line, |args| {
-            Options::parse(&options_and_fields(args, 2, 2)?[0], args, moment(1_000))
+            HsetexOptions::parse(&options_and_fields(args, 2, 2)?[0], args, from_unix_millis(1_000))
         })
     }
 
     #[test]
     fn options_of_hsetex_stand_before_the_fields_or_behind_them() {
-        let plain = Options { exist: None, key_exists: None, expiry: NewExpiry::Never };
+        let plain = HsetexOptions { exist: None, key_exists: None, expiry: NewExpiry::Never };
         assert_eq!(parsed("hsetex k fields 1 fnx ex").unwrap(), plain);
-        let expiry = NewExpiry::At(moment(6_000));
-        let expected = Options { exist: Some(false), key_exists: Some(true), expiry };
+        let expiry = NewExpiry::At(from_unix_millis(6_000));
+        let expected = HsetexOptions { exist: Some(false), key_exists: Some(true), expiry };
         assert_eq!(parsed("hsetex k EX 5 FNX XX FIELDS 1 f v").unwrap(), expected);
         assert_eq!(parsed("hsetex k xx fields 1 f v fnx ex 5").unwrap(), expected);
         assert!(with_args("hsetex k px 5 fields 1 f v nx", has_condition));

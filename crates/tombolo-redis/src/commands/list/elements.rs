@@ -5,47 +5,57 @@ use tombolo_data::{Bytes, CollectionType::List, End, Member, Members, Transactio
 use crate::{
     commands::arguments::{parse_count, parse_integer, ranks, with_ranks},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::{Divided, Done, PORTION},
+    spec::{CommandResult, REMOVAL_CHUNK_LEN, RemovalSplit},
 };
 
 /// LPUSH and RPUSH.
-pub(super) fn push(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
-    reply.count(at.list_mut(args.at(1))?.push(end, args.from(2))?);
-    announce_push(at, args.at(1), end);
+pub(super) fn push(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+) -> CommandResult {
+    reply.count(txn.list_mut(args.at(1))?.push(end, args.from(2))?);
+    announce_push(txn, args.at(1), end);
     Ok(())
 }
 
 #[inline]
-pub(super) fn announce_push(at: &mut Transaction<'_>, key: &[u8], end: End) {
-    at.announce(b'l', if end == End::Left { "lpush" } else { "rpush" }, key);
+pub(super) fn announce_push(txn: &mut Transaction<'_>, key: &[u8], end: End) {
+    txn.announce(b'l', if end == End::Left { "lpush" } else { "rpush" }, key);
 }
 
 #[inline]
-pub(super) fn announce_pop(at: &mut Transaction<'_>, key: &[u8], end: End) {
-    at.announce(b'l', if end == End::Left { "lpop" } else { "rpop" }, key);
+pub(super) fn announce_pop(txn: &mut Transaction<'_>, key: &[u8], end: End) {
+    txn.announce(b'l', if end == End::Left { "lpop" } else { "rpop" }, key);
 }
 
 /// LPUSHX and RPUSHX.
 pub(super) fn push_if_present(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     end: End,
-) -> Done {
-    if at.exists(args.at(1)) {
-        return push(at, args, reply, end);
+) -> CommandResult {
+    if txn.exists(args.at(1)) {
+        return push(txn, args, reply, end);
     }
     reply.integer(0);
     Ok(())
 }
 
 /// LPOP and RPOP.
-pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
+pub(super) fn pop(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Arity(if end == End::Left { "lpop" } else { "rpop" }));
     }
     let count = args.get(2).map(parse_count).transpose()?;
-    let mut list = at.list_mut(args.at(1))?;
+    let mut list = txn.list_mut(args.at(1))?;
     match (count, list.count()?) {
         // Redis distinguishes a missing list (null) from a count of 0 (empty array).
         (Some(_), 0) => reply.null_array(),
@@ -54,20 +64,24 @@ pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, e
         (None, _) => {}
     }
     if list.pop(end, count.unwrap_or(1), |element| reply.bulk(element))? > 0 {
-        announce_pop(at, args.at(1), end);
+        announce_pop(txn, args.at(1), end);
     }
     Ok(())
 }
 
-pub(super) fn llen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.read_members(args.at(1), List, |members| members.len())?);
+pub(super) fn llen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    reply.count(txn.read_members(args.at(1), List, |members| members.len())?);
     Ok(())
 }
 
-pub(super) fn lrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn lrange(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    Ok(at.read_members(args.at(1), List, |list| {
+    Ok(txn.read_members(args.at(1), List, |list| {
         let ranks = ranks(start, stop, list.len());
         reply.array(ranks.len());
         list.values(ranks, |value| reply.bulk(value));
@@ -87,23 +101,27 @@ fn copy_name(element: Member<'_>) -> Bytes<'static> {
     Bytes::copied(element.name())
 }
 
-pub(super) fn lindex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let list = at.members(args.at(1), List)?;
+pub(super) fn lindex(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let list = txn.members(args.at(1), List)?;
     // Redis validates the index only if the list exists.
     if list.is_empty() {
         reply.null();
         return Ok(());
     }
     match element(&list, parse_integer(args.at(2))?) {
-        Some(member) => reply.bulk(member.value()),
+        Some(item) => reply.bulk(item.value()),
         None => reply.null(),
     }
     Ok(())
 }
 
-pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn lset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let key = args.at(1);
-    let list = at.members(key, List)?;
+    let list = txn.members(key, List)?;
     // Redis validates the index only if the list exists.
     if list.is_empty() {
         return Err(Failure::other("ERR no such key"));
@@ -111,13 +129,17 @@ pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     let found = element(&list, parse_integer(args.at(2))?).map(copy_name);
     let name = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
     drop(list);
-    at.list_mut(key)?.replace(&name, args.at(3))?;
-    at.announce(b'l', "lset", key);
+    txn.list_mut(key)?.replace(&name, args.at(3))?;
+    txn.announce(b'l', "lset", key);
     reply.ok();
     Ok(())
 }
 
-pub(super) fn linsert(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn linsert(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let key = args.at(1);
     let pivot = args.at(3);
     let is_after = match args.at(2).to_ascii_lowercase().as_slice() {
@@ -125,56 +147,56 @@ pub(super) fn linsert(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         b"before" => false,
         _ => return Err(Failure::Syntax),
     };
-    let list = at.members(key, List)?;
-    let Some(rank) = list.iter().position(|member| member.value() == pivot) else {
+    let list = txn.members(key, List)?;
+    let Some(rank) = list.iter().position(|item| item.value() == pivot) else {
         reply.integer(if list.is_empty() { 0 } else { -1 });
         return Ok(());
     };
     let len = list.len();
     drop(list);
-    at.list_mut(key)?.insert(rank + usize::from(is_after), args.at(4))?;
-    at.announce(b'l', "linsert", key);
+    txn.list_mut(key)?.insert(rank + usize::from(is_after), args.at(4))?;
+    txn.announce(b'l', "linsert", key);
     reply.count(len + 1);
     Ok(())
 }
 
-pub(super) fn lrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn lrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let key = args.at(1);
     let element = args.at(3);
     let count = parse_integer(args.at(2))?;
-    let list = at.members(key, List)?;
+    let list = txn.members(key, List)?;
     // As in Redis, a count of 0 removes all matches.
-    let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
-    let is_equal = |member: &Member<'_>| member.value() == element;
+    let max = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
+    let is_equal = |item: &Member<'_>| item.value() == element;
     let gone: Vec<_> = match count < 0 {
-        false => list.iter().filter(is_equal).take(most).map(copy_name).collect(),
-        true => list.range_back(0..list.len()).filter(is_equal).take(most).map(copy_name).collect(),
+        false => list.iter().filter(is_equal).take(max).map(copy_name).collect(),
+        true => list.range_back(0..list.len()).filter(is_equal).take(max).map(copy_name).collect(),
     };
     drop(list);
-    let mut changed = at.list_mut(key)?;
+    let mut changed = txn.list_mut(key)?;
     gone.iter().try_for_each(|name| changed.remove(name))?;
     if !gone.is_empty() {
-        at.announce(b'l', "lrem", key);
+        txn.announce(b'l', "lrem", key);
     }
     reply.count(gone.len());
     Ok(())
 }
 
-pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let key = args.at(1);
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    let list = at.members(key, List)?;
+    let list = txn.members(key, List)?;
     let kept = ranks(start, stop, list.len());
     let len = list.len();
     // Deletes what is outside of the range. Elements that stay are not written.
     let gone: Vec<_> =
         list.range(0..kept.start).chain(list.range(kept.end..len)).map(copy_name).collect();
     drop(list);
-    let mut changed = at.list_mut(key)?;
+    let mut changed = txn.list_mut(key)?;
     gone.iter().try_for_each(|name| changed.remove(name))?;
     if len > 0 {
-        at.announce(b'l', "ltrim", key);
+        txn.announce(b'l', "ltrim", key);
     }
     reply.ok();
     Ok(())
@@ -182,15 +204,18 @@ pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
 
 /// Divides LTRIM. Each rank goes on counting from its own end, so that a trim at one end spares the
 /// elements that are pushed at the other one meanwhile.
-pub(super) fn divide_ltrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<Divided, Failure> {
+pub(super) fn split_ltrim(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+) -> Result<RemovalSplit, Failure> {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    let len = at.members(args.at(1), List)?.len();
-    if len - ranks(start, stop, len).len() <= PORTION {
+    let len = txn.members(args.at(1), List)?.len();
+    if len - ranks(start, stop, len).len() <= REMOVAL_CHUNK_LEN {
         return Ok(None);
     }
     let trim = |start, stop| with_ranks("ltrim", args.at(1), start, stop);
-    let portion = PORTION as i64;
+    let portion = REMOVAL_CHUNK_LEN as i64;
     let head = if start < 0 { start + len as i64 } else { start }.min(portion);
     if head <= 0 {
         let moved = |rank| if rank < 0 { rank + portion } else { rank };
@@ -203,33 +228,33 @@ pub(super) fn divide_ltrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<D
 }
 
 /// Options of LPOS.
-struct Search {
+struct LposOptions {
     /// Number of the match to begin with. If negative, the search goes from the end.
     first: i64,
     /// Number of matches to return, 0 for all. `None` asks for a single match instead of an array.
     count: Option<usize>,
     /// Number of elements to compare.
-    most: usize,
+    max: usize,
 }
 
-impl Search {
-    fn parse(args: Args<'_>) -> Result<Search, Failure> {
-        let mut search = Search { first: 1, count: None, most: usize::MAX };
-        let mut words = args.from(3);
-        while let Some(word) = words.next() {
-            let value = words.next().ok_or(Failure::Syntax)?;
+impl LposOptions {
+    fn parse(args: Args<'_>) -> Result<LposOptions, Failure> {
+        let mut search = LposOptions { first: 1, count: None, max: usize::MAX };
+        let mut remaining = args.from(3);
+        while let Some(arg) = remaining.next() {
+            let value = remaining.next().ok_or(Failure::Syntax)?;
             let count = |name| {
                 let refusal = || Failure::Other(format!("ERR {name} can't be negative"));
                 let count = parse_i64(value).and_then(|count| usize::try_from(count).ok());
                 count.ok_or_else(refusal)
             };
-            match word.to_ascii_lowercase().as_slice() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"rank" => search.first = parse_rank(value)?,
                 b"count" => search.count = Some(count("COUNT")?),
                 // A MAXLEN of 0 means no limit.
                 b"maxlen" => {
-                    search.most =
-                        Some(count("MAXLEN")?).filter(|most| *most > 0).unwrap_or(usize::MAX);
+                    search.max =
+                        Some(count("MAXLEN")?).filter(|max| *max > 0).unwrap_or(usize::MAX);
                 }
                 _ => return Err(Failure::Syntax),
             }
@@ -249,9 +274,9 @@ fn parse_rank(value: &[u8]) -> Result<i64, Failure> {
     }
 }
 
-pub(super) fn lpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let search = Search::parse(args)?;
-    let list = at.members(args.at(1), List)?;
+pub(super) fn lpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let search = LposOptions::parse(args)?;
+    let list = txn.members(args.at(1), List)?;
     let element = args.at(2);
     // The rank is not 0, which `parse_rank` refuses.
     let skipped = search.first.unsigned_abs() as usize - 1;
@@ -261,12 +286,12 @@ pub(super) fn lpos(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         Some(count) => count,
     };
     let found: Vec<usize> = if search.first > 0 {
-        let compared = list.iter().take(search.most).enumerate();
-        let matches = compared.filter(|(_, member)| member.value() == element);
+        let compared = list.iter().take(search.max).enumerate();
+        let matches = compared.filter(|(_, item)| item.value() == element);
         matches.skip(skipped).take(wanted).map(|(rank, _)| rank).collect()
     } else {
-        let compared = list.range_back(0..list.len()).take(search.most).enumerate();
-        let matches = compared.filter(|(_, member)| member.value() == element);
+        let compared = list.range_back(0..list.len()).take(search.max).enumerate();
+        let matches = compared.filter(|(_, item)| item.value() == element);
         matches.skip(skipped).take(wanted).map(|(back, _)| list.len() - 1 - back).collect()
     };
     match (search.count, found.first()) {

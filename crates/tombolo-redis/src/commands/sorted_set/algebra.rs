@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use tombolo_data::{Bytes, CollectionType::SortedSet, Member, Members, Transaction, Value};
 
-use super::scores::{begin_pairs, reply_pair, store};
+use super::scores::{begin_pairs, reply_pair, store_sorted_set};
 use crate::commands::set::Operation;
 use crate::{
     commands::arguments::parse_intercard,
     protocol::{Args, Failure, Reply, parse_float, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Function that combines the scores of a member in several sets.
@@ -34,7 +34,7 @@ impl Aggregate {
 }
 
 /// The sets that a command combines, with their weights and its options.
-struct Request {
+struct CombineRequest {
     sets: Vec<Members>,
     weights: Vec<f64>,
     aggregate: Aggregate,
@@ -46,22 +46,22 @@ fn no_keys(args: Args<'_>) -> Failure {
 }
 
 /// Returns the members of the set or sorted set under a key.
-fn held(at: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
-    at.value(key, |value| match value {
+fn set_or_sorted_set(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
+    txn.value(key, |value| match value {
         Value::Missing => Ok(Members::none(SortedSet)),
         Value::Set(members) | Value::SortedSet(members) => Ok(members),
         _ => Err(Failure::WrongType),
     })
 }
 
-impl Request {
+impl CombineRequest {
     /// Parses the words from the number of keys on, at the index `first`.
     fn parse(
-        at: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         args: Args<'_>,
         first: usize,
         operation: Operation,
-    ) -> Result<Request, Failure> {
+    ) -> Result<CombineRequest, Failure> {
         let count = parse_i64(args.at(first)).ok_or(Failure::NotInteger)?;
         let count = usize::try_from(count).ok().filter(|count| *count > 0);
         let count = count.ok_or_else(|| no_keys(args))?;
@@ -69,26 +69,27 @@ impl Request {
             return Err(Failure::Syntax);
         }
         let keys = args.from(first + 1).take(count);
-        let sets = keys.map(|key| held(at, key)).collect::<Result<_, _>>()?;
+        let sets = keys.map(|key| set_or_sorted_set(txn, key)).collect::<Result<_, _>>()?;
         let weights = vec![1.0; count];
-        let mut request = Request { sets, weights, aggregate: Aggregate::Sum, with_scores: false };
+        let mut request =
+            CombineRequest { sets, weights, aggregate: Aggregate::Sum, with_scores: false };
         // ZDIFF takes neither weights nor a function, because its result has the scores of the
         // first set.
         let has_scores = operation != Operation::Difference;
         // In the STORE variants, the destination precedes the number of keys.
         let is_stored = first > 1;
-        let mut words = args.from(first + 1 + count);
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
-                b"weights" if has_scores && words.len() >= count => {
+        let mut remaining = args.from(first + 1 + count);
+        while let Some(arg) = remaining.next() {
+            match arg.to_ascii_lowercase().as_slice() {
+                b"weights" if has_scores && remaining.len() >= count => {
                     for weight in &mut request.weights {
-                        let text = words.next().unwrap_or_default();
+                        let text = remaining.next().unwrap_or_default();
                         let refusal = || Failure::other("ERR weight value is not a float");
                         *weight = parse_float(text).ok_or_else(refusal)?;
                     }
                 }
                 b"aggregate" if has_scores => {
-                    let function = words.next().ok_or(Failure::Syntax)?;
+                    let function = remaining.next().ok_or(Failure::Syntax)?;
                     request.aggregate = match function.to_ascii_lowercase().as_slice() {
                         b"sum" => Aggregate::Sum,
                         b"min" => Aggregate::Min,
@@ -104,9 +105,9 @@ impl Request {
     }
 
     /// The result, in the order of the scores and names.
-    fn combine(&self, at: &Transaction<'_>, operation: Operation) -> Vec<(Bytes<'_>, f64)> {
+    fn combine(&self, txn: &Transaction<'_>, operation: Operation) -> Vec<(Bytes<'_>, f64)> {
         let mut all: BTreeMap<Bytes<'_>, Option<f64>> = operation
-            .apply(at, &self.sets, usize::MAX)
+            .apply(txn, &self.sets, usize::MAX)
             .into_iter()
             .map(|name| (name, None))
             .collect();
@@ -116,7 +117,7 @@ impl Request {
             sets.sort_by_key(|(set, _)| set.len());
         }
         for (set, weight) in sets {
-            if at.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
+            if txn.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
                 break;
             }
             let add = |member: &Member<'_>, sum: &mut Option<f64>| {
@@ -149,14 +150,14 @@ fn weighted(set: &Members, member: &Member<'_>, weight: f64) -> f64 {
     if product.is_nan() { 0.0 } else { product }
 }
 
-pub(super) fn reply_with(
-    at: &mut Transaction<'_>,
+pub(super) fn combine_and_reply(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     operation: Operation,
-) -> Done {
-    let request = Request::parse(at, args, 1, operation)?;
-    let members = request.combine(at, operation);
+) -> CommandResult {
+    let request = CombineRequest::parse(txn, args, 1, operation)?;
+    let members = request.combine(txn, operation);
     begin_pairs(members.len(), request.with_scores, reply);
     for (name, score) in members {
         reply_pair(&name, score, request.with_scores, reply);
@@ -164,25 +165,38 @@ pub(super) fn reply_with(
     Ok(())
 }
 
-pub(super) fn store_with(
-    at: &mut Transaction<'_>,
+pub(super) fn combine_and_store(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     operation: Operation,
-) -> Done {
-    let request = Request::parse(at, args, 2, operation)?;
-    let members = request.combine(at, operation);
+) -> CommandResult {
+    let request = CombineRequest::parse(txn, args, 2, operation)?;
+    let members = request.combine(txn, operation);
     reply.count(members.len());
-    store(at, args.at(1), &args.name(), members.iter().map(|(name, score)| (&**name, *score)))
+    store_sorted_set(
+        txn,
+        args.at(1),
+        &args.name(),
+        members.iter().map(|(name, score)| (&**name, *score)),
+    )
 }
 
-pub(super) fn zintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn zintercard(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     // Redis words this error differently for ZINTERCARD than for SINTERCARD.
     if parse_i64(args.at(1)).is_some_and(|keys| keys < 1) {
         return Err(no_keys(args));
     }
-    let (keys, most) = parse_intercard(args)?;
-    let sets = args.from(2).take(keys).map(|key| held(at, key)).collect::<Result<Vec<_>, _>>()?;
-    reply.count(Operation::Intersection.apply(at, &sets, most).len());
+    let (keys, max) = parse_intercard(args)?;
+    let sets = args
+        .from(2)
+        .take(keys)
+        .map(|key| set_or_sorted_set(txn, key))
+        .collect::<Result<Vec<_>, _>>()?;
+    reply.count(Operation::Intersection.apply(txn, &sets, max).len());
     Ok(())
 }

@@ -5,40 +5,40 @@ use std::ops::Range;
 use tombolo_data::{CollectionType::SortedSet, End, Member, Members, MembersRef};
 use tombolo_data::{Transaction, TransactionError};
 
-use super::scores::{begin_pairs, reply_pair, store};
+use super::scores::{begin_pairs, reply_pair, store_sorted_set};
 use crate::{
     commands::{
         arguments::{Keyword, parse_integer, ranks, with_ranks},
-        small::LISTPACK,
+        small::MAX_LISTPACK_LEN,
     },
     protocol::{Args, Failure, Reply, parse_float},
-    spec::{Divided, Done, PORTION},
+    spec::{CommandResult, REMOVAL_CHUNK_LEN, RemovalSplit},
 };
 
 /// Meaning of the two ends of a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum RangeBy {
     Rank,
     Score,
     Name,
 }
 
 /// An end of a range of scores.
-struct ScoreEnd {
+struct ScoreBound {
     score: f64,
-    is_inside: bool,
+    is_inclusive: bool,
 }
 
-impl ScoreEnd {
-    fn parse(text: &[u8]) -> Result<ScoreEnd, Failure> {
-        let (text, is_inside) = match text {
+impl ScoreBound {
+    fn parse(text: &[u8]) -> Result<ScoreBound, Failure> {
+        let (text, is_inclusive) = match text {
             [b'(', rest @ ..] => (rest, false),
             _ => (text, true),
         };
         // Redis reads a bound with C's `strtod`, which skips spaces and reads no text as 0.
         let score = if text.is_empty() { Some(0.0) } else { parse_float(text.trim_ascii_start()) };
         let score = score.ok_or_else(|| Failure::other("ERR min or max is not a float"))?;
-        Ok(ScoreEnd { score, is_inside })
+        Ok(ScoreBound { score, is_inclusive })
     }
 
     /// Returns the number of members below this bound. With `above`, members with exactly this
@@ -54,19 +54,19 @@ impl ScoreEnd {
 }
 
 /// An end of a range of names.
-enum NameEnd<'a> {
+enum LexBound<'a> {
     Lowest,
     Greatest,
-    At { name: &'a [u8], is_inside: bool },
+    At { name: &'a [u8], is_inclusive: bool },
 }
 
-impl<'a> NameEnd<'a> {
-    fn parse(text: &'a [u8]) -> Result<NameEnd<'a>, Failure> {
+impl<'a> LexBound<'a> {
+    fn parse(text: &'a [u8]) -> Result<LexBound<'a>, Failure> {
         match text {
-            b"-" => Ok(NameEnd::Lowest),
-            b"+" => Ok(NameEnd::Greatest),
-            [b'[', name @ ..] => Ok(NameEnd::At { name, is_inside: true }),
-            [b'(', name @ ..] => Ok(NameEnd::At { name, is_inside: false }),
+            b"-" => Ok(LexBound::Lowest),
+            b"+" => Ok(LexBound::Greatest),
+            [b'[', name @ ..] => Ok(LexBound::At { name, is_inclusive: true }),
+            [b'(', name @ ..] => Ok(LexBound::At { name, is_inclusive: false }),
             _ => Err(Failure::other("ERR min or max not valid string range item")),
         }
     }
@@ -74,10 +74,10 @@ impl<'a> NameEnd<'a> {
     /// True if a member's name satisfies this bound.
     fn admits(&self, member: &[u8], is_lower: bool) -> bool {
         match self {
-            NameEnd::Lowest => is_lower,
-            NameEnd::Greatest => !is_lower,
-            NameEnd::At { name, is_inside } if member == *name => *is_inside,
-            NameEnd::At { name, .. } => (member > *name) == is_lower,
+            LexBound::Lowest => is_lower,
+            LexBound::Greatest => !is_lower,
+            LexBound::At { name, is_inclusive } if member == *name => *is_inclusive,
+            LexBound::At { name, .. } => (member > *name) == is_lower,
         }
     }
 
@@ -85,15 +85,15 @@ impl<'a> NameEnd<'a> {
     fn rank(&self, members: &MembersRef<'_>, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, |first| first.score());
         match self {
-            NameEnd::Lowest => 0,
-            NameEnd::Greatest => members.len(),
-            NameEnd::At { name, is_inside } => {
+            LexBound::Lowest => 0,
+            LexBound::Greatest => members.len(),
+            LexBound::At { name, is_inclusive } => {
                 let before = members.count_before(score, name);
                 let next = members.range(before..before + 1).next();
                 let is_there = next.is_some_and(|next| next.name() == *name);
                 // A member equal to the bound counts as before an exclusive lower or an inclusive
                 // upper bound.
-                before + usize::from(is_there && is_lower != *is_inside)
+                before + usize::from(is_there && is_lower != *is_inclusive)
             }
         }
     }
@@ -101,21 +101,21 @@ impl<'a> NameEnd<'a> {
 
 /// The ranks between two scores.
 fn by_score(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
-    let min = ScoreEnd::parse(min)?;
-    let max = ScoreEnd::parse(max)?;
-    let start = min.rank(members, !min.is_inside);
-    Ok(start..max.rank(members, max.is_inside).max(start))
+    let min = ScoreBound::parse(min)?;
+    let max = ScoreBound::parse(max)?;
+    let start = min.rank(members, !min.is_inclusive);
+    Ok(start..max.rank(members, max.is_inclusive).max(start))
 }
 
 /// The ranks between two names.
 fn by_name(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
-    let min = NameEnd::parse(min)?;
-    let max = NameEnd::parse(max)?;
+    let min = LexBound::parse(min)?;
+    let max = LexBound::parse(max)?;
     let first = members.range(0..1).next();
     let last = members.range_back(0..members.len()).next();
     let (Some(first), Some(last)) = (first, last) else { return Ok(0..0) };
     // In a large sorted set with several scores, Redis's result is arbitrary.
-    if first.score() == last.score() || members.len() > LISTPACK {
+    if first.score() == last.score() || members.len() > MAX_LISTPACK_LEN {
         let start = min.rank(members, true);
         return Ok(start..max.rank(members, false).max(start));
     }
@@ -130,46 +130,51 @@ fn by_name(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usi
 }
 
 /// A request for a range, as the options of ZRANGE describe it.
-struct Request {
-    by: By,
+struct RangeRequest {
+    by: RangeBy,
     reverse: bool,
     with_scores: bool,
     /// Offset and count of LIMIT. A negative count means all remaining members.
     limit: Option<(i64, i64)>,
 }
 
-impl Request {
-    fn new(by: By, reverse: bool) -> Request {
-        Request { by, reverse, with_scores: false, limit: None }
+impl RangeRequest {
+    fn new(by: RangeBy, reverse: bool) -> RangeRequest {
+        RangeRequest { by, reverse, with_scores: false, limit: None }
     }
 
     /// Parses the options from the word `from` on. Those that choose the form of the range are only
     /// allowed if `any_form` is true.
-    fn options(mut self, args: Args<'_>, from: usize, any_form: bool) -> Result<Request, Failure> {
-        let mut words = args.from(from);
-        while let Some(word) = words.next() {
-            match Keyword::of(word).as_slice() {
+    fn options(
+        mut self,
+        args: Args<'_>,
+        from: usize,
+        any_form: bool,
+    ) -> Result<RangeRequest, Failure> {
+        let mut remaining = args.from(from);
+        while let Some(arg) = remaining.next() {
+            match Keyword::of(arg).as_slice() {
                 b"withscores" => self.with_scores = true,
                 b"limit" => {
-                    let skip = words.next().ok_or(Failure::Syntax)?;
-                    let count = words.next().ok_or(Failure::Syntax)?;
+                    let skip = remaining.next().ok_or(Failure::Syntax)?;
+                    let count = remaining.next().ok_or(Failure::Syntax)?;
                     self.limit = Some((parse_integer(skip)?, parse_integer(count)?));
                 }
                 // Only ZRANGE and ZRANGESTORE take these options. The older commands imply the form
                 // by their name.
                 b"rev" if any_form => self.reverse = true,
-                b"byscore" if any_form => self.by = By::Score,
-                b"bylex" if any_form => self.by = By::Name,
+                b"byscore" if any_form => self.by = RangeBy::Score,
+                b"bylex" if any_form => self.by = RangeBy::Name,
                 _ => return Err(Failure::Syntax),
             }
         }
-        if self.limit.is_some() && self.by == By::Rank {
+        if self.limit.is_some() && self.by == RangeBy::Rank {
             return Err(Failure::other(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
                  BYLEX",
             ));
         }
-        if self.with_scores && self.by == By::Name {
+        if self.with_scores && self.by == RangeBy::Name {
             return Err(Failure::other(
                 "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
             ));
@@ -180,25 +185,25 @@ impl Request {
     /// Returns the sorted set that the word `key` names, and its ranks between the next two words.
     fn find(
         &self,
-        at: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         args: Args<'_>,
         key: usize,
     ) -> Result<(Members, Range<usize>), Failure> {
-        let members = at.members(args.at(key), SortedSet);
+        let members = txn.members(args.at(key), SortedSet);
         let members = members.map_err(|error| self.refusal(args, key, error))?;
         let ranks = self.ranks(&members.borrowed(), args.at(key + 1), args.at(key + 2))?;
         Ok((members, ranks))
     }
 
-    /// Passes what [`Request::find`] finds under the first argument to `look`, without a snapshot.
+    /// Passes what [`RangeRequest::find`] finds under the first argument to `visit`, without a snapshot.
     fn read(
         &self,
-        at: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         args: Args<'_>,
-        look: impl FnOnce(MembersRef<'_>, Range<usize>),
-    ) -> Done {
-        let read = at.read_members(args.at(1), SortedSet, |members| {
-            self.ranks(&members, args.at(2), args.at(3)).map(|ranks| look(members, ranks))
+        visit: impl FnOnce(MembersRef<'_>, Range<usize>),
+    ) -> CommandResult {
+        let read = txn.read_members(args.at(1), SortedSet, |members| {
+            self.ranks(&members, args.at(2), args.at(3)).map(|ranks| visit(members, ranks))
         });
         read.map_err(|error| self.refusal(args, 1, error))?
     }
@@ -221,9 +226,9 @@ impl Request {
         // In a reversed range of scores or names the greater end comes first.
         let (min, max) = if self.reverse { (to, from) } else { (from, to) };
         let found = match self.by {
-            By::Score => by_score(members, min, max)?,
-            By::Name => by_name(members, min, max)?,
-            By::Rank => {
+            RangeBy::Score => by_score(members, min, max)?,
+            RangeBy::Name => by_name(members, min, max)?,
+            RangeBy::Rank => {
                 let found = ranks(parse_integer(from)?, parse_integer(to)?, members.len());
                 match self.reverse {
                     true => members.len() - found.end..members.len() - found.start,
@@ -249,23 +254,28 @@ fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<
 }
 
 /// The commands that imply the form of their range by their name. They list members from `end` on.
-pub(super) fn range(
-    at: &mut Transaction<'_>,
+pub(super) fn range_by(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    by: By,
+    by: RangeBy,
     end: End,
-) -> Done {
-    reply_range(at, args, reply, &Request::new(by, end == End::Right).options(args, 4, false)?)
+) -> CommandResult {
+    reply_range(
+        txn,
+        args,
+        reply,
+        &RangeRequest::new(by, end == End::Right).options(args, 4, false)?,
+    )
 }
 
 fn reply_range(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    request: &Request,
-) -> Done {
-    request.read(at, args, |members, ranks| {
+    request: &RangeRequest,
+) -> CommandResult {
+    request.read(txn, args, |members, ranks| {
         begin_pairs(ranks.len(), request.with_scores, reply);
         let write = |member: Member<'_>| {
             reply_pair(member.name(), member.score(), request.with_scores, reply)
@@ -277,25 +287,38 @@ fn reply_range(
     })
 }
 
-pub(super) fn zrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply_range(at, args, reply, &Request::new(By::Rank, false).options(args, 4, true)?)
+pub(super) fn zrange(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    reply_range(txn, args, reply, &RangeRequest::new(RangeBy::Rank, false).options(args, 4, true)?)
 }
 
 /// ZCOUNT and ZLEXCOUNT.
-pub(super) fn count(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
-    Request::new(by, false).read(at, args, |_, ranks| reply.count(ranks.len()))
+pub(super) fn count_range(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    by: RangeBy,
+) -> CommandResult {
+    RangeRequest::new(by, false).read(txn, args, |_, ranks| reply.count(ranks.len()))
 }
 
-pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let request = Request::new(By::Rank, false).options(args, 5, true)?;
+pub(super) fn zrangestore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let request = RangeRequest::new(RangeBy::Rank, false).options(args, 5, true)?;
     // ZRANGESTORE always stores the scores, so WITHSCORES is a syntax error.
     if request.with_scores {
         return Err(Failure::Syntax);
     }
-    let (members, ranks) = request.find(at, args, 2)?;
+    let (members, ranks) = request.find(txn, args, 2)?;
     let found = collect(&members, ranks, request.reverse);
-    store(
-        at,
+    store_sorted_set(
+        txn,
         args.at(1),
         "zrangestore",
         found.iter().map(|member| (member.name(), member.score())),
@@ -304,34 +327,39 @@ pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut 
     Ok(())
 }
 
-pub(super) fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
-    let (members, ranks) = Request::new(by, false).find(at, args, 1)?;
+pub(super) fn remove_range(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    by: RangeBy,
+) -> CommandResult {
+    let (members, ranks) = RangeRequest::new(by, false).find(txn, args, 1)?;
     let names = members.into_names(ranks.clone());
-    let mut set = at.sorted_set_mut(args.at(1))?;
+    let mut set = txn.sorted_set_mut(args.at(1))?;
     reply.count(ranks.len());
     for name in &names {
         set.remove(name)?;
     }
-    if !ranks.is_empty() && at.is_announcing() {
-        at.announce(b'z', &args.name(), args.at(1));
+    if !ranks.is_empty() && txn.is_announcing() {
+        txn.announce(b'z', &args.name(), args.at(1));
     }
     Ok(())
 }
 
 /// Divides the removal of a range. The lowest members go first.
-pub(super) fn divide_removal(
-    at: &mut Transaction<'_>,
+pub(super) fn split_range_removal(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
-    by: By,
-) -> Result<Divided, Failure> {
-    let (_, ranks) = Request::new(by, false).find(at, args, 1)?;
-    if ranks.len() <= PORTION {
+    by: RangeBy,
+) -> Result<RemovalSplit, Failure> {
+    let (_, ranks) = RangeRequest::new(by, false).find(txn, args, 1)?;
+    if ranks.len() <= REMOVAL_CHUNK_LEN {
         return Ok(None);
     }
     let remove = |start, stop| with_ranks("zremrangebyrank", args.at(1), start, stop);
-    let portion = PORTION as i64;
+    let portion = REMOVAL_CHUNK_LEN as i64;
     let first = remove(ranks.start as i64, ranks.start as i64 + portion - 1);
-    if by != By::Rank {
+    if by != RangeBy::Rank {
         return Ok(Some([first, args.from(0).collect()]));
     }
     let start = parse_integer(args.at(2))?;

@@ -8,15 +8,15 @@ use crate::{
     commands::{
         arguments::{Keyword, parse_count, parse_keys, parse_pop_count},
         random,
-        waits::Popped,
+        waits::BlockingResult,
     },
     protocol::{Args, Failure, Protocol, Reply, parse_float},
-    spec::{Access, Done, Executed, Route},
+    spec::{Access, CommandResult, Executed, Route},
 };
 
 /// Options of ZADD.
 #[derive(Clone, Copy, Default)]
-struct Options {
+struct ZaddOptions {
     only_new: bool,
     only_present: bool,
     only_greater: bool,
@@ -26,18 +26,18 @@ struct Options {
     increment: bool,
 }
 
-impl Options {
+impl ZaddOptions {
     /// Returns true if the present scores decide what is written.
     fn depends_on_scores(self) -> bool {
         self.only_new || self.only_present || self.only_greater || self.only_less || self.increment
     }
 
     /// Parses the options. Returns the index of the first score, too.
-    fn parse(args: Args<'_>) -> Result<(Options, usize), Failure> {
-        let mut options = Options::default();
+    fn parse(args: Args<'_>) -> Result<(ZaddOptions, usize), Failure> {
+        let mut options = ZaddOptions::default();
         let mut first = 2;
-        for word in args.from(2) {
-            match Keyword::of(word).as_slice() {
+        for arg in args.from(2) {
+            match Keyword::of(arg).as_slice() {
                 b"nx" => options.only_new = true,
                 b"xx" => options.only_present = true,
                 b"gt" => options.only_greater = true,
@@ -49,16 +49,17 @@ impl Options {
             first += 1;
         }
         // Each member has a score, so the rest consists of pairs.
-        let words = args.len() - first;
-        if words == 0 || !words.is_multiple_of(2) {
+        let arg_count = args.len() - first;
+        if arg_count == 0 || !arg_count.is_multiple_of(2) {
             return Err(Failure::Syntax);
         }
-        let Options { only_new, only_present, only_greater, only_less, increment, .. } = options;
+        let ZaddOptions { only_new, only_present, only_greater, only_less, increment, .. } =
+            options;
         let text = if only_new && only_present {
             "ERR XX and NX options at the same time are not compatible"
         } else if (only_greater && (only_less || only_new)) || (only_less && only_new) {
             "ERR GT, LT, and/or NX options at the same time are not compatible"
-        } else if increment && words > 2 {
+        } else if increment && arg_count > 2 {
             "ERR INCR option supports a single increment-element pair"
         } else {
             return Ok((options, first));
@@ -77,9 +78,9 @@ impl Options {
         if after.is_nan() {
             return Err(Failure::other("ERR resulting score is not a number (NaN)"));
         }
-        let is_held_up =
+        let is_rejected =
             (self.only_greater && after <= before) || (self.only_less && after >= before);
-        Ok((!is_held_up).then_some(after))
+        Ok((!is_rejected).then_some(after))
     }
 }
 
@@ -89,18 +90,18 @@ fn parse_score(text: &[u8]) -> Result<f64, Failure> {
 
 /// Returns the rights that ZADD needs. With INCR it shows the score, as ZINCRBY does.
 pub(super) fn zadd_needs(args: Args<'_>) -> Access {
-    let shows_score = Options::parse(args).is_ok_and(|(options, _)| options.increment);
+    let shows_score = ZaddOptions::parse(args).is_ok_and(|(options, _)| options.increment);
     if shows_score { Access::BOTH } else { Access::WRITE }
 }
 
-pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (options, first) = Options::parse(args)?;
+pub(crate) fn zadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let (options, first) = ZaddOptions::parse(args)?;
     // As in Redis nothing is written if any score is wrong.
     let first_score = parse_score(args.at(first))?;
     let others: Vec<f64> =
         args.from(first).step_by(2).skip(1).map(parse_score).collect::<Result<_, _>>()?;
     let scores = iter::once(first_score).chain(others);
-    let mut set = at.sorted_set_mut(args.at(1))?;
+    let mut set = txn.sorted_set_mut(args.at(1))?;
     let mut new = 0;
     let mut changed = 0;
     let mut result = None;
@@ -119,7 +120,7 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         }
     }
     if new + changed > 0 {
-        at.announce(b'z', if options.increment { "zincr" } else { "zadd" }, args.at(1));
+        txn.announce(b'z', if options.increment { "zincr" } else { "zadd" }, args.at(1));
     }
     match result {
         Some(score) if options.increment => reply.double(score),
@@ -129,15 +130,19 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     Ok(())
 }
 
-pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn zincrby(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let by = parse_score(args.at(2))?;
-    let mut set = at.sorted_set_mut(args.at(1))?;
+    let mut set = txn.sorted_set_mut(args.at(1))?;
     // `decide` is called only to refuse a sum that would be NaN.
     let before = set.score(args.at(3))?;
-    Options { increment: true, ..Options::default() }.decide(before, by)?;
+    ZaddOptions { increment: true, ..ZaddOptions::default() }.decide(before, by)?;
     let after = set.add(args.at(3), by)?;
     if before != Some(after) {
-        at.announce(b'z', "zincr", args.at(1));
+        txn.announce(b'z', "zincr", args.at(1));
     }
     // The reply for a new member keeps the sign of a zero, although the set does not.
     reply.double(before.map_or(by, |_| after));
@@ -146,7 +151,8 @@ pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 
 /// A ZADD that depends on the present scores needs the leader.
 pub(super) fn zadd_route(args: Args<'_>) -> Route {
-    let has_condition = Options::parse(args).is_ok_and(|(options, _)| options.depends_on_scores());
+    let has_condition =
+        ZaddOptions::parse(args).is_ok_and(|(options, _)| options.depends_on_scores());
     if has_condition { Route::Leader } else { Route::Write }
 }
 
@@ -156,38 +162,38 @@ pub(super) fn zrem_route(args: Args<'_>) -> Route {
     if args.len() == 3 { Route::Leader } else { Route::Write }
 }
 
-pub(super) fn zrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut set = at.sorted_set_mut(args.at(1))?;
+pub(super) fn zrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let mut set = txn.sorted_set_mut(args.at(1))?;
     let mut gone = 0;
     for name in args.from(2) {
         gone += usize::from(set.remove(name)?);
     }
     if gone > 0 {
-        at.announce(b'z', "zrem", args.at(1));
+        txn.announce(b'z', "zrem", args.at(1));
     }
     reply.count(gone);
     Ok(())
 }
 
 /// Stores a sorted set, replacing whatever the key holds. `event` is announced.
-pub(crate) fn store<'a>(
-    at: &mut Transaction<'_>,
+pub(crate) fn store_sorted_set<'a>(
+    txn: &mut Transaction<'_>,
     key: &[u8],
     event: &str,
     members: impl Iterator<Item = (&'a [u8], f64)>,
-) -> Done {
-    at.delete_stored(key)?;
-    let mut set = at.sorted_set_mut(key)?;
+) -> CommandResult {
+    txn.delete_stored(key)?;
+    let mut set = txn.sorted_set_mut(key)?;
     for (name, score) in members {
         set.set(name, score)?;
     }
-    at.announce(b'o', "overwritten", key);
-    at.announce(b'z', event, key);
+    txn.announce(b'o', "overwritten", key);
+    txn.announce(b'z', event, key);
     Ok(())
 }
 
-pub(super) fn zcard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.read_members(args.at(1), SortedSet, |members| members.len())?);
+pub(super) fn zcard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    reply.count(txn.read_members(args.at(1), SortedSet, |members| members.len())?);
     Ok(())
 }
 
@@ -198,24 +204,37 @@ fn score_or_null(members: &MembersRef<'_>, name: &[u8], reply: &mut Reply) {
     }
 }
 
-pub(super) fn zscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    Ok(at.read_members(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
+pub(super) fn zscore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    Ok(txn.read_members(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
 }
 
-pub(super) fn zmscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    Ok(at.read_members(args.at(1), SortedSet, |members| {
+pub(super) fn zmscore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    Ok(txn.read_members(args.at(1), SortedSet, |members| {
         reply.array(args.len() - 2);
         args.from(2).for_each(|name| score_or_null(&members, name, reply));
     })?)
 }
 
-pub(super) fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
+pub(super) fn zrank(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+    end: End,
+) -> CommandResult {
     let with_score = match (args.get(3), args.len()) {
         (None, _) => false,
-        (Some(word), 4) if word.eq_ignore_ascii_case(b"withscore") => true,
+        (Some(arg), 4) if arg.eq_ignore_ascii_case(b"withscore") => true,
         _ => return Err(Failure::Syntax),
     };
-    let members = at.members(args.at(1), SortedSet)?;
+    let members = txn.members(args.at(1), SortedSet)?;
     let found = members.rank(args.at(2)).zip(members.get(args.at(2)));
     let Some((rank, member)) = found else {
         // As in Redis, the null is of the type that the reply would have.
@@ -236,11 +255,15 @@ pub(super) fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, 
     Ok(())
 }
 
-pub(super) fn zrandmember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let request = random::Request::parse(args, Some("withscores"))?;
-    let members = at.members(args.at(1), SortedSet)?;
-    let with_scores = request.with_more;
-    random::reply(at, &members, &request, reply, |member, reply| {
+pub(super) fn zrandmember(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let request = random::RandomOptions::parse(args, Some("withscores"))?;
+    let members = txn.members(args.at(1), SortedSet)?;
+    let with_scores = request.with_values;
+    random::reply_random(txn, &members, &request, reply, |member, reply| {
         reply_pair(member.name(), member.score(), with_scores, reply);
     });
     Ok(())
@@ -265,29 +288,29 @@ pub(super) fn begin_pairs(count: usize, with_scores: bool, reply: &mut Reply) {
 
 /// Removes members from an end. Returns them in the order of their removal.
 fn pop(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &[u8],
     end: End,
     count: usize,
 ) -> Result<Vec<(Bytes<'static>, f64)>, Failure> {
-    let popped = at.pop_scored(key, end, count)?;
+    let popped = txn.pop_scored(key, end, count)?;
     if !popped.is_empty() {
-        at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
+        txn.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
     }
     Ok(popped)
 }
 
 pub(super) fn pop_some(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     end: End,
-) -> Done {
+) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
     let count = args.get(2).map(parse_count).transpose()?;
-    let popped = pop(at, args.at(1), end, count.unwrap_or(1))?;
+    let popped = pop(txn, args.at(1), end, count.unwrap_or(1))?;
     match (count, &popped[..]) {
         // Without a count, even RESP3 replies with a flat pair instead of nested arrays.
         (None, [(name, score)]) => {
@@ -305,14 +328,14 @@ pub(super) fn pop_some(
 
 /// Pops for BZPOPMIN and BZPOPMAX.
 pub(super) fn pop_first(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     end: End,
-) -> Popped {
+) -> BlockingResult {
     // The last word is the timeout.
     for key in args.from(1).take(args.len() - 2) {
-        if let [(name, score)] = &pop(at, key, end, 1)?[..] {
+        if let [(name, score)] = &pop(txn, key, end, 1)?[..] {
             reply.array(3);
             reply.bulk(key);
             reply.bulk(name);
@@ -320,16 +343,16 @@ pub(super) fn pop_first(
             return Ok(Executed::Replied);
         }
     }
-    Ok(Executed::Nothing)
+    Ok(Executed::WouldBlock)
 }
 
 /// Pops for ZMPOP and BZMPOP, whose keys begin at the word `first`.
 fn pop_several(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     first: usize,
     reply: &mut Reply,
-) -> Popped {
+) -> BlockingResult {
     let (keys, rest) = parse_keys(args, first)?;
     let end = match Keyword::of(args.at(rest)).as_slice() {
         b"min" => End::Left,
@@ -338,7 +361,7 @@ fn pop_several(
     };
     let count = parse_pop_count(args, rest + 1)?;
     for key in keys {
-        let popped = pop(at, key, end, count)?;
+        let popped = pop(txn, key, end, count)?;
         // The first key that has members is the only one that is changed.
         if popped.is_empty() {
             continue;
@@ -353,16 +376,20 @@ fn pop_several(
         }
         return Ok(Executed::Replied);
     }
-    Ok(Executed::Nothing)
+    Ok(Executed::WouldBlock)
 }
 
-pub(super) fn zmpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    if pop_several(at, args, 1, reply)? == Executed::Nothing {
+pub(super) fn zmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    if pop_several(txn, args, 1, reply)? == Executed::WouldBlock {
         reply.null_array();
     }
     Ok(())
 }
 
-pub(super) fn bzmpop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Popped {
-    pop_several(at, args, 2, reply)
+pub(super) fn bzmpop(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> BlockingResult {
+    pop_several(txn, args, 2, reply)
 }

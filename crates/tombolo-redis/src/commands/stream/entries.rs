@@ -4,38 +4,43 @@ use tombolo_data::{
     Keep, Message, NewId, References, StreamId, StreamMut, Transaction, TransactionError,
 };
 
-use super::ids::{existing, is, most, parse_id, parse_range, write_all, write_entry, write_id};
-use super::producers::Naming;
+use super::ids::{
+    count_limit, existing_stream, is_keyword, parse_id, parse_range, write_all, write_entry,
+    write_id,
+};
+use super::producers::IdempotencyOption;
 use super::references::parse_references;
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Command, Failure, Reply},
-    spec::{Divided, Done, PORTION},
+    spec::{CommandResult, REMOVAL_CHUNK_LEN, RemovalSplit},
 };
 
 /// Default of LIMIT, as in Redis.
-const TRIM_LIMIT: i64 = 10_000;
+const DEFAULT_TRIM_LIMIT: i64 = 10_000;
 
 /// The options of XADD and XTRIM.
 #[derive(Default)]
-struct Options<'a> {
+struct AddOrTrimOptions<'a> {
     references: Option<References>,
-    naming: Option<Naming<'a>>,
+    idempotency: Option<IdempotencyOption<'a>>,
     keep: Option<Keep>,
-    is_rough: bool,
+    is_approximate: bool,
     limit: Option<i64>,
     needs_stream: bool,
     /// Position of the first word that is no option.
     rest: usize,
 }
 
-impl<'a> Options<'a> {
-    fn parse(args: Args<'a>) -> Result<Options<'a>, Failure> {
-        let mut options = Options { rest: 2, ..Options::default() };
-        while let Some(word) = args.get(options.rest).filter(|word| *word != b"*") {
+impl<'a> AddOrTrimOptions<'a> {
+    fn parse(args: Args<'a>) -> Result<AddOrTrimOptions<'a>, Failure> {
+        let mut options = AddOrTrimOptions { rest: 2, ..AddOrTrimOptions::default() };
+        while let Some(arg) = args.get(options.rest).filter(|arg| *arg != b"*") {
             match args.get(options.rest + 1) {
-                Some(_) if is(word, "maxlen") || is(word, "minid") => options.parse_keep(args)?,
-                Some(limit) if is(word, "limit") => {
+                Some(_) if is_keyword(arg, "maxlen") || is_keyword(arg, "minid") => {
+                    options.parse_keep(args)?
+                }
+                Some(limit) if is_keyword(arg, "limit") => {
                     let limit = parse_integer(limit)?;
                     if limit < 0 {
                         return Err(Failure::other("ERR The LIMIT argument must be >= 0."));
@@ -43,21 +48,24 @@ impl<'a> Options<'a> {
                     options.limit = Some(limit);
                     options.rest += 2;
                 }
-                _ if is(word, "nomkstream") && is(args.at(0), "xadd") => {
+                _ if is_keyword(arg, "nomkstream") && is_keyword(args.at(0), "xadd") => {
                     options.needs_stream = true;
                     options.rest += 1;
                 }
-                _ if options.references.is_none() && parse_references(word).is_some() => {
-                    options.references = parse_references(word);
+                _ if options.references.is_none() && parse_references(arg).is_some() => {
+                    options.references = parse_references(arg);
                     options.rest += 1;
                 }
                 _ => {
-                    let naming = is(args.at(0), "xadd").then(|| Naming::parse(args, options.rest));
-                    let Some((naming, words)) = naming.transpose()?.flatten() else { break };
-                    if options.naming.replace(naming).is_some() {
-                        return Err(syntax("IDMP/IDMPAUTO specified multiple times"));
+                    let idempotency = is_keyword(args.at(0), "xadd")
+                        .then(|| IdempotencyOption::parse(args, options.rest));
+                    let Some((idempotency, arg_count)) = idempotency.transpose()?.flatten() else {
+                        break;
+                    };
+                    if options.idempotency.replace(idempotency).is_some() {
+                        return Err(syntax_error("IDMP/IDMPAUTO specified multiple times"));
                     }
-                    options.rest += words;
+                    options.rest += arg_count;
                 }
             }
         }
@@ -65,13 +73,15 @@ impl<'a> Options<'a> {
     }
 
     /// Parses MAXLEN or MINID with its arguments.
-    fn parse_keep(&mut self, args: Args<'_>) -> Done {
+    fn parse_keep(&mut self, args: Args<'_>) -> CommandResult {
         if self.keep.is_some() {
-            return Err(syntax("MAXLEN and MINID options at the same time are not compatible"));
+            return Err(syntax_error(
+                "MAXLEN and MINID options at the same time are not compatible",
+            ));
         }
-        let is_length = is(args.at(self.rest), "maxlen");
+        let is_length = is_keyword(args.at(self.rest), "maxlen");
         let sign = args.get(self.rest + 1).filter(|_| self.rest + 2 < args.len());
-        self.is_rough = matches!(sign, Some(b"~"));
+        self.is_approximate = matches!(sign, Some(b"~"));
         self.rest += 2 + usize::from(matches!(sign, Some(b"~" | b"=")));
         let threshold = args.at(self.rest - 1);
         self.keep = Some(if is_length {
@@ -83,30 +93,36 @@ impl<'a> Options<'a> {
         Ok(())
     }
 
-    fn check(&self, needs_trim: bool) -> Done {
+    fn check(&self, needs_trim: bool) -> CommandResult {
         match (self.keep, self.limit) {
             (None, Some(1..)) => {
-                Err(syntax("LIMIT cannot be used without specifying a trimming strategy"))
+                Err(syntax_error("LIMIT cannot be used without specifying a trimming strategy"))
             }
-            (None, _) if needs_trim => Err(syntax("XTRIM must be called with a trimming strategy")),
-            (_, Some(_)) if !self.is_rough => {
-                Err(syntax("LIMIT cannot be used without the special ~ option"))
+            (None, _) if needs_trim => {
+                Err(syntax_error("XTRIM must be called with a trimming strategy"))
+            }
+            (_, Some(_)) if !self.is_approximate => {
+                Err(syntax_error("LIMIT cannot be used without the special ~ option"))
             }
             _ => Ok(()),
         }
     }
 
-    fn rough_limit(&self) -> Option<usize> {
-        self.is_rough.then(|| most(self.limit.unwrap_or(TRIM_LIMIT)))
+    fn approximate_limit(&self) -> Option<usize> {
+        self.is_approximate.then(|| count_limit(self.limit.unwrap_or(DEFAULT_TRIM_LIMIT)))
     }
 
     fn trim(&self, stream: &mut StreamMut<'_, '_>) -> Result<usize, Failure> {
         let Some(keep) = self.keep else { return Ok(0) };
-        Ok(stream.trim_heeding(keep, self.rough_limit(), self.references.unwrap_or_default())?)
+        Ok(stream.trim_heeding(
+            keep,
+            self.approximate_limit(),
+            self.references.unwrap_or_default(),
+        )?)
     }
 }
 
-fn syntax(reason: &str) -> Failure {
+fn syntax_error(reason: &str) -> Failure {
     Failure::Other(format!("ERR syntax error, {reason}"))
 }
 
@@ -118,11 +134,11 @@ fn parse_new_id(text: &[u8]) -> Result<NewId, Failure> {
     }
 }
 
-pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options::parse(args)?;
+pub(super) fn xadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let options = AddOrTrimOptions::parse(args)?;
     let id = args.get(options.rest).map(parse_new_id).transpose()?;
-    if options.naming.is_some() && id.is_some_and(|id| id != NewId::Generated) {
-        return Err(syntax("IDMP/IDMPAUTO can be used only with auto-generated IDs"));
+    if options.idempotency.is_some() && id.is_some_and(|id| id != NewId::Generated) {
+        return Err(syntax_error("IDMP/IDMPAUTO can be used only with auto-generated IDs"));
     }
     options.check(false)?;
     let fields = args.from(options.rest + 1);
@@ -131,7 +147,7 @@ pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     if id == NewId::Exact(StreamId::MIN) {
         return Err(Failure::other("ERR The ID specified in XADD must be greater than 0-0"));
     }
-    let mut stream = at.stream_mut(args.at(1))?;
+    let mut stream = txn.stream_mut(args.at(1))?;
     if options.needs_stream && !stream.exists() {
         reply.null();
         return Ok(());
@@ -146,65 +162,68 @@ pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         }
         added => Ok(added?),
     };
-    let (id, is_new) = match options.naming {
+    let (id, is_new) = match options.idempotency {
         None => (add(&mut stream)?, true),
-        Some(naming) => {
-            let name = &naming.name(fields.clone());
-            stream.add_once(Message { producer: naming.producer, name }, add)?
+        Some(idempotency) => {
+            let name = &idempotency.name(fields.clone());
+            stream.add_once(Message { producer: idempotency.producer, name }, add)?
         }
     };
     write_id(reply, id);
     if is_new {
         let trimmed = options.trim(&mut stream)?;
-        at.announce(b't', "xadd", args.at(1));
+        txn.announce(b't', "xadd", args.at(1));
         if trimmed > 0 {
-            at.announce(b't', "xtrim", args.at(1));
+            txn.announce(b't', "xtrim", args.at(1));
         }
     }
     Ok(())
 }
 
-pub(super) fn xtrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options::parse(args)?;
+pub(super) fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let options = AddOrTrimOptions::parse(args)?;
     if options.rest < args.len() {
         return Err(Failure::Syntax);
     }
     options.check(true)?;
-    let trimmed = options.trim(&mut at.stream_mut(args.at(1))?)?;
+    let trimmed = options.trim(&mut txn.stream_mut(args.at(1))?)?;
     if trimmed > 0 {
-        at.announce(b't', "xtrim", args.at(1));
+        txn.announce(b't', "xtrim", args.at(1));
     }
     reply.count(trimmed);
     Ok(())
 }
 
 /// Divides XTRIM. It leaves at least another portion, within which a rough trim finds its end.
-pub(super) fn divide_xtrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<Divided, Failure> {
-    let options = Options::parse(args)?;
-    let stream = at.stream_mut(args.at(1))?.stream()?;
+pub(super) fn split_xtrim(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+) -> Result<RemovalSplit, Failure> {
+    let options = AddOrTrimOptions::parse(args)?;
+    let stream = txn.stream_mut(args.at(1))?.stream()?;
     let is_large = options.keep.is_some_and(|keep| match keep {
-        Keep::Last(count) => stream.len().saturating_sub(count) > 2 * PORTION,
-        Keep::From(id) => stream.range(StreamId::MIN..=id).nth(2 * PORTION).is_some(),
+        Keep::Last(count) => stream.len().saturating_sub(count) > 2 * REMOVAL_CHUNK_LEN,
+        Keep::From(id) => stream.range(StreamId::MIN..=id).nth(2 * REMOVAL_CHUNK_LEN).is_some(),
     });
-    let limit = options.rough_limit().map(|limit| limit.min(stream.len()));
+    let limit = options.approximate_limit().map(|limit| limit.min(stream.len()));
     let heeds = options.references.is_some_and(|it| it != References::Keep);
-    if !is_large || heeds || limit.is_some_and(|limit| limit <= 2 * PORTION) {
+    if !is_large || heeds || limit.is_some_and(|limit| limit <= 2 * REMOVAL_CHUNK_LEN) {
         return Ok(None);
     }
-    let left = (stream.len() - PORTION).to_string();
+    let left = (stream.len() - REMOVAL_CHUNK_LEN).to_string();
     let first = [b"xtrim", args.at(1), b"maxlen", left.as_bytes()].into_iter().collect();
     // The last LIMIT counts, so only that one needs to be replaced.
-    let words = args.len() - if is(args.at(args.len() - 2), "limit") { 2 } else { 0 };
-    let mut rest: Command = args.from(0).take(words).collect();
+    let arg_count = args.len() - if is_keyword(args.at(args.len() - 2), "limit") { 2 } else { 0 };
+    let mut rest: Command = args.from(0).take(arg_count).collect();
     if let Some(limit) = limit {
         rest.push(b"limit");
-        rest.push((limit - PORTION).to_string().as_bytes());
+        rest.push((limit - REMOVAL_CHUNK_LEN).to_string().as_bytes());
     }
     Ok(Some([first, rest]))
 }
 
-pub(super) fn xdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut stream = at.stream_mut(args.at(1))?;
+pub(super) fn xdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let mut stream = txn.stream_mut(args.at(1))?;
     let mut removed = 0;
     // As in Redis, the ids are not checked if the key is missing.
     if stream.exists() {
@@ -213,34 +232,38 @@ pub(super) fn xdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         }
     }
     if removed > 0 {
-        at.announce(b't', "xdel", args.at(1));
+        txn.announce(b't', "xdel", args.at(1));
     }
     reply.count(removed);
     Ok(())
 }
 
-pub(super) fn xsetid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn xsetid(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let refuse = |what: &str, than: &str| {
         Err(Failure::Other(format!("ERR The {what} specified in XSETID is smaller than {than}")))
     };
     let last = parse_id(args.at(2))?;
     let mut added = None;
     let mut deleted = StreamId::MIN;
-    let mut words = args.from(3);
-    while let Some(word) = words.next() {
-        match words.next() {
-            Some(count) if is(word, "entriesadded") => {
+    let mut remaining = args.from(3);
+    while let Some(arg) = remaining.next() {
+        match remaining.next() {
+            Some(count) if is_keyword(arg, "entriesadded") => {
                 let count = u64::try_from(parse_integer(count)?);
                 added = Some(count.or(Err(Failure::other("ERR entries_added must be positive")))?);
             }
-            Some(id) if is(word, "maxdeletedid") => deleted = parse_id(id)?,
+            Some(id) if is_keyword(arg, "maxdeletedid") => deleted = parse_id(id)?,
             _ => return Err(Failure::Syntax),
         }
         if last < deleted {
             return refuse("ID", "the provided max_deleted_entry_id");
         }
     }
-    let stream = existing(at, args.at(1))?;
+    let stream = existing_stream(txn, args.at(1))?;
     if last < stream.max_deleted_id() {
         return refuse("ID", "current max_deleted_entry_id");
     }
@@ -252,33 +275,34 @@ pub(super) fn xsetid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     }
     drop(stream);
     let deleted = Some(deleted).filter(|id| *id > StreamId::MIN);
-    at.stream_mut(args.at(1))?.set_last_id(last, added, deleted)?;
-    at.announce(b't', "xsetid", args.at(1));
+    txn.stream_mut(args.at(1))?.set_last_id(last, added, deleted)?;
+    txn.announce(b't', "xsetid", args.at(1));
     reply.ok();
     Ok(())
 }
 
-pub(super) fn xlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.stream(args.at(1))?.len());
+pub(super) fn xlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    reply.count(txn.stream(args.at(1))?.len());
     Ok(())
 }
 
 /// XRANGE and XREVRANGE.
-pub(super) fn range(
-    at: &mut Transaction<'_>,
+pub(super) fn xrange(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     is_reversed: bool,
-) -> Done {
+) -> CommandResult {
     let [start, end] = if is_reversed { [3, 2] } else { [2, 3] };
     let ids = parse_range(args.at(start), args.at(end))?;
     let mut count = usize::MAX;
-    let mut words = args.from(4);
-    while let Some(word) = words.next() {
-        let number = words.next().filter(|_| is(word, "count")).ok_or(Failure::Syntax)?;
+    let mut remaining = args.from(4);
+    while let Some(arg) = remaining.next() {
+        let number =
+            remaining.next().filter(|_| is_keyword(arg, "count")).ok_or(Failure::Syntax)?;
         count = usize::try_from(parse_integer(number)?).unwrap_or(0);
     }
-    let stream = at.stream(args.at(1))?;
+    let stream = txn.stream(args.at(1))?;
     if count == 0 && stream.exists() {
         reply.null_array();
     } else if is_reversed {

@@ -2,24 +2,24 @@
 
 use tombolo_data::{StreamMut, Transaction};
 
-use super::ids::{is, no_group, or_missing, parse_bound, parse_id, wrong_options};
+use super::ids::{is_keyword, no_group, or_missing, parse_bound, parse_id, wrong_options};
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Parses the options of CREATE and SETID. Returns ENTRIESREAD, and true for MKSTREAM.
-fn parse_options(args: Args<'_>) -> Result<(Option<u64>, bool), Failure> {
+fn parse_xgroup_options(args: Args<'_>) -> Result<(Option<u64>, bool), Failure> {
     let mut read = None;
     let mut creates = false;
-    let mut words = args.from(5);
-    while let Some(word) = words.next() {
-        if is(word, "mkstream") && is(args.at(1), "create") {
+    let mut remaining = args.from(5);
+    while let Some(arg) = remaining.next() {
+        if is_keyword(arg, "mkstream") && is_keyword(args.at(1), "create") {
             creates = true;
             continue;
         }
-        let count = words.next().filter(|_| is(word, "entriesread"));
+        let count = remaining.next().filter(|_| is_keyword(arg, "entriesread"));
         let count = parse_integer(count.ok_or_else(|| wrong_options(args))?)?;
         if count < -1 {
             return Err(Failure::other("ERR value for ENTRIESREAD must be positive or -1"));
@@ -30,12 +30,12 @@ fn parse_options(args: Args<'_>) -> Result<(Option<u64>, bool), Failure> {
 }
 
 /// Opens the stream of a subcommand, which must exist unless `creates`.
-fn open<'t, 'a>(
-    at: &'t mut Transaction<'a>,
+fn open_stream<'t, 'a>(
+    txn: &'t mut Transaction<'a>,
     args: Args<'t>,
     creates: bool,
 ) -> Result<StreamMut<'t, 'a>, Failure> {
-    Some(at.stream_mut(args.at(2))?).filter(|stream| creates || stream.exists()).ok_or_else(|| {
+    Some(txn.stream_mut(args.at(2))?).filter(|stream| creates || stream.exists()).ok_or_else(|| {
         Failure::other(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may \
              want to use the MKSTREAM option to create an empty stream automatically.",
@@ -43,9 +43,13 @@ fn open<'t, 'a>(
     })
 }
 
-pub(super) fn create(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (read, creates) = parse_options(args)?;
-    let mut stream = open(at, args, creates)?;
+pub(super) fn xgroup_create(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let (read, creates) = parse_xgroup_options(args)?;
+    let mut stream = open_stream(txn, args, creates)?;
     if args.len() > 8 {
         return Err(wrong_options(args));
     }
@@ -58,14 +62,18 @@ pub(super) fn create(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     if !stream.create_group(args.at(3), after, read)? {
         return Err(Failure::other("BUSYGROUP Consumer Group name already exists"));
     }
-    at.announce(b't', "xgroup-create", args.at(2));
+    txn.announce(b't', "xgroup-create", args.at(2));
     reply.ok();
     Ok(())
 }
 
-pub(super) fn setid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (read, _) = parse_options(args)?;
-    let mut stream = open(at, args, false)?;
+pub(super) fn xgroup_setid(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let (read, _) = parse_xgroup_options(args)?;
+    let mut stream = open_stream(txn, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
     if args.len() > 7 {
         return Err(wrong_options(args));
@@ -76,37 +84,49 @@ pub(super) fn setid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     };
     let added = group.stream()?.entries_added();
     group.move_to(after, read.map(|read| read.min(added)))?;
-    at.announce(b't', "xgroup-setid", args.at(2));
+    txn.announce(b't', "xgroup-setid", args.at(2));
     reply.ok();
     Ok(())
 }
 
-pub(super) fn destroy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let was_there = open(at, args, false)?.destroy_group(args.at(3))?;
+pub(super) fn xgroup_destroy(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let was_there = open_stream(txn, args, false)?.destroy_group(args.at(3))?;
     if was_there {
-        at.announce(b't', "xgroup-destroy", args.at(2));
+        txn.announce(b't', "xgroup-destroy", args.at(2));
     }
     reply.integer(was_there.into());
     Ok(())
 }
 
-pub(super) fn createconsumer(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut stream = open(at, args, false)?;
+pub(super) fn xgroup_createconsumer(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let mut stream = open_stream(txn, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
     let is_new = group.create_consumer(args.at(4))?;
     if is_new {
-        at.announce(b't', "xgroup-createconsumer", args.at(2));
+        txn.announce(b't', "xgroup-createconsumer", args.at(2));
     }
     reply.integer(is_new.into());
     Ok(())
 }
 
-pub(super) fn delconsumer(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut stream = open(at, args, false)?;
+pub(super) fn xgroup_delconsumer(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let mut stream = open_stream(txn, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
     let ended = group.remove_consumer(args.at(4))?;
     if ended.is_some() {
-        at.announce(b't', "xgroup-delconsumer", args.at(2));
+        txn.announce(b't', "xgroup-delconsumer", args.at(2));
     }
     reply.count(ended.unwrap_or(0));
     Ok(())

@@ -5,14 +5,14 @@ use std::ops::RangeInclusive;
 use itoa::Buffer;
 use tombolo_data::{Stream, StreamEntry, StreamId, Transaction, TransactionError};
 
-pub(super) use crate::protocol::is_keyword as is;
+pub(super) use crate::protocol::is_keyword;
 use crate::protocol::{Args, Failure, Reply, quoted};
 
 /// Maximum length of an id, as in Redis.
-const ID_LIMIT: usize = 127;
+const MAX_ID_LEN: usize = 127;
 
 /// Number of bytes of a name that an error shows.
-pub(super) const SHOWN: usize = 1024;
+pub(super) const MAX_QUOTED_NAME_LEN: usize = 1024;
 
 fn parse_half(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok()
@@ -22,7 +22,7 @@ fn parse_half(text: &[u8]) -> Option<u64> {
 fn parse_halves(text: &[u8], missing: u64) -> Result<StreamId, Failure> {
     let mut halves = text.splitn(2, |byte| *byte == b'-').map(parse_half);
     let both = halves.next().flatten().zip(halves.next().unwrap_or(Some(missing)));
-    let id = both.filter(|_| text.len() <= ID_LIMIT).map(|(ms, seq)| StreamId { ms, seq });
+    let id = both.filter(|_| text.len() <= MAX_ID_LEN).map(|(ms, seq)| StreamId { ms, seq });
     id.ok_or_else(|| Failure::other("ERR Invalid stream ID specified as stream command argument"))
 }
 
@@ -58,13 +58,13 @@ pub(super) fn parse_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<Str
 }
 
 /// Returns the limit that a COUNT sets. As in Redis, 0 sets none.
-pub(super) fn most(count: i64) -> usize {
+pub(super) fn count_limit(count: i64) -> usize {
     usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(usize::MAX)
 }
 
 /// Returns the stream under `key`, which must exist.
-pub(super) fn existing(at: &mut Transaction<'_>, key: &[u8]) -> Result<Stream, Failure> {
-    Some(at.stream(key)?).filter(Stream::exists).ok_or_else(|| Failure::other("ERR no such key"))
+pub(super) fn existing_stream(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Stream, Failure> {
+    Some(txn.stream(key)?).filter(Stream::exists).ok_or_else(|| Failure::other("ERR no such key"))
 }
 
 pub(super) fn write_id(reply: &mut Reply, id: StreamId) {
@@ -81,7 +81,7 @@ pub(super) fn write_entry(reply: &mut Reply, entry: StreamEntry<'_>) {
     reply.array(2);
     write_id(reply, entry.id);
     reply.array(entry.fields().count());
-    entry.fields().for_each(|word| reply.bulk(word));
+    entry.fields().for_each(|arg| reply.bulk(arg));
 }
 
 /// Writes an array of `items`, whose number is known only at the end.
@@ -97,13 +97,13 @@ pub(super) fn write_all<T>(
 
 /// Returns the error for a missing stream or group.
 pub(super) fn no_key_or_group(key: &[u8], group: &[u8]) -> Failure {
-    let [key, group] = [key, group].map(|name| quoted(name, SHOWN));
+    let [key, group] = [key, group].map(|name| quoted(name, MAX_QUOTED_NAME_LEN));
     Failure::Other(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
 }
 
 /// Returns the error of a subcommand for a missing group.
 pub(super) fn no_group(args: Args<'_>) -> Failure {
-    let [key, group] = [2, 3].map(|at| quoted(args.at(at), SHOWN));
+    let [key, group] = [2, 3].map(|index| quoted(args.at(index), MAX_QUOTED_NAME_LEN));
     Failure::Other(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
@@ -128,10 +128,10 @@ pub(super) fn wrong_options(args: Args<'_>) -> Failure {
 }
 
 /// Announces a consumer that the command is about to create.
-pub(super) fn announce_if_new(at: &mut Transaction<'_>, [key, group, consumer]: [&[u8]; 3]) {
+pub(super) fn announce_if_new(txn: &mut Transaction<'_>, [key, group, consumer]: [&[u8]; 3]) {
     let lacks =
         |stream: Stream| stream.group(group).is_some_and(|it| it.consumer(consumer).is_none());
-    if at.is_announcing() && at.stream(key).is_ok_and(lacks) {
-        at.announce(b't', "xgroup-createconsumer", key);
+    if txn.is_announcing() && txn.stream(key).is_ok_and(lacks) {
+        txn.announce(b't', "xgroup-createconsumer", key);
     }
 }

@@ -2,32 +2,39 @@
 
 use tombolo_data::{Group, Remembering, StreamId, Transaction};
 
-use super::ids::{existing, is, most, no_group, write_all, write_entry, write_id, wrong_options};
+use super::ids::{
+    count_limit, existing_stream, is_keyword, no_group, write_all, write_entry, write_id,
+    wrong_options,
+};
 use crate::{
     commands::{arguments::parse_integer, deadline::millis},
     protocol::{Args, Reply},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Default number of the entries that FULL lists, as in Redis.
-const LISTED: usize = 10;
+const DEFAULT_XINFO_COUNT: usize = 10;
 
 /// Number of entries in a node of Redis's tree. Clients expect the size of that tree.
-const NODE: usize = 100;
+const RADIX_NODE_ENTRIES: usize = 100;
 
-pub(super) fn stream(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let stream = existing(at, args.at(2))?;
+pub(super) fn xinfo_stream(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let stream = existing_stream(txn, args.at(2))?;
     let listed = match args.len() {
         3 => None,
-        4 if is(args.at(3), "full") => Some(LISTED),
-        6 if is(args.at(3), "full") && is(args.at(4), "count") => {
+        4 if is_keyword(args.at(3), "full") => Some(DEFAULT_XINFO_COUNT),
+        6 if is_keyword(args.at(3), "full") && is_keyword(args.at(4), "count") => {
             let count = parse_integer(args.at(5))?;
-            Some(if count < 0 { LISTED } else { most(count) })
+            Some(if count < 0 { DEFAULT_XINFO_COUNT } else { count_limit(count) })
         }
         _ => return Err(wrong_options(args)),
     };
     let first = stream.first();
-    let nodes = stream.len().div_ceil(NODE);
+    let nodes = stream.len().div_ceil(RADIX_NODE_ENTRIES);
     let remembering = stream.remembering();
     let [added, repeated] = stream.message_counts();
     // Clients from before Redis 8.6 refuse a reply with further fields.
@@ -41,7 +48,7 @@ pub(super) fn stream(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     reply.field("entries-added").unsigned(stream.entries_added());
     write_id(reply.field("recorded-first-entry-id"), first.map_or(StreamId::MIN, |it| it.id));
     if has_producers {
-        let [producers, messages] = stream.remembered(millis(at.now()));
+        let [producers, messages] = stream.remembered(millis(txn.now()));
         reply.field("idmp-duration").unsigned(remembering.seconds);
         reply.field("idmp-maxsize").unsigned(remembering.messages);
         reply.field("pids-tracked").count(producers);
@@ -102,8 +109,12 @@ fn write_full(reply: &mut Reply, group: &Group<'_>, listed: usize) {
     });
 }
 
-pub(super) fn groups(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let stream = existing(at, args.at(2))?;
+pub(super) fn xinfo_groups(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let stream = existing_stream(txn, args.at(2))?;
     write_all(reply, stream.groups(), |reply, group| {
         reply.map(6);
         reply.field("name").bulk(group.name());
@@ -114,10 +125,14 @@ pub(super) fn groups(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-pub(super) fn consumers(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let stream = existing(at, args.at(2))?;
+pub(super) fn xinfo_consumers(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let stream = existing_stream(txn, args.at(2))?;
     let group = stream.group(args.at(3)).ok_or_else(|| no_group(args))?;
-    let now = millis(at.now());
+    let now = millis(txn.now());
     let since = |time: u64| now.saturating_sub(time).cast_signed();
     write_all(reply, group.consumers(), |reply, consumer| {
         reply.map(4);

@@ -10,99 +10,99 @@ mod reads;
 mod references;
 
 use crate::{
-    commands::waits::pop,
+    commands::waits::blocking,
     protocol::Reply,
-    spec::{Access, FAST, Group, Keys, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, row},
+    spec::{Access, FAST, Group, Keys, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE, command},
 };
 
 /// The key follows the subcommand.
 const SECOND: Keys = Keys(2, 2, 1);
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Spec] = &[
-    row("xadd", -5, WRITE | FAST | LEADER, ONE,
+pub(super) const COMMANDS: &[Spec] = &[
+    command("xadd", -5, WRITE | FAST | LEADER, ONE,
         "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMPAUTO producer|IDMP producer message] \
          [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value ...]",
         "Appends an entry.", Data(entries::xadd)),
-    row("xtrim", -4, WRITE | LEADER, ONE,
+    command("xtrim", -4, WRITE | LEADER, ONE,
         "key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]",
         "Trims a stream by removing its oldest entries.", Data(entries::xtrim))
-        .removes_in_portions(entries::divide_xtrim),
-    row("xdel", -3, WRITE | FAST | LEADER, ONE, "key id [id ...]", "Removes entries.",
+        .removes_in_chunks(entries::split_xtrim),
+    command("xdel", -3, WRITE | FAST | LEADER, ONE, "key id [id ...]", "Removes entries.",
         Data(entries::xdel)).removes(),
-    row("xdelex", -5, WRITE | FAST | LEADER, ONE,
+    command("xdelex", -5, WRITE | FAST | LEADER, ONE,
         "key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
         "Removes entries, with a choice of how to treat their references in consumer \
          groups.", Data(references::xdelex)).removes(),
-    row("xackdel", -6, WRITE | FAST | LEADER, ONE,
+    command("xackdel", -6, WRITE | FAST | LEADER, ONE,
         "key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
         "Acknowledges pending entries, and removes them.", Data(references::xackdel)).removes(),
-    row("xnack", -7, WRITE | FAST | LEADER, ONE,
+    command("xnack", -7, WRITE | FAST | LEADER, ONE,
         "key group SILENT|FAIL|FATAL IDS numids id [id ...] [RETRYCOUNT count] [FORCE]",
         "Releases pending entries, so that any consumer may claim them.", Data(pending::xnack)),
-    row("xcfgset", -2, WRITE | FAST | LEADER, ONE,
+    command("xcfgset", -2, WRITE | FAST | LEADER, ONE,
         "key [IDMP-DURATION seconds] [IDMP-MAXSIZE messages]",
         "Sets how long the messages of idempotent producers are remembered.",
         Data(producers::xcfgset)),
-    row("xidmprecord", 5, WRITE | FAST | LEADER, ONE, "key producer message id",
+    command("xidmprecord", 5, WRITE | FAST | LEADER, ONE, "key producer message id",
         "Remembers an entry as the message of an idempotent producer.",
         Data(producers::xidmprecord)),
-    row("xsetid", -3, WRITE | FAST | LEADER, ONE,
+    command("xsetid", -3, WRITE | FAST | LEADER, ONE,
         "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
         "Sets the id that new entries must exceed.", Data(entries::xsetid)),
-    row("xlen", 2, READ | FAST, ONE, "key", "Returns the number of entries.", Data(entries::xlen))
-        .shows_no_content(),
-    row("xrange", -4, READ, ONE, "key start end [COUNT count]",
+    command("xlen", 2, READ | FAST, ONE, "key", "Returns the number of entries.", Data(entries::xlen))
+        .reveals_no_content(),
+    command("xrange", -4, READ, ONE, "key start end [COUNT count]",
         "Returns the entries between two ids.",
-        Data(|at, args, reply| entries::range(at, args, reply, false))),
-    row("xrevrange", -4, READ, ONE, "key end start [COUNT count]",
+        Data(|txn, args, reply| entries::xrange(txn, args, reply, false))),
+    command("xrevrange", -4, READ, ONE, "key end start [COUNT count]",
         "Returns the entries between two ids, the last one first.",
-        Data(|at, args, reply| entries::range(at, args, reply, true))),
-    row("xread", -4, READ, NONE,
+        Data(|txn, args, reply| entries::xrange(txn, args, reply, true))),
+    command("xread", -4, READ, NONE,
         "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
         "Returns the entries after an id from each stream, optionally blocking until there is one.",
-        pop(reads::xread, reads::wait, Reply::null_array))
-        .keys_found_by(reads::keys),
-    row("xreadgroup", -7, WRITE | LEADER, NONE,
+        blocking(reads::xread, reads::parse_read_wait, Reply::null_array))
+        .keys_found_by(reads::read_key_positions),
+    command("xreadgroup", -7, WRITE | LEADER, NONE,
         "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] \
          STREAMS key [key ...] id [id ...]",
         "Delivers new or pending entries to a consumer, optionally blocking until there is one.",
-        pop(reads::xreadgroup, reads::wait, Reply::null_array))
-        .keys_found_by(reads::keys)
-        .takes_from(reads::group)
+        blocking(reads::xreadgroup, reads::parse_read_wait, Reply::null_array))
+        .keys_found_by(reads::read_key_positions)
+        .takes_from(reads::read_group_name)
         .needs(Access::READ, Access::READ),
-    row("xack", -4, WRITE | FAST | LEADER, ONE, "key group id [id ...]",
+    command("xack", -4, WRITE | FAST | LEADER, ONE, "key group id [id ...]",
         "Acknowledges pending entries.", Data(pending::xack)).removes(),
-    row("xpending", -3, READ, ONE, "key group [[IDLE min-idle-time] start end count [consumer]]",
+    command("xpending", -3, READ, ONE, "key group [[IDLE min-idle-time] start end count [consumer]]",
         "Returns the entries that were delivered and not acknowledged.", Data(pending::xpending)),
-    row("xclaim", -6, WRITE | FAST | LEADER, ONE,
+    command("xclaim", -6, WRITE | FAST | LEADER, ONE,
         "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-milliseconds] \
          [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
-        "Transfers pending entries to another consumer.", Data(pending::xclaim)).shows_content(),
-    row("xautoclaim", -6, WRITE | FAST | LEADER, ONE,
+        "Transfers pending entries to another consumer.", Data(pending::xclaim)).reveals_content(),
+    command("xautoclaim", -6, WRITE | FAST | LEADER, ONE,
         "key group consumer min-idle-time start [COUNT count] [JUSTID]",
         "Finds idle pending entries, and gives them to a consumer.", Data(pending::xautoclaim))
-        .shows_content(),
+        .reveals_content(),
     Spec::container("xgroup", Group::Stream, "Manages consumer groups."),
-    row("xgroup|create", -5, WRITE | LEADER, SECOND,
+    command("xgroup|create", -5, WRITE | LEADER, SECOND,
         "key group id|$ [MKSTREAM] [ENTRIESREAD entries-read]",
-        "Creates a group that delivers the entries after an id.", Data(groups::create)),
-    row("xgroup|setid", -5, WRITE | LEADER, SECOND, "key group id|$ [ENTRIESREAD entries-read]",
-        "Makes a group deliver the entries after an id.", Data(groups::setid)),
-    row("xgroup|destroy", 4, WRITE | LEADER, SECOND, "key group",
-        "Removes a group with its consumers and pending entries.", Data(groups::destroy)).removes(),
-    row("xgroup|createconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
-        "Adds a consumer.", Data(groups::createconsumer)),
-    row("xgroup|delconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
-        "Removes a consumer with its pending entries.", Data(groups::delconsumer)).removes(),
+        "Creates a group that delivers the entries after an id.", Data(groups::xgroup_create)),
+    command("xgroup|setid", -5, WRITE | LEADER, SECOND, "key group id|$ [ENTRIESREAD entries-read]",
+        "Makes a group deliver the entries after an id.", Data(groups::xgroup_setid)),
+    command("xgroup|destroy", 4, WRITE | LEADER, SECOND, "key group",
+        "Removes a group with its consumers and pending entries.", Data(groups::xgroup_destroy)).removes(),
+    command("xgroup|createconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
+        "Adds a consumer.", Data(groups::xgroup_createconsumer)),
+    command("xgroup|delconsumer", 5, WRITE | LEADER, SECOND, "key group consumer",
+        "Removes a consumer with its pending entries.", Data(groups::xgroup_delconsumer)).removes(),
     Spec::help("xgroup|help", Group::Stream),
     Spec::container("xinfo", Group::Stream, "Inspects streams and their consumer groups."),
-    row("xinfo|stream", -3, READ, SECOND, "key [FULL [COUNT count]]",
+    command("xinfo|stream", -3, READ, SECOND, "key [FULL [COUNT count]]",
         "Returns the ids and counts of a stream. FULL adds entries, groups and consumers.",
-        Data(info::stream)),
-    row("xinfo|groups", 3, READ, SECOND, "key",
-        "Returns the groups of a stream.", Data(info::groups)),
-    row("xinfo|consumers", 4, READ, SECOND, "key group", "Returns the consumers of a group.",
-        Data(info::consumers)),
+        Data(info::xinfo_stream)),
+    command("xinfo|groups", 3, READ, SECOND, "key",
+        "Returns the groups of a stream.", Data(info::xinfo_groups)),
+    command("xinfo|consumers", 4, READ, SECOND, "key group", "Returns the consumers of a group.",
+        Data(info::xinfo_consumers)),
     Spec::help("xinfo|help", Group::Stream),
 ];

@@ -4,20 +4,23 @@ use std::ops::RangeInclusive;
 
 use tombolo_data::{Claimed, Group, Pending, StreamEntry, StreamId, Transaction, TransactionError};
 
-use super::ids::{SHOWN, is, no_key_or_group, or_missing, parse_id, parse_range, parse_start};
+use super::ids::{
+    MAX_QUOTED_NAME_LEN, is_keyword, no_key_or_group, or_missing, parse_id, parse_range,
+    parse_start,
+};
 use super::ids::{announce_if_new, write_all, write_entry, write_id};
 use crate::{
     commands::{arguments::parse_integer, deadline::millis},
     protocol::{Args, Failure, Reply, parse_i64, quoted},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Default and maximum of the COUNT of XAUTOCLAIM, as in Redis.
-const CLAIMED: i64 = 100;
-const MOST_CLAIMED: i64 = i64::MAX / 16;
+const DEFAULT_AUTOCLAIM_COUNT: i64 = 100;
+const MAX_AUTOCLAIM_COUNT: i64 = i64::MAX / 16;
 
-pub(super) fn xack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let mut stream = at.stream_mut(args.at(1))?;
+pub(super) fn xack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let mut stream = txn.stream_mut(args.at(1))?;
     let mut acknowledged = 0;
     match stream.group_mut(args.at(2)) {
         Ok(mut group) => {
@@ -34,42 +37,42 @@ pub(super) fn xack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
 
 /// The arguments of XNACK behind its mode.
 #[derive(Default)]
-struct Release {
+struct XnackOptions {
     ids: Vec<StreamId>,
     deliveries: Option<u64>,
     is_forced: bool,
 }
 
-impl Release {
-    fn parse(args: Args<'_>) -> Result<Release, Failure> {
-        let mut release = Release::default();
-        let mut words = args.from(4);
-        while let Some(word) = words.next() {
-            if is(word, "force") {
+impl XnackOptions {
+    fn parse(args: Args<'_>) -> Result<XnackOptions, Failure> {
+        let mut release = XnackOptions::default();
+        let mut remaining = args.from(4);
+        while let Some(arg) = remaining.next() {
+            if is_keyword(arg, "force") {
                 release.is_forced = true;
                 continue;
             }
-            match words.next() {
-                Some(count) if is(word, "ids") => {
+            match remaining.next() {
+                Some(count) if is_keyword(arg, "ids") => {
                     let count = parse_i64(count).filter(|count| *count > 0);
                     let count = count
                         .ok_or_else(|| Failure::other("ERR numids must be a positive integer"))?;
-                    if count as usize > words.len() {
+                    if count as usize > remaining.len() {
                         return Err(Failure::other("ERR number of IDs doesn't match numids"));
                     }
-                    release.ids = words
+                    release.ids = remaining
                         .by_ref()
                         .take(count as usize)
                         .map(parse_id)
                         .collect::<Result<_, _>>()?;
                 }
-                Some(count) if is(word, "retrycount") => {
+                Some(count) if is_keyword(arg, "retrycount") => {
                     let refusal = |_| Failure::other("ERR Invalid RETRYCOUNT value, must be >= 0");
                     release.deliveries = Some(parse_integer(count)?.try_into().map_err(refusal)?);
                 }
                 _ => {
-                    let word = quoted(word, SHOWN);
-                    return Err(Failure::Other(format!("ERR Unrecognized XNACK option '{word}'")));
+                    let arg = quoted(arg, MAX_QUOTED_NAME_LEN);
+                    return Err(Failure::Other(format!("ERR Unrecognized XNACK option '{arg}'")));
                 }
             }
         }
@@ -80,9 +83,9 @@ impl Release {
     }
 }
 
-pub(super) fn xnack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let [key, name] = [1, 2].map(|at| args.at(at));
-    let mut opened = at.stream_mut(key)?;
+pub(super) fn xnack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let [key, name] = [1, 2].map(|index| args.at(index));
+    let mut opened = txn.stream_mut(key)?;
     let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
     let counted: fn(u64) -> u64 = match args.at(3).to_ascii_lowercase().as_slice() {
         b"silent" => |deliveries| deliveries.saturating_sub(1),
@@ -90,7 +93,7 @@ pub(super) fn xnack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         b"fatal" => |_| Pending::MOST_DELIVERIES,
         _ => return Err(Failure::other("ERR mode must be SILENT, FAIL, or FATAL")),
     };
-    let Release { ids, deliveries, is_forced } = Release::parse(args)?;
+    let XnackOptions { ids, deliveries, is_forced } = XnackOptions::parse(args)?;
     let mut released = 0;
     for id in ids {
         let forced = (is_forced && group.entry(id, |_| ())?.is_some()).then_some(0);
@@ -104,22 +107,22 @@ pub(super) fn xnack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
 }
 
 /// The pending entries that XPENDING lists.
-struct Wanted<'a> {
+struct XpendingFilter<'a> {
     idle: u64,
     count: usize,
     ids: RangeInclusive<StreamId>,
     consumer: Option<&'a [u8]>,
 }
 
-impl<'a> Wanted<'a> {
-    fn parse(args: Args<'a>) -> Result<Wanted<'a>, Failure> {
+impl<'a> XpendingFilter<'a> {
+    fn parse(args: Args<'a>) -> Result<XpendingFilter<'a>, Failure> {
         if !(6..=9).contains(&args.len()) {
             return Err(Failure::Syntax);
         }
-        let idle = is(args.at(3), "idle").then(|| parse_integer(args.at(4))).transpose()?;
+        let idle = is_keyword(args.at(3), "idle").then(|| parse_integer(args.at(4))).transpose()?;
         let start = if idle.is_some() { 5 } else { 3 };
         let count = parse_integer(args.get(start + 2).ok_or(Failure::Syntax)?)?;
-        Ok(Wanted {
+        Ok(XpendingFilter {
             idle: idle.map_or(0, at_least_0),
             count: usize::try_from(count).unwrap_or(0),
             ids: parse_range(args.at(start), args.at(start + 1))?,
@@ -144,22 +147,26 @@ fn at_least_0(number: i64) -> u64 {
     number.max(0).cast_unsigned()
 }
 
-pub(super) fn xpending(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = (args.len() > 3).then(|| Wanted::parse(args)).transpose()?;
-    let stream = at.stream(args.at(1))?;
+pub(super) fn xpending(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let filter = (args.len() > 3).then(|| XpendingFilter::parse(args)).transpose()?;
+    let stream = txn.stream(args.at(1))?;
     let group = stream.group(args.at(2)).ok_or_else(|| no_key_or_group(args.at(1), args.at(2)))?;
-    let now = millis(at.now());
-    match &wanted {
-        None => sum_up(&group, reply),
-        Some(wanted @ Wanted { consumer: Some(consumer), ids, .. }) => {
-            wanted.write(group.pending_of(consumer, ids.clone()), now, reply);
+    let now = millis(txn.now());
+    match &filter {
+        None => write_pending_summary(&group, reply),
+        Some(filter @ XpendingFilter { consumer: Some(consumer), ids, .. }) => {
+            filter.write(group.pending_of(consumer, ids.clone()), now, reply);
         }
-        Some(wanted) => wanted.write(group.pending(wanted.ids.clone()), now, reply),
+        Some(filter) => filter.write(group.pending(filter.ids.clone()), now, reply),
     }
     Ok(())
 }
 
-fn sum_up(group: &Group<'_>, reply: &mut Reply) {
+fn write_pending_summary(group: &Group<'_>, reply: &mut Reply) {
     let first = group.pending(StreamId::MIN..=StreamId::MAX).next();
     reply.array(4);
     reply.count(group.pending_count());
@@ -187,7 +194,7 @@ fn parse_number(args: Args<'_>, text: &[u8], what: &str) -> Result<i64, Failure>
 
 /// The options of XCLAIM.
 #[derive(Default)]
-struct Claim {
+struct XclaimOptions {
     /// The time of the delivery, in milliseconds since the Unix epoch.
     delivered: u64,
     deliveries: Option<u64>,
@@ -196,23 +203,26 @@ struct Claim {
     last: StreamId,
 }
 
-impl Claim {
-    fn parse(args: Args<'_>, from: usize, now: u64) -> Result<Claim, Failure> {
-        let mut claim = Claim::default();
+impl XclaimOptions {
+    fn parse(args: Args<'_>, from: usize, now: u64) -> Result<XclaimOptions, Failure> {
+        let mut claim = XclaimOptions::default();
         let mut time = now.cast_signed();
-        let mut words = args.from(from);
-        while let Some(word) = words.next() {
+        let mut remaining = args.from(from);
+        while let Some(arg) = remaining.next() {
             let unknown = || {
-                Failure::Other(format!("ERR Unrecognized XCLAIM option '{}'", quoted(word, SHOWN)))
+                Failure::Other(format!(
+                    "ERR Unrecognized XCLAIM option '{}'",
+                    quoted(arg, MAX_QUOTED_NAME_LEN)
+                ))
             };
-            let mut number = |what| parse_number(args, words.next().ok_or_else(unknown)?, what);
-            match word.to_ascii_lowercase().as_slice() {
+            let mut number = |what| parse_number(args, remaining.next().ok_or_else(unknown)?, what);
+            match arg.to_ascii_lowercase().as_slice() {
                 b"force" => claim.is_forced = true,
                 b"justid" => claim.shows_only_ids = true,
                 b"idle" => time = now.cast_signed().saturating_sub(number("IDLE option")?),
                 b"time" => time = number("TIME option")?,
                 b"retrycount" => claim.deliveries = number("RETRYCOUNT option")?.try_into().ok(),
-                b"lastid" => claim.last = parse_id(words.next().ok_or_else(unknown)?)?,
+                b"lastid" => claim.last = parse_id(remaining.next().ok_or_else(unknown)?)?,
                 _ => return Err(unknown()),
             }
         }
@@ -226,15 +236,19 @@ fn write_claimed(reply: &mut Reply, entry: StreamEntry<'_>, shows_only_ids: bool
     if shows_only_ids { write_id(reply, entry.id) } else { write_entry(reply, entry) }
 }
 
-pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
-    announce_if_new(at, [key, name, consumer]);
-    let now = millis(at.now());
-    let mut opened = at.stream_mut(key)?;
+pub(super) fn xclaim(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let [key, name, consumer] = [1, 2, 3].map(|index| args.at(index));
+    announce_if_new(txn, [key, name, consumer]);
+    let now = millis(txn.now());
+    let mut opened = txn.stream_mut(key)?;
     let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
     let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
     let ids = args.from(5).map_while(|id| parse_id(id).ok());
-    let claim = Claim::parse(args, 5 + ids.clone().count(), now)?;
+    let claim = XclaimOptions::parse(args, 5 + ids.clone().count(), now)?;
     // Only the option LASTID can move the group.
     if claim.last > StreamId::MIN {
         let progress =
@@ -266,33 +280,38 @@ pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-pub(super) fn xautoclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
-    announce_if_new(at, [key, name, consumer]);
+pub(super) fn xautoclaim(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let [key, name, consumer] = [1, 2, 3].map(|index| args.at(index));
+    announce_if_new(txn, [key, name, consumer]);
     let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
     let from = parse_start(args.at(5))?;
-    let mut count = CLAIMED;
+    let mut count = DEFAULT_AUTOCLAIM_COUNT;
     let mut shows_only_ids = false;
-    let mut words = args.from(6);
-    while let Some(word) = words.next() {
-        if is(word, "justid") {
+    let mut remaining = args.from(6);
+    while let Some(arg) = remaining.next() {
+        if is_keyword(arg, "justid") {
             shows_only_ids = true;
             continue;
         }
-        let number = words.next().filter(|_| is(word, "count")).ok_or(Failure::Syntax)?;
-        let number = parse_i64(number).filter(|count| (1..=MOST_CLAIMED).contains(count));
+        let number =
+            remaining.next().filter(|_| is_keyword(arg, "count")).ok_or(Failure::Syntax)?;
+        let number = parse_i64(number).filter(|count| (1..=MAX_AUTOCLAIM_COUNT).contains(count));
         count = number.ok_or_else(|| Failure::other("ERR COUNT must be > 0"))?;
     }
-    let mut stream = at.stream_mut(key)?;
+    let mut stream = txn.stream_mut(key)?;
     let mut group = stream.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
     let start = reply.len();
     let mut claimed = 0;
-    let see = |entry: StreamEntry<'_>| {
+    let visit = |entry: StreamEntry<'_>| {
         write_claimed(reply, entry, shows_only_ids);
         claimed += 1;
     };
     let Claimed { next, missing } =
-        group.claim_idle(consumer, (from, idle), count as usize, !shows_only_ids, see)?;
+        group.claim_idle(consumer, (from, idle), count as usize, !shows_only_ids, visit)?;
     reply.put_before(start, |reply| {
         reply.array(3);
         write_id(reply, next);

@@ -5,36 +5,39 @@ use std::borrow::Cow;
 use tombolo_data::{Message, Remembering, Transaction};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::ids::{existing, is, parse_id};
+use super::ids::{existing_stream, is_keyword, parse_id};
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// The producer of a message, and the name that it gives. Without one, the content names it.
 #[derive(Clone, Copy)]
-pub(super) struct Naming<'a> {
+pub(super) struct IdempotencyOption<'a> {
     pub(super) producer: &'a [u8],
     name: Option<&'a [u8]>,
 }
 
-impl<'a> Naming<'a> {
-    /// Parses the option at the word `at`, if it is one of these. Also returns its number of words.
-    pub(super) fn parse(args: Args<'a>, at: usize) -> Result<Option<(Naming<'a>, usize)>, Failure> {
-        let (option, naming) = match (args.get(at + 1), args.get(at + 2)) {
-            (Some(producer), _) if is(args.at(at), "idmpauto") => {
-                ("IDMPAUTO", Naming { producer, name: None })
+impl<'a> IdempotencyOption<'a> {
+    /// Parses the option at the word `index`, if it is one of these. Also returns its number of words.
+    pub(super) fn parse(
+        args: Args<'a>,
+        index: usize,
+    ) -> Result<Option<(IdempotencyOption<'a>, usize)>, Failure> {
+        let (option, idempotency) = match (args.get(index + 1), args.get(index + 2)) {
+            (Some(producer), _) if is_keyword(args.at(index), "idmpauto") => {
+                ("IDMPAUTO", IdempotencyOption { producer, name: None })
             }
-            (Some(producer), name @ Some(_)) if is(args.at(at), "idmp") => {
-                ("IDMP", Naming { producer, name })
+            (Some(producer), name @ Some(_)) if is_keyword(args.at(index), "idmp") => {
+                ("IDMP", IdempotencyOption { producer, name })
             }
             _ => return Ok(None),
         };
-        let empty = match naming {
-            Naming { producer: [], .. } => "producer",
-            Naming { name: Some([]), .. } => "idempotent",
-            _ => return Ok(Some((naming, 2 + usize::from(naming.name.is_some())))),
+        let empty = match idempotency {
+            IdempotencyOption { producer: [], .. } => "producer",
+            IdempotencyOption { name: Some([]), .. } => "idempotent",
+            _ => return Ok(Some((idempotency, 2 + usize::from(idempotency.name.is_some())))),
         };
         Err(Failure::Other(format!("ERR syntax error, {option} requires a non-empty {empty} ID")))
     }
@@ -62,46 +65,54 @@ impl<'a> Naming<'a> {
     }
 }
 
-pub(super) fn xcfgset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let before = existing(at, args.at(1))?.remembering();
+pub(super) fn xcfgset(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let before = existing_stream(txn, args.at(1))?.remembering();
     let limits = [("IDMP-DURATION", 86_400, "seconds"), ("IDMP-MAXSIZE", 10_000, "entries")];
     let mut given = [None; 2];
-    let mut words = args.from(2);
-    while let Some(word) = words.next() {
-        let place = limits.iter().position(|(name, ..)| is(word, name));
-        let (place, value) = place.zip(words.next()).ok_or(Failure::Syntax)?;
-        let (name, most, unit) = limits[place];
-        if given[place].is_some() {
+    let mut remaining = args.from(2);
+    while let Some(arg) = remaining.next() {
+        let index = limits.iter().position(|(name, ..)| is_keyword(arg, name));
+        let (index, value) = index.zip(remaining.next()).ok_or(Failure::Syntax)?;
+        let (name, max, unit) = limits[index];
+        if given[index].is_some() {
             return Err(Failure::Other(format!("ERR {name} specified multiple times")));
         }
         let value = parse_integer(value)?;
-        if !(1..=most).contains(&value) {
-            return Err(Failure::Other(format!("ERR {name} must be between 1 and {most} {unit}")));
+        if !(1..=max).contains(&value) {
+            return Err(Failure::Other(format!("ERR {name} must be between 1 and {max} {unit}")));
         }
-        given[place] = Some(value.cast_unsigned());
+        given[index] = Some(value.cast_unsigned());
     }
     if given == [None; 2] {
         return Err(Failure::other("ERR At least one parameter must be specified"));
     }
     let seconds = given[0].unwrap_or(before.seconds);
     let messages = given[1].unwrap_or(before.messages);
-    at.stream_mut(args.at(1))?.set_remembering(Remembering { seconds, messages })?;
+    txn.stream_mut(args.at(1))?.set_remembering(Remembering { seconds, messages })?;
     reply.ok();
     Ok(())
 }
 
-pub(super) fn xidmprecord(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let [key, producer, name] = [1, 2, 3].map(|at| args.at(at));
-    let stream = existing(at, key)?;
+pub(super) fn xidmprecord(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let [key, producer, name] = [1, 2, 3].map(|index| args.at(index));
+    let stream = existing_stream(txn, key)?;
     let id = parse_id(args.at(4))?;
-    for (word, what) in [(producer, "producer"), (name, "idempotent")] {
-        if word.is_empty() {
+    for (arg, what) in [(producer, "producer"), (name, "idempotent")] {
+        if arg.is_empty() {
             return Err(Failure::Other(format!("ERR {what} ID must be non-empty")));
         }
     }
     stream.get(id).ok_or_else(|| Failure::other("ERR No such message in stream"))?;
     drop(stream);
-    at.stream_mut(key)?.remember(Message { producer, name }, id)?;
+    txn.stream_mut(key)?.remember(Message { producer, name }, id)?;
     reply.ok();
     Ok(())
 }

@@ -5,14 +5,14 @@ use std::time::SystemTime;
 use tombolo_data::{LongDouble, Text, Transaction};
 
 use crate::{
-    commands::{arguments::NO_NUMBER, deadline::Expiry},
+    commands::{arguments::NOT_FINITE_ERROR, deadline::ExpiryUnit},
     protocol::{Args, Failure, Protocol, Reply, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Options of INCREX. Each may be given once.
 #[derive(Default)]
-struct Options<'a> {
+struct IncrexOptions<'a> {
     by: Option<&'a [u8]>,
     is_float: bool,
     lowest: Option<&'a [u8]>,
@@ -20,18 +20,18 @@ struct Options<'a> {
     /// True if a sum beyond a bound becomes that bound. Otherwise nothing is written then.
     saturates: bool,
     /// The new expiry, with `None` inside for PERSIST.
-    expiry: Option<Option<(Expiry, &'a [u8])>>,
+    expiry: Option<Option<(ExpiryUnit, &'a [u8])>>,
     /// True if an expiry that the key has stays.
     keeps_expiry: bool,
 }
 
-impl<'a> Options<'a> {
-    fn parse(args: Args<'a>) -> Result<Options<'a>, Failure> {
-        let mut options = Options::default();
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(Failure::Syntax);
-            let is_repeated = match word.to_ascii_lowercase().as_slice() {
+impl<'a> IncrexOptions<'a> {
+    fn parse(args: Args<'a>) -> Result<IncrexOptions<'a>, Failure> {
+        let mut options = IncrexOptions::default();
+        let mut remaining = args.from(2);
+        while let Some(arg) = remaining.next() {
+            let mut value = || remaining.next().ok_or(Failure::Syntax);
+            let is_repeated = match arg.to_ascii_lowercase().as_slice() {
                 name @ (b"byint" | b"byfloat") => {
                     options.is_float = name == b"byfloat";
                     options.by.replace(value()?).is_some()
@@ -42,7 +42,7 @@ impl<'a> Options<'a> {
                 b"enx" => std::mem::replace(&mut options.keeps_expiry, true),
                 b"persist" => options.expiry.replace(None).is_some(),
                 other => {
-                    let kind = Expiry::from_word(other).ok_or(Failure::Syntax)?;
+                    let kind = ExpiryUnit::from_arg(other).ok_or(Failure::Syntax)?;
                     options.expiry.replace(Some((kind, value()?))).is_some()
                 }
             };
@@ -89,44 +89,48 @@ impl<'a> Options<'a> {
     }
 }
 
-pub(super) fn increx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options::parse(args)?;
+pub(super) fn increx(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let options = IncrexOptions::parse(args)?;
     let key = args.at(1);
-    let now = at.now();
-    let expiry = options.expiry.flatten().map(|(kind, time)| kind.positive(time, now, args));
+    let now = txn.now();
+    let expiry = options.expiry.flatten().map(|(kind, time)| kind.parse_positive(time, now, args));
     let expiry: Option<SystemTime> = expiry.transpose()?;
     reply.array(2);
     let add = if options.is_float { add_float } else { add_integer };
-    if !add(at, key, &options, reply)? {
+    if !add(txn, key, &options, reply)? {
         return Ok(());
     }
-    let before = at.value(key, |value| value.expires());
+    let before = txn.value(key, |value| value.expires());
     let is_kept = options.expiry.is_none() || options.keeps_expiry && before.is_some();
     if !is_kept && before.or(expiry).is_some() {
-        at.set_expiry(key, expiry)?;
-        at.announce(b'g', if expiry.is_some() { "expire" } else { "persist" }, key);
+        txn.set_expiry(key, expiry)?;
+        txn.announce(b'g', if expiry.is_some() { "expire" } else { "persist" }, key);
     }
     Ok(())
 }
 
 /// Writes the new number and the increment that was applied. Returns true if the key is written.
 fn add_integer(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &[u8],
-    options: &Options<'_>,
+    options: &IncrexOptions<'_>,
     reply: &mut Reply,
 ) -> Result<bool, Failure> {
     let numbers =
         options.numbers(parse_i64, [1, i64::MIN, i64::MAX], "an integer or out of range")?;
     let numbers = numbers.map(i128::from);
-    let before = at.string(key, |text| text.map(Text::bytes).map_or(Some(0), parse_i64))?;
+    let before = txn.string(key, |text| text.map(Text::bytes).map_or(Some(0), parse_i64))?;
     let before = before.ok_or(Failure::NotInteger)?;
     let after = options.limit(i128::from(before) + numbers[0], numbers);
     let by = i64::try_from(after.map_or(0, |after| after - i128::from(before)));
     let by = by.map_err(|_| Failure::other("ERR applied increment would overflow"))?;
     if after.is_some() {
-        at.add(key, by)?;
-        at.announce(b'$', "incrby", key);
+        txn.add(key, by)?;
+        txn.announce(b'$', "incrby", key);
     }
     reply.integer(before + by);
     reply.integer(by);
@@ -135,9 +139,9 @@ fn add_integer(
 
 /// Does the same as [`add_integer`] with floats.
 fn add_float(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &[u8],
-    options: &Options<'_>,
+    options: &IncrexOptions<'_>,
     reply: &mut Reply,
 ) -> Result<bool, Failure> {
     let defaults = [1.0, f64::NEG_INFINITY, f64::INFINITY].map(LongDouble::from);
@@ -145,7 +149,7 @@ fn add_float(
     if !numbers[0].is_finite() {
         return Err(Failure::other("ERR BYFLOAT increment cannot be Infinity"));
     }
-    let before = at.string(key, |text| LongDouble::parse(text.map_or(b"0", Text::bytes)))?;
+    let before = txn.string(key, |text| LongDouble::parse(text.map_or(b"0", Text::bytes)))?;
     let before = before.ok_or(Failure::NotFloat)?;
     if !before.is_finite() {
         return Err(Failure::other("ERR value cannot be Infinity"));
@@ -153,11 +157,11 @@ fn add_float(
     let after = options.limit(before + numbers[0], numbers);
     let shown = [after.unwrap_or(before), after.unwrap_or(before) - before];
     if !shown.iter().all(|it| it.is_finite()) {
-        return Err(Failure::other(NO_NUMBER));
+        return Err(Failure::other(NOT_FINITE_ERROR));
     }
     if let Some(after) = after {
-        at.add_up_to(key, &after.digits())?;
-        at.announce(b'$', "incrbyfloat", key);
+        txn.add_up_to(key, &after.digits())?;
+        txn.announce(b'$', "incrbyfloat", key);
     }
     for digits in shown.map(LongDouble::digits) {
         match reply.protocol {

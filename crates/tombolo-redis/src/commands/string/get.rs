@@ -4,19 +4,19 @@ use tombolo_data::{Text, Transaction, Value};
 
 use super::condition::Comparison;
 use crate::{
-    commands::deadline::Expiry,
+    commands::deadline::ExpiryUnit,
     protocol::{Args, Failure, Reply},
-    spec::Done,
+    spec::CommandResult,
 };
 
-pub(super) fn get(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    Ok(at.string(args.at(1), |text| reply.bulk_or_null(text.map(Text::bytes)))?)
+pub(super) fn get(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    Ok(txn.string(args.at(1), |text| reply.bulk_or_null(text.map(Text::bytes)))?)
 }
 
-pub(super) fn mget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn mget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.array(args.len() - 1);
     for key in args.from(1) {
-        at.whole_value(key, |value| match value {
+        txn.whole_value(key, |value| match value {
             Value::String(text) => reply.bulk(text.bytes()),
             // As in Redis, a key of another type counts as missing.
             _ => reply.null(),
@@ -25,8 +25,12 @@ pub(super) fn mget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     Ok(())
 }
 
-pub(super) fn strlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.string_part(
+pub(super) fn strlen(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    reply.count(txn.string_part(
         args.at(1),
         |_| 0,
         |text| text.map_or(0, |text| text.bytes().len()),
@@ -39,23 +43,23 @@ pub(super) fn strlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 enum NewExpiry<'a> {
     Unchanged,
     Never,
-    At(Expiry, &'a [u8]),
+    At(ExpiryUnit, &'a [u8]),
 }
 
 impl<'a> NewExpiry<'a> {
     fn parse(args: Args<'a>) -> Result<NewExpiry<'a>, Failure> {
         let mut new = NewExpiry::Unchanged;
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
+        let mut remaining = args.from(2);
+        while let Some(arg) = remaining.next() {
             // As in Redis an option may be repeated, but not combined with another one.
-            new = match (new, Expiry::from_word(word)) {
+            new = match (new, ExpiryUnit::from_arg(arg)) {
                 (NewExpiry::At(..), None) => return Err(Failure::Syntax),
-                (_, None) if word.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
+                (_, None) if arg.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
                 (NewExpiry::At(other, _), Some(kind)) if other != kind => {
                     return Err(Failure::Syntax);
                 }
                 (NewExpiry::Unchanged | NewExpiry::At(..), Some(kind)) => {
-                    NewExpiry::At(kind, words.next().ok_or(Failure::Syntax)?)
+                    NewExpiry::At(kind, remaining.next().ok_or(Failure::Syntax)?)
                 }
                 _ => return Err(Failure::Syntax),
             };
@@ -64,9 +68,9 @@ impl<'a> NewExpiry<'a> {
     }
 }
 
-pub(super) fn getex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let new = NewExpiry::parse(args)?;
-    let found = at.string(args.at(1), |text| {
+    let found = txn.string(args.at(1), |text| {
         reply.bulk_or_null(text.map(Text::bytes));
         text.map(Text::expires)
     })?;
@@ -75,68 +79,76 @@ pub(super) fn getex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     let after = match new {
         NewExpiry::Unchanged => before,
         NewExpiry::Never => None,
-        NewExpiry::At(kind, time) => Some(kind.positive(time, at.now(), args)?),
+        NewExpiry::At(kind, time) => Some(kind.parse_positive(time, txn.now(), args)?),
     };
     // A write that changes nothing would only keep the client waiting for other nodes.
     if after != before {
-        at.set_expiry(args.at(1), after)?;
+        txn.set_expiry(args.at(1), after)?;
     }
     match new {
-        NewExpiry::At(..) => at.announce(b'g', "expire", args.at(1)),
-        NewExpiry::Never if before.is_some() => at.announce(b'g', "persist", args.at(1)),
+        NewExpiry::At(..) => txn.announce(b'g', "expire", args.at(1)),
+        NewExpiry::Never if before.is_some() => txn.announce(b'g', "persist", args.at(1)),
         _ => {}
     }
     Ok(())
 }
 
-pub(super) fn getdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    get(at, args, reply)?;
-    delete_if(at, args.at(1), true).map(drop)
+pub(super) fn getdel(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    get(txn, args, reply)?;
+    delete_if(txn, args.at(1), true).map(drop)
 }
 
-/// Deletes a key if a condition `holds`. Returns true if it has deleted one.
-fn delete_if(at: &mut Transaction<'_>, key: &[u8], holds: bool) -> Result<bool, Failure> {
-    let is_deleted = holds && at.delete_owned(key)?;
+/// Deletes a key if a condition `is_met`. Returns true if it has deleted one.
+fn delete_if(txn: &mut Transaction<'_>, key: &[u8], is_met: bool) -> Result<bool, Failure> {
+    let is_deleted = is_met && txn.delete_owned(key)?;
     if is_deleted {
-        at.announce(b'g', "del", key);
+        txn.announce(b'g', "del", key);
     }
     Ok(is_deleted)
 }
 
-pub(super) fn delex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let compare = |value: Value<'_>| match value {
         Value::Missing => Ok(false),
         Value::String(text) => {
             let refusal =
                 || Failure::other("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-            Comparison::from_word(args.at(2)).ok_or_else(refusal)?.holds(text.bytes(), args.at(3))
+            Comparison::from_arg(args.at(2)).ok_or_else(refusal)?.is_met(text.bytes(), args.at(3))
         }
         _ => Err(Failure::other("ERR Key should be of string type if conditions are specified")),
     };
-    let holds = match args.len() {
+    let is_met = match args.len() {
         2 => true,
-        4 => at.whole_value(args.at(1), compare)?,
+        4 => txn.whole_value(args.at(1), compare)?,
         _ => return Err(Failure::Arity("delex")),
     };
-    reply.integer(delete_if(at, args.at(1), holds)?.into());
+    reply.integer(delete_if(txn, args.at(1), is_met)?.into());
     Ok(())
 }
 
-pub(super) fn delifeq(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let holds = at.string(args.at(1), |text| text.map(Text::bytes) == Some(args.at(2)))?;
-    reply.integer(delete_if(at, args.at(1), holds)?.into());
+pub(super) fn delifeq(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    let is_met = txn.string(args.at(1), |text| text.map(Text::bytes) == Some(args.at(2)))?;
+    reply.integer(delete_if(txn, args.at(1), is_met)?.into());
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Expiry, NewExpiry};
+    use super::{ExpiryUnit, NewExpiry};
     use crate::protocol::with_args;
 
     #[test]
     fn options_of_getex_are_those_of_redis() {
         with_args("getex k EX 10 ex 20", |args| {
-            assert_eq!(NewExpiry::parse(args).unwrap(), NewExpiry::At(Expiry::Seconds, b"20"));
+            assert_eq!(NewExpiry::parse(args).unwrap(), NewExpiry::At(ExpiryUnit::Seconds, b"20"));
         });
         with_args("getex k persist PERSIST", |args| {
             assert_eq!(NewExpiry::parse(args).unwrap(), NewExpiry::Never);

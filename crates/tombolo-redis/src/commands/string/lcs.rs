@@ -6,33 +6,33 @@ use tombolo_data::Transaction;
 
 use crate::{
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::Done,
+    spec::CommandResult,
 };
 
 /// Limit of the product of both lengths. The comparison then takes some hundredths of a second.
-const WORK: usize = 16 << 20;
+const MAX_LCS_CELLS: usize = 16 << 20;
 
 #[derive(Default)]
-struct Options {
+struct LcsOptions {
     only_length: bool,
     indexes: bool,
-    least: usize,
+    min_match_len: usize,
     with_lengths: bool,
 }
 
-impl Options {
-    fn parse(args: Args<'_>) -> Result<Options, Failure> {
-        let mut options = Options::default();
-        let mut words = args.from(3);
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+impl LcsOptions {
+    fn parse(args: Args<'_>) -> Result<LcsOptions, Failure> {
+        let mut options = LcsOptions::default();
+        let mut remaining = args.from(3);
+        while let Some(arg) = remaining.next() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"len" => options.only_length = true,
                 b"idx" => options.indexes = true,
                 b"withmatchlen" => options.with_lengths = true,
                 b"minmatchlen" => {
-                    let least = words.next().ok_or(Failure::Syntax)?;
-                    let least = parse_i64(least).ok_or(Failure::NotInteger)?;
-                    options.least = usize::try_from(least).unwrap_or(0);
+                    let min_match_len = remaining.next().ok_or(Failure::Syntax)?;
+                    let min_match_len = parse_i64(min_match_len).ok_or(Failure::NotInteger)?;
+                    options.min_match_len = usize::try_from(min_match_len).unwrap_or(0);
                 }
                 _ => return Err(Failure::Syntax),
             }
@@ -45,49 +45,49 @@ impl Options {
     }
 }
 
-pub(super) fn lcs(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options::parse(args)?;
+pub(super) fn lcs(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let options = LcsOptions::parse(args)?;
 
-    let one = &at.get(args.at(1))?.unwrap_or_default()[..];
-    let other = &at.get(args.at(2))?.unwrap_or_default()[..];
+    let one = &txn.get(args.at(1))?.unwrap_or_default()[..];
+    let other = &txn.get(args.at(2))?.unwrap_or_default()[..];
     // Time and memory grow with the product of the lengths, and the comparison never yields.
-    if one.len().saturating_mul(other.len()) > WORK {
+    if one.len().saturating_mul(other.len()) > MAX_LCS_CELLS {
         return Err(Failure::Other(format!(
             "ERR the values are too long to compare: the product of their lengths must not exceed \
-             {WORK}"
+             {MAX_LCS_CELLS}"
         )));
     }
     let cells = (one.len() + 1) * (other.len() + 1);
-    at.charge(cells as u64 / 8, cells * size_of::<u32>())?;
-    let common = Common::of(one, other);
+    txn.charge(cells as u64 / 8, cells * size_of::<u32>())?;
+    let common = CommonSubsequence::of(one, other);
     if options.only_length {
         reply.count(common.length());
     } else if options.indexes {
         write_indexes(&common, &options, reply);
     } else {
         // The matches are stored last to first, so reverse them.
-        let parts = common.matches.iter().rev().map(|(place, _)| &one[place.clone()]);
+        let parts = common.matches.iter().rev().map(|(span, _)| &one[span.clone()]);
         reply.bulk(&parts.collect::<Vec<_>>().concat());
     }
     Ok(())
 }
 
-fn write_indexes(common: &Common, options: &Options, reply: &mut Reply) {
+fn write_indexes(common: &CommonSubsequence, options: &LcsOptions, reply: &mut Reply) {
     let shown: Vec<_> =
-        common.matches.iter().filter(|(place, _)| place.len() >= options.least).collect();
+        common.matches.iter().filter(|(span, _)| span.len() >= options.min_match_len).collect();
     reply.map(2);
     reply.text("matches");
     reply.array(shown.len());
-    for (place, other) in shown {
+    for (span, other) in shown {
         reply.array(2 + usize::from(options.with_lengths));
-        for range in [place, other] {
+        for range in [span, other] {
             reply.array(2);
             reply.count(range.start);
             // Redis reports the end of a range inclusively.
             reply.count(range.end - 1);
         }
         if options.with_lengths {
-            reply.count(place.len());
+            reply.count(span.len());
         }
     }
     reply.text("len");
@@ -95,13 +95,13 @@ fn write_indexes(common: &Common, options: &Options, reply: &mut Reply) {
 }
 
 /// Longest common subsequence of two strings.
-struct Common {
+struct CommonSubsequence {
     /// Pairs of equal parts, the last first.
     matches: Vec<(Range<usize>, Range<usize>)>,
 }
 
-impl Common {
-    fn of(one: &[u8], other: &[u8]) -> Common {
+impl CommonSubsequence {
+    fn of(one: &[u8], other: &[u8]) -> CommonSubsequence {
         let width = other.len() + 1;
         // Cell (i, j) holds the LCS length of the first i bytes of `one` and the first j bytes of
         // `other`.
@@ -130,8 +130,8 @@ impl Common {
                 continue;
             }
             match matches.last_mut() {
-                Some((place, with)) if place.start == i && with.start == j => {
-                    place.start -= 1;
+                Some((span, with)) if span.start == i && with.start == j => {
+                    span.start -= 1;
                     with.start -= 1;
                 }
                 _ => matches.push((i - 1..i, j - 1..j)),
@@ -139,10 +139,10 @@ impl Common {
             i -= 1;
             j -= 1;
         }
-        Common { matches }
+        CommonSubsequence { matches }
     }
 
     fn length(&self) -> usize {
-        self.matches.iter().map(|(place, _)| place.len()).sum()
+        self.matches.iter().map(|(span, _)| span.len()).sum()
     }
 }

@@ -8,9 +8,9 @@ use tombolo_data::{Text, Transaction};
 
 use super::condition::Comparison;
 use crate::{
-    commands::deadline::Expiry,
+    commands::deadline::ExpiryUnit,
     protocol::{Args, Failure, Reply, is_keyword, parse_i64},
-    spec::{Access, Done, Route},
+    spec::{Access, CommandResult, Route},
 };
 
 /// Condition of SET: NX, XX or a comparison.
@@ -25,7 +25,7 @@ enum Condition<'a> {
 
 /// Options of SET.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Options<'a> {
+struct SetOptions<'a> {
     condition: Condition<'a>,
     /// Reply with the previous value.
     get: bool,
@@ -33,10 +33,10 @@ struct Options<'a> {
     expires: Option<SystemTime>,
 }
 
-impl<'a> Options<'a> {
+impl<'a> SetOptions<'a> {
     #[inline]
-    fn parse(args: Args<'a>, now: impl FnOnce() -> SystemTime) -> Result<Options<'a>, Failure> {
-        Options::parse_from(args, 3, now)
+    fn parse(args: Args<'a>, now: impl FnOnce() -> SystemTime) -> Result<SetOptions<'a>, Failure> {
+        SetOptions::parse_from(args, 3, now)
     }
 
     /// Parses the options from the word `first` on. `now` is called only for an expiry.
@@ -45,35 +45,36 @@ impl<'a> Options<'a> {
         args: Args<'a>,
         first: usize,
         now: impl FnOnce() -> SystemTime,
-    ) -> Result<Options<'a>, Failure> {
-        let mut options = Options::default();
+    ) -> Result<SetOptions<'a>, Failure> {
+        let mut options = SetOptions::default();
         let mut expiry = None;
-        let mut words = args.from(first);
-        while let Some(word) = words.next() {
-            let is = |name| is_keyword(word, name);
+        let mut remaining = args.from(first);
+        while let Some(arg) = remaining.next() {
+            let is = |name| is_keyword(arg, name);
             if is("nx") {
                 options.require(Condition::IfAbsent)?;
             } else if is("xx") {
                 options.require(Condition::IfPresent)?;
-            } else if let Some(comparison) = Comparison::from_word(word) {
-                options.require(Condition::If(comparison, words.next().ok_or(Failure::Syntax)?))?;
+            } else if let Some(comparison) = Comparison::from_arg(arg) {
+                options
+                    .require(Condition::If(comparison, remaining.next().ok_or(Failure::Syntax)?))?;
             } else if is("get") {
                 options.get = true;
             } else if is("keepttl") && expiry.is_none() {
                 options.keep_ttl = true;
             } else {
-                let kind = Expiry::from_word(word).ok_or(Failure::Syntax)?;
+                let kind = ExpiryUnit::from_arg(arg).ok_or(Failure::Syntax)?;
                 // As in Redis an option may be repeated, and the last one counts.
                 let conflicts = expiry.is_some_and(|(other, _)| other != kind);
                 if options.keep_ttl || conflicts {
                     return Err(Failure::Syntax);
                 }
-                expiry = Some((kind, words.next().ok_or(Failure::Syntax)?));
+                expiry = Some((kind, remaining.next().ok_or(Failure::Syntax)?));
             }
         }
         // Evaluate the expiry last, because Redis reports any syntax error in the options first.
         if let Some((kind, time)) = expiry {
-            options.expires = Some(kind.positive(time, now(), args)?);
+            options.expires = Some(kind.parse_positive(time, now(), args)?);
         }
         Ok(options)
     }
@@ -89,33 +90,36 @@ impl<'a> Options<'a> {
     }
 
     /// True if the outcome depends on the present record.
-    fn look_first(self) -> bool {
+    fn reads_old_value(self) -> bool {
         self.condition != Condition::Always || self.get || self.keep_ttl
     }
 }
 
 /// A SET that depends on the present value needs the leader: another node could write in between.
-pub(super) fn route(args: Args<'_>) -> Route {
+pub(super) fn set_route(args: Args<'_>) -> Route {
     // Any time will do, because only the conditions matter.
-    let is_conditional =
-        args.len() > 3 && Options::parse(args, || UNIX_EPOCH).is_ok_and(Options::look_first);
+    let is_conditional = args.len() > 3
+        && SetOptions::parse(args, || UNIX_EPOCH).is_ok_and(SetOptions::reads_old_value);
     if is_conditional { Route::Leader } else { Route::Write }
 }
 
 /// SET reveals the old value only with GET or a comparison. Otherwise write access is enough.
-pub(super) fn needs(args: Args<'_>) -> Access {
-    if args.has_option(3, "get") || args.from(3).any(|word| Comparison::from_word(word).is_some()) {
+pub(super) fn set_access(args: Args<'_>) -> Access {
+    if args.has_option(3, "get") || args.from(3).any(|arg| Comparison::from_arg(arg).is_some()) {
         Access::BOTH
     } else {
         Access::WRITE
     }
 }
 
-pub(super) fn set(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn set(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     // The plain form is by far the most frequent one, and needs no options.
-    let options =
-        if args.len() == 3 { Options::default() } else { Options::parse(args, || at.now())? };
-    let is_set = set_if(at, args, options, reply)?;
+    let options = if args.len() == 3 {
+        SetOptions::default()
+    } else {
+        SetOptions::parse(args, || txn.now())?
+    };
+    let is_set = set_if(txn, args, options, reply)?;
     match (options.get, is_set) {
         (true, _) => {}
         (false, true) => reply.ok(),
@@ -127,88 +131,110 @@ pub(super) fn set(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -
 /// Sets the key if the condition holds, and returns true then. Writes the reply of the option GET.
 #[inline]
 fn set_if(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
-    options: Options<'_>,
+    options: SetOptions<'_>,
     reply: &mut Reply,
 ) -> Result<bool, Failure> {
     let key = args.at(1);
     if options.get {
-        at.string(key, |old| reply.bulk_or_null(old.map(Text::bytes)))?;
+        txn.string(key, |old| reply.bulk_or_null(old.map(Text::bytes)))?;
     }
-    let holds = holds(at, key, options.condition)?;
-    if holds {
-        put(at, key, args.at(2), options)?;
-        at.announce(b'$', "set", key);
+    let is_met = meets_condition(txn, key, options.condition)?;
+    if is_met {
+        put(txn, key, args.at(2), options)?;
+        txn.announce(b'$', "set", key);
         if options.expires.is_some() {
-            at.announce(b'g', "expire", key);
+            txn.announce(b'g', "expire", key);
         }
     }
-    Ok(holds)
+    Ok(is_met)
 }
 
 #[inline]
-fn holds(at: &mut Transaction<'_>, key: &[u8], condition: Condition<'_>) -> Result<bool, Failure> {
+fn meets_condition(
+    txn: &mut Transaction<'_>,
+    key: &[u8],
+    condition: Condition<'_>,
+) -> Result<bool, Failure> {
     match condition {
         Condition::Always => Ok(true),
-        Condition::IfAbsent => Ok(!at.exists(key)),
-        Condition::IfPresent => Ok(at.exists(key)),
-        Condition::If(comparison, other) => at.string(key, |old| {
-            old.map_or(Ok(!comparison.wants_equal), |old| comparison.holds(old.bytes(), other))
+        Condition::IfAbsent => Ok(!txn.exists(key)),
+        Condition::IfPresent => Ok(txn.exists(key)),
+        Condition::If(comparison, other) => txn.string(key, |old| {
+            old.map_or(Ok(!comparison.wants_equal), |old| comparison.is_met(old.bytes(), other))
         })?,
     }
 }
 
 #[inline]
-fn put(at: &mut Transaction<'_>, key: &[u8], value: &[u8], options: Options<'_>) -> Done {
-    let expires = if options.keep_ttl { at.expiry_of(key).flatten() } else { options.expires };
-    at.put(key, value, expires)?;
-    at.announce(b'o', "overwritten", key);
+fn put(
+    txn: &mut Transaction<'_>,
+    key: &[u8],
+    value: &[u8],
+    options: SetOptions<'_>,
+) -> CommandResult {
+    let expires = if options.keep_ttl { txn.expiry_of(key).flatten() } else { options.expires };
+    txn.put(key, value, expires)?;
+    txn.announce(b'o', "overwritten", key);
     Ok(())
 }
 
-pub(super) fn setnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let options = Options { condition: Condition::IfAbsent, ..Options::default() };
-    let is_set = set_if(at, args, options, reply)?;
+pub(super) fn setnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let options = SetOptions { condition: Condition::IfAbsent, ..SetOptions::default() };
+    let is_set = set_if(txn, args, options, reply)?;
     reply.integer(is_set.into());
     Ok(())
 }
 
-pub(super) fn getset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    set_if(at, args, Options { get: true, ..Options::default() }, reply).map(drop)
+pub(super) fn getset(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
+    set_if(txn, args, SetOptions { get: true, ..SetOptions::default() }, reply).map(drop)
 }
 
 /// SETEX and PSETEX.
-pub(super) fn expiring(
-    at: &mut Transaction<'_>,
+pub(super) fn setex(
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    kind: Expiry,
-) -> Done {
-    let expires = kind.positive(args.at(2), at.now(), args)?;
-    put(at, args.at(1), args.at(3), Options { expires: Some(expires), ..Options::default() })?;
-    at.announce(b'$', "set", args.at(1));
-    at.announce(b'g', "expire", args.at(1));
+    kind: ExpiryUnit,
+) -> CommandResult {
+    let expires = kind.parse_positive(args.at(2), txn.now(), args)?;
+    put(
+        txn,
+        args.at(1),
+        args.at(3),
+        SetOptions { expires: Some(expires), ..SetOptions::default() },
+    )?;
+    txn.announce(b'$', "set", args.at(1));
+    txn.announce(b'g', "expire", args.at(1));
     reply.ok();
     Ok(())
 }
 
-pub(super) fn mset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn mset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("mset"));
     }
-    put_pairs(at, args, 1..args.len(), Options::default())?;
+    put_pairs(txn, args, 1..args.len(), SetOptions::default())?;
     reply.ok();
     Ok(())
 }
 
-pub(super) fn msetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn msetnx(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx"));
     }
-    let are_free = !args.from(1).step_by(2).any(|key| at.exists(key));
+    let are_free = !args.from(1).step_by(2).any(|key| txn.exists(key));
     if are_free {
-        put_pairs(at, args, 1..args.len(), Options::default())?;
+        put_pairs(txn, args, 1..args.len(), SetOptions::default())?;
     }
     reply.integer(are_free.into());
     Ok(())
@@ -216,24 +242,24 @@ pub(super) fn msetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 /// Sets the keys among these words, each to the word behind it.
 fn put_pairs(
-    at: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     args: Args<'_>,
-    words: Range<usize>,
-    options: Options<'_>,
-) -> Done {
-    for place in words.clone().step_by(2) {
-        let key = args.at(place);
-        put(at, key, args.at(place + 1), options)?;
+    positions: Range<usize>,
+    options: SetOptions<'_>,
+) -> CommandResult {
+    for index in positions.clone().step_by(2) {
+        let key = args.at(index);
+        put(txn, key, args.at(index + 1), options)?;
         // Redis has the other order for SET.
         if options.expires.is_some() {
-            at.announce(b'g', "expire", key);
+            txn.announce(b'g', "expire", key);
         }
-        at.announce(b'$', "set", key);
+        txn.announce(b'$', "set", key);
     }
     // Unlike SET, Redis stores these values although their time is over.
-    if options.expires.is_some_and(|deadline| deadline <= at.now()) {
-        let keys: BTreeSet<_> = words.step_by(2).map(|place| args.at(place)).collect();
-        keys.into_iter().for_each(|key| at.announce(b'x', "expired", key));
+    if options.expires.is_some_and(|deadline| deadline <= txn.now()) {
+        let keys: BTreeSet<_> = positions.step_by(2).map(|index| args.at(index)).collect();
+        keys.into_iter().for_each(|key| txn.announce(b'x', "expired", key));
     }
     Ok(())
 }
@@ -253,51 +279,63 @@ pub(super) fn counted_pairs(args: Args<'_>) -> Range<usize> {
 }
 
 pub(super) fn msetex_route(args: Args<'_>) -> Route {
-    let options = parse_pairs(args).and_then(|it| Options::parse_from(args, it.end, || UNIX_EPOCH));
-    if options.is_ok_and(Options::look_first) { Route::Leader } else { Route::Write }
+    let options =
+        parse_pairs(args).and_then(|it| SetOptions::parse_from(args, it.end, || UNIX_EPOCH));
+    if options.is_ok_and(SetOptions::reads_old_value) { Route::Leader } else { Route::Write }
 }
 
-pub(super) fn msetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn msetex(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let pairs = parse_pairs(args)?;
-    let options = Options::parse_from(args, pairs.end, || at.now())?;
+    let options = SetOptions::parse_from(args, pairs.end, || txn.now())?;
     if options.get || matches!(options.condition, Condition::If(..)) {
         return Err(Failure::Syntax);
     }
     let mut keys = pairs.clone().step_by(2);
-    let all_hold = keys.all(|key| matches!(holds(at, args.at(key), options.condition), Ok(true)));
-    if all_hold {
-        put_pairs(at, args, pairs, options)?;
+    let are_all_met =
+        keys.all(|key| matches!(meets_condition(txn, args.at(key), options.condition), Ok(true)));
+    if are_all_met {
+        put_pairs(txn, args, pairs, options)?;
     }
-    reply.integer(all_hold.into());
+    reply.integer(are_all_met.into());
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Condition, Options};
-    use crate::commands::deadline::moment;
+    use super::{Condition, SetOptions};
+    use crate::commands::deadline::from_unix_millis;
     use crate::protocol::with_args;
 
     /// Parses the options of a command, and passes them to `check`.
-    fn parsed<T>(line: &str, check: impl FnOnce(Options<'_>) -> T) -> T {
-        with_args(line, |args| check(Options::parse(args, || moment(1_000)).unwrap()))
+    fn parsed<T>(line: &str, check: impl FnOnce(SetOptions<'_>) -> T) -> T {
+        with_args(line, |args| check(SetOptions::parse(args, || from_unix_millis(1_000)).unwrap()))
     }
 
     fn refusal(line: &str) -> String {
-        with_args(line, |args| Options::parse(args, || moment(1_000)).unwrap_err().to_string())
+        with_args(line, |args| {
+            SetOptions::parse(args, || from_unix_millis(1_000)).unwrap_err().to_string()
+        })
     }
 
     #[test]
     fn options_in_any_order_and_case() {
         let condition = Condition::IfAbsent;
-        let expected =
-            Options { condition, get: true, keep_ttl: false, expires: Some(moment(11_000)) };
+        let expected = SetOptions {
+            condition,
+            get: true,
+            keep_ttl: false,
+            expires: Some(from_unix_millis(11_000)),
+        };
         parsed("set k v get Ex 10 nx", |options| assert_eq!(options, expected));
         let expires = |line| parsed(line, |options| options.expires);
-        assert_eq!(expires("set k v px 5"), Some(moment(1_005)));
-        assert_eq!(expires("set k v exat 5"), Some(moment(5_000)));
-        assert_eq!(expires("set k v pxat 5"), Some(moment(5)));
-        assert_eq!(expires("set k v px 5 px 6"), Some(moment(1_006)));
+        assert_eq!(expires("set k v px 5"), Some(from_unix_millis(1_005)));
+        assert_eq!(expires("set k v exat 5"), Some(from_unix_millis(5_000)));
+        assert_eq!(expires("set k v pxat 5"), Some(from_unix_millis(5)));
+        assert_eq!(expires("set k v px 5 px 6"), Some(from_unix_millis(1_006)));
         assert!(parsed("set k v keepttl xx", |options| options.keep_ttl));
         parsed("set k v ifeq old", |options| {
             assert!(matches!(options.condition, Condition::If(it, b"old") if it.wants_equal));

@@ -1,11 +1,11 @@
 use proptest::prelude::*;
 
-use super::{Limits, Outcome, Parser, ProtocolError};
+use super::{Limits, ParseOutcome, Parser, ProtocolError};
 
 const LIMITS: Limits = Limits { bulk: 1 << 20, argument: 1 << 16, command: 1 << 17 };
 
 #[derive(Debug, PartialEq, Eq, Clone)]
-enum Seen {
+enum Parsed {
     Command(Vec<Vec<u8>>),
     Oversize(usize),
     Broken(ProtocolError),
@@ -13,46 +13,49 @@ enum Seen {
 
 /// Feeds `pieces` one by one, as a connection does. Returns what was parsed, and the largest number
 /// of bytes that had to stay in the buffer between two pieces.
-fn feed<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, authenticated: bool) -> (Vec<Seen>, usize) {
+fn feed<'a>(
+    pieces: impl IntoIterator<Item = &'a [u8]>,
+    authenticated: bool,
+) -> (Vec<Parsed>, usize) {
     let mut parser = Parser::new(LIMITS);
     let mut buffer = Vec::new();
     let mut seen = Vec::new();
-    let mut most = 0;
+    let mut max_buffered = 0;
     for piece in pieces {
         buffer.extend_from_slice(piece);
         loop {
             let advance = match parser.advance(&buffer, authenticated) {
                 Ok(advance) => advance,
                 Err(error) => {
-                    seen.push(Seen::Broken(error));
-                    return (seen, most);
+                    seen.push(Parsed::Broken(error));
+                    return (seen, max_buffered);
                 }
             };
-            let incomplete = advance.outcome == Outcome::Incomplete;
+            let incomplete = advance.outcome == ParseOutcome::Incomplete;
             match advance.outcome {
-                Outcome::Command => {
+                ParseOutcome::Command => {
                     let args = parser.args(&buffer);
-                    seen.push(Seen::Command(args.from(0).map(<[u8]>::to_vec).collect()));
+                    seen.push(Parsed::Command(args.from(0).map(<[u8]>::to_vec).collect()));
                 }
-                Outcome::Oversize { size, .. } => seen.push(Seen::Oversize(size)),
-                Outcome::Incomplete | Outcome::Empty => {}
+                ParseOutcome::Oversize { size, .. } => seen.push(Parsed::Oversize(size)),
+                ParseOutcome::Incomplete | ParseOutcome::Empty => {}
             }
             buffer.drain(..advance.used);
             if incomplete {
                 break;
             }
         }
-        most = most.max(buffer.len());
+        max_buffered = max_buffered.max(buffer.len());
     }
-    (seen, most)
+    (seen, max_buffered)
 }
 
-fn parse(input: &[u8]) -> Vec<Seen> {
+fn parse(input: &[u8]) -> Vec<Parsed> {
     feed([input], true).0
 }
 
-fn command(words: &[&str]) -> Seen {
-    Seen::Command(words.iter().map(|word| word.as_bytes().to_vec()).collect())
+fn command(words: &[&str]) -> Parsed {
+    Parsed::Command(words.iter().map(|word| word.as_bytes().to_vec()).collect())
 }
 
 fn encode(words: &[Vec<u8>]) -> Vec<u8> {
@@ -78,12 +81,12 @@ fn every_split_gives_the_same_commands() {
     input.extend_from_slice(b"echo \"a\\x00b\"\r\n*0\r\n\r\n");
     input.extend_from_slice(&encode(&[b"GET".to_vec(), vec![b'x'; LIMITS.argument + 1]]));
     input.extend_from_slice(&encode(&[b"PING".to_vec()]));
-    let whole = parse(&input);
-    assert_eq!(whole.len(), 4, "{whole:?}");
+    let unsplit = parse(&input);
+    assert_eq!(unsplit.len(), 4, "{unsplit:?}");
     for at in 0..input.len().min(200) {
-        assert_eq!(feed([&input[..at], &input[at..]], true).0, whole, "split at {at}");
+        assert_eq!(feed([&input[..at], &input[at..]], true).0, unsplit, "split at {at}");
     }
-    assert_eq!(feed(input.chunks(1), true).0, whole);
+    assert_eq!(feed(input.chunks(1), true).0, unsplit);
 }
 
 #[test]
@@ -104,7 +107,7 @@ fn protocol_errors_match_redis() {
         ("get \"a\r\n".into(), "unbalanced quotes in request"),
     ];
     for (input, text) in cases {
-        let [Seen::Broken(error)] = parse(input.as_bytes())[..] else { panic!("{text}") };
+        let [Parsed::Broken(error)] = parse(input.as_bytes())[..] else { panic!("{text}") };
         assert_eq!(error.to_string(), format!("Protocol error: {text}"));
     }
 }
@@ -113,7 +116,7 @@ fn protocol_errors_match_redis() {
 fn unauthenticated_clients_have_lower_limits() {
     let many = [b"*11\r\n".as_slice()];
     let large = [b"*1\r\n$16385\r\n".as_slice()];
-    let broken = |error| vec![Seen::Broken(error)];
+    let broken = |error| vec![Parsed::Broken(error)];
     assert_eq!(feed(many, false).0, broken(ProtocolError::UnauthenticatedMultibulkLength));
     assert_eq!(feed(large, false).0, broken(ProtocolError::UnauthenticatedBulkLength));
     assert_eq!(feed(many, true).0, []);
@@ -125,17 +128,17 @@ fn an_oversize_argument_is_dropped_as_it_arrives() {
     let value = vec![b'v'; LIMITS.bulk];
     let mut input = encode(&[b"SET".to_vec(), b"k".to_vec(), value, b"NX".to_vec()]);
     input.extend_from_slice(b"PING\r\n");
-    let (seen, most) = feed(input.chunks(1000), true);
-    assert_eq!(seen, [Seen::Oversize(LIMITS.bulk), command(&["PING"])]);
-    assert!(most < 2000, "{most} bytes were kept");
+    let (seen, max_buffered) = feed(input.chunks(1000), true);
+    assert_eq!(seen, [Parsed::Oversize(LIMITS.bulk), command(&["PING"])]);
+    assert!(max_buffered < 2000, "{max_buffered} bytes were kept");
 }
 
 #[test]
 fn an_oversize_command_is_dropped_too() {
     let words = vec![vec![b'v'; LIMITS.argument]; 5];
-    let (seen, most) = feed(encode(&words).chunks(1000), true);
-    assert_eq!(seen, [Seen::Oversize(3 * LIMITS.argument)]);
-    assert!(most < LIMITS.command + 2000, "{most} bytes were kept");
+    let (seen, max_buffered) = feed(encode(&words).chunks(1000), true);
+    assert_eq!(seen, [Parsed::Oversize(3 * LIMITS.argument)]);
+    assert!(max_buffered < LIMITS.command + 2000, "{max_buffered} bytes were kept");
 }
 
 proptest! {
@@ -156,7 +159,7 @@ proptest! {
             pieces.push(piece);
             rest = tail;
         }
-        let expected: Vec<Seen> = commands.into_iter().map(Seen::Command).collect();
+        let expected: Vec<Parsed> = commands.into_iter().map(Parsed::Command).collect();
         prop_assert_eq!(feed(pieces, true).0, expected);
     }
 

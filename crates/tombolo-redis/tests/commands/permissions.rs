@@ -18,7 +18,7 @@ const COUNTS: &str = "append dbsize del exists expire expireat geoadd hdel hexis
 const NAMES: &str = "echo keys object|encoding randomkey scan time type xadd";
 
 #[test]
-fn a_command_that_returns_content_needs_the_right_to_read() {
+fn a_command_that_returns_content_needs_read_permission() {
     let writer = User::parse(b"on %W~* +@all", &TABLE);
     let mut with_numbers = BTreeSet::new();
     let mut with_texts = BTreeSet::new();
