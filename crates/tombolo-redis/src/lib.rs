@@ -9,29 +9,27 @@
 //! randomness come from the transaction, so the simulator runs it as it ships.
 
 pub mod acl;
+mod command_table;
 mod commands;
 mod execute;
 pub mod lua;
 pub mod protocol;
 pub mod rdb;
 pub mod spec;
-mod table;
+mod timeouts;
 
+pub use command_table::CommandTable;
 pub use commands::{
-    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_publish,
-};
-pub use commands::{LEASE_COMMANDS, check_flush_mode, pong};
-pub use execute::{
-    AclDenial, Call, CallHeader, CallResponse, ChunkedRemoval, CommandOutcome, CommandOutcomes,
-    Executor, ExecutorHost, MAX_PIPELINE_REPLY_BYTES, MonitoredCommand, PROCEDURE, PendingMessage,
-    ScriptSource, SideEffects, serve,
+    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, LEASE_COMMANDS, SHARD_TOPIC_PREFIX,
+    check_flush_mode, check_publish, pong,
 };
 pub use execute::{
-    ClientContext, NotificationMode, WaitQueueUpdate, WaitQueues, WaitTicket, YieldPolicy,
-    notification,
+    AclDenial, Call, CallHeader, CallResponse, ChunkedRemoval, ClientContext, CommandOutcome,
+    CommandOutcomes, Executor, ExecutorHost, MAX_PIPELINE_REPLY_BYTES, MonitoredCommand,
+    NotificationMode, PROCEDURE, PendingMessage, ScriptSource, SideEffects, WaitQueueUpdate,
+    WaitQueues, WaitTicket, YieldPolicy, notification, serve,
 };
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;
-pub use table::CommandTable;
 pub use tombolo_core::{MAX_RECORD, glob};
 pub use tombolo_data::Subject;

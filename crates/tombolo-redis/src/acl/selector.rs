@@ -2,14 +2,9 @@
 
 use tombolo_core::glob;
 
-use super::{
-    commands::CommandRules,
-    request::{Denied, Request, RuleError, has_spaces},
-};
-use crate::{
-    spec::{Access, NO_AUTH, Scope, Spec},
-    table::CommandTable,
-};
+use crate::command_table::CommandTable;
+use crate::protocol::Args;
+use crate::spec::{Access, Category, NO_AUTH, Scope, Spec};
 
 /// Name prefix of Tombolo's internal tables. A user who can write these tables can change the
 /// rights and scripts of other users.
@@ -317,5 +312,412 @@ fn checked_pattern(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
         // Rules are stored and sent as text, where this would end a selector too early.
         [.., b')'] => Err(RuleError::Parenthesis),
         _ => Ok(pattern.to_vec()),
+    }
+}
+
+// MERGED: The question whether a command is allowed, and the reasons to refuse a command or a rule.
+
+/// A command whose permissions are to be checked.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    /// The row of the command.
+    pub spec: &'a Spec,
+    /// The words of the command.
+    pub args: Args<'a>,
+    /// Name of the selected table.
+    pub table: &'a str,
+    /// Returns the table name for a database number.
+    pub database: &'a dyn Fn(u8) -> String,
+}
+
+/// Reason to refuse a command, with the position of the word that the user has no right to. A later
+/// variant means that more of the command was allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Denied {
+    /// The user must not run the command at all.
+    Command,
+    /// The command could show or change keys that it does not name.
+    AllKeys,
+    /// The command accesses a table that the user must not use.
+    Database,
+    /// The key at this position.
+    Key(usize),
+    /// The channel at this position.
+    Channel(usize),
+}
+
+impl Denied {
+    /// The name of the reason in ACL LOG.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Denied::Command => "command",
+            Denied::Database => "database",
+            Denied::AllKeys | Denied::Key(_) => "key",
+            Denied::Channel(_) => "channel",
+        }
+    }
+
+    /// The command, key or channel that was refused.
+    pub fn object<'a>(self, spec: &'a Spec, args: Args<'a>) -> &'a [u8] {
+        match self {
+            Denied::Command | Denied::AllKeys | Denied::Database => spec.name.as_bytes(),
+            Denied::Key(at) | Denied::Channel(at) => args.at(at),
+        }
+    }
+
+    /// The refusal in the words of Redis.
+    pub fn text(self, user: &str, spec: &Spec) -> String {
+        let what = match self {
+            Denied::Command => format!("run the '{}' command", spec.name),
+            Denied::AllKeys => format!(
+                "access all keys, which '{}' requires when it is called this way",
+                spec.name
+            ),
+            Denied::Database => "access the database".to_owned(),
+            Denied::Key(_) => return "No permissions to access a key".to_owned(),
+            Denied::Channel(_) => return "No permissions to access a channel".to_owned(),
+        };
+        format!("User {user} has no permissions to {what}")
+    }
+
+    /// The error of a command that a script calls.
+    pub fn text_in_script(self, user: &str, spec: &Spec) -> String {
+        format!("ERR ACL failure in script: {}", self.text(user, spec))
+    }
+
+    /// The reason for which EXEC refuses a command that was queued.
+    pub fn text_in_exec(self) -> &'static str {
+        match self {
+            Denied::Command => "no permission to execute the command or subcommand",
+            Denied::Database => "no permission to access the database",
+            Denied::AllKeys | Denied::Key(_) => "no permission to touch the specified keys",
+            Denied::Channel(_) => "no permission to access one of the channels used as arguments",
+        }
+    }
+}
+
+/// Error in a rule. The texts are Redis's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of a variant says what it means")]
+pub enum RuleError {
+    #[error("Unknown command or category name in ACL")]
+    Unknown,
+    #[error("Syntax error")]
+    Syntax,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not \
+         have any effect. Try 'resetkeys' to start with an empty list of patterns"
+    )]
+    AfterAllKeys,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does \
+         not have any effect. Try 'resetchannels' to start with an empty list of channels"
+    )]
+    AfterAllChannels,
+    #[error("The password you are trying to remove from the user does not exist")]
+    NoSuchPassword,
+    #[error(
+        "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
+         characters"
+    )]
+    Hash,
+    #[error("Allowing first-arg of a subcommand is not supported")]
+    ArgumentOfSubcommand,
+    #[error("A pattern cannot end with a parenthesis. Write [)] instead")]
+    Parenthesis,
+}
+
+/// True if a name or pattern has a space or a zero byte, which cannot be written to the ACL file.
+pub fn has_spaces(text: &[u8]) -> bool {
+    // Vertical tabs are spaces in C, and so in Redis.
+    text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
+}
+
+// MERGED: Rules on commands: `+get`, `-config|set`, `+@read`.
+
+/// ACL rules on commands, oldest first. The last matching rule decides about a command.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct CommandRules {
+    /// True if commands that match no rule are allowed.
+    all: bool,
+    rules: Vec<Rule>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rule {
+    allows: bool,
+    target: Target,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Target {
+    Category(Category),
+    /// A command with its subcommands, or one subcommand, as in `config|get`.
+    Command(String),
+    /// A command together with a specific first argument.
+    Argument(String, String),
+}
+
+impl Target {
+    fn concerns(&self, spec: &Spec, argument: Option<&[u8]>) -> bool {
+        match self {
+            Target::Category(category) => spec.is_in(*category),
+            Target::Command(name) => covers(name, spec.name),
+            Target::Argument(name, first_arg) => {
+                let same = |given: &[u8]| given.eq_ignore_ascii_case(first_arg.as_bytes());
+                name == spec.name && argument.is_some_and(same)
+            }
+        }
+    }
+
+    /// True if a rule with this target completely overrides a rule with the target `old`.
+    fn replaces(&self, old: &Target) -> bool {
+        match (self, old) {
+            (Target::Command(name), Target::Command(old) | Target::Argument(old, _)) => {
+                covers(name, old)
+            }
+            _ => self == old,
+        }
+    }
+}
+
+/// True if `name` is `command` itself or its parent command.
+fn covers(name: &str, command: &str) -> bool {
+    command.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
+}
+
+impl CommandRules {
+    pub(super) fn allow_all(&mut self, all: bool) {
+        *self = CommandRules { all, rules: Vec::new() };
+    }
+
+    /// True if every command is allowed.
+    pub(super) fn are_all_allowed(&self) -> bool {
+        self.all && self.rules.is_empty()
+    }
+
+    /// True if a command is allowed. `argument` is the command's first argument.
+    pub(super) fn allow(&self, spec: &Spec, argument: Option<&[u8]>) -> bool {
+        // Later rules overrule earlier ones, as in Redis.
+        let latest = self.rules.iter().rfind(|rule| rule.target.concerns(spec, argument));
+        latest.map_or(self.all, |rule| rule.allows)
+    }
+
+    /// Adds a rule, as it is written after its `+` or `-`.
+    pub(super) fn add(
+        &mut self,
+        allows: bool,
+        rule: &[u8],
+        table: &CommandTable,
+    ) -> Result<(), RuleError> {
+        let text = std::str::from_utf8(rule).map_err(|_| RuleError::Unknown)?;
+        let target = match text.strip_prefix('@') {
+            Some(all) if all.eq_ignore_ascii_case("all") => {
+                self.allow_all(allows);
+                return Ok(());
+            }
+            Some(name) => {
+                Target::Category(Category::find(name.as_bytes()).ok_or(RuleError::Unknown)?)
+            }
+            None => parse_target(allows, text, table)?,
+        };
+        // Drop the rules that the new rule overrides, so that the list does not grow with each
+        // change.
+        self.rules.retain(|old| !target.replaces(&old.target));
+        self.rules.push(Rule { allows, target });
+        // Rules that only repeat `+@all` would make the user count as restricted.
+        let repeated = self.rules.iter().take_while(|rule| self.all && rule.allows).count();
+        self.rules.drain(..repeated);
+        Ok(())
+    }
+
+    /// Returns the rules as text that parses back to the same rules.
+    pub(super) fn describe(&self) -> String {
+        let mut text = if self.all { "+@all" } else { "-@all" }.to_owned();
+        // Keep the original order, because a later rule overrides an earlier one.
+        for Rule { allows, target } in &self.rules {
+            text += if *allows { " +" } else { " -" };
+            match target {
+                Target::Category(category) => text.extend(["@", category.name()]),
+                Target::Command(name) => text += name,
+                Target::Argument(name, first_arg) => text.extend([name, "|", first_arg]),
+            }
+        }
+        text
+    }
+}
+
+/// Parses the name of a command, which may have a subcommand or an allowed first argument.
+fn parse_target(allows: bool, text: &str, table: &CommandTable) -> Result<Target, RuleError> {
+    let name = text.to_ascii_lowercase();
+    let known = table.named(name.as_bytes()).is_some() || is_redis_only(&name);
+    if known {
+        return Ok(Target::Command(name));
+    }
+    // As in Redis, only a rule that allows can name a first argument.
+    let Some((command, argument)) = text.rsplit_once('|').filter(|_| allows) else {
+        return Err(RuleError::Unknown);
+    };
+    let command = command.to_ascii_lowercase();
+    let spec = table.named(command.as_bytes()).ok_or(RuleError::Unknown)?;
+    match argument {
+        _ if spec.name.contains('|') => Err(RuleError::ArgumentOfSubcommand),
+        "" => Err(RuleError::Syntax),
+        _ if spec.subcommands > 0 => Err(RuleError::Unknown),
+        argument => Ok(Target::Argument(command, argument.to_owned())),
+    }
+}
+
+// MERGED: Commands that only Redis has. Rules may name them, so that ACL files of Redis work unchanged.
+
+/// The commands and subcommands of Redis 7 that this server lacks, in alphabetical order.
+const REDIS_ONLY_COMMANDS: &[&str] = &[
+    "bgrewriteaof",
+    "bgsave",
+    "command|getkeysandflags",
+    "config|rewrite",
+    "debug",
+    "failover",
+    "lastsave",
+    "latency|graph",
+    "lolwut",
+    "memory|doctor",
+    "memory|malloc-stats",
+    "memory|purge",
+    "memory|stats",
+    "migrate",
+    "module|load",
+    "module|loadex",
+    "module|unload",
+    "object|freq",
+    "object|idletime",
+    "pfdebug",
+    "pfselftest",
+    "psync",
+    "replicaof",
+    "restore-asking",
+    "save",
+    "script|debug",
+    "shutdown",
+    "slaveof",
+    "swapdb",
+];
+
+/// True for a command of Redis that this server lacks, or a subcommand of it.
+fn is_redis_only(name: &str) -> bool {
+    let has = |name| REDIS_ONLY_COMMANDS.binary_search(&name).is_ok();
+    has(name) || name.split_once('|').is_some_and(|(command, _)| has(command))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CommandRules, REDIS_ONLY_COMMANDS, is_redis_only};
+    use crate::command_table::tests::{TABLE, named};
+    use crate::spec::Category;
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    fn commands(rules: &str) -> CommandRules {
+        let mut commands = CommandRules::default();
+        for rule in rules.split_whitespace() {
+            commands.add(rule.starts_with('+'), &rule.as_bytes()[1..], &TABLE).unwrap();
+        }
+        commands
+    }
+
+    fn allowed(rules: &str, line: &str) -> bool {
+        let mut words = line.split(' ');
+        let spec = named(words.next().unwrap().as_bytes()).unwrap();
+        commands(rules).allow(spec, words.next().map(str::as_bytes))
+    }
+
+    #[test]
+    fn the_latest_rule_decides() {
+        assert!(!allowed("", "get"));
+        assert!(allowed("+GET", "get") && !allowed("+get", "set"));
+        assert!(allowed("+@read -@string +mget", "mget") && !allowed("+@read -@string", "get"));
+        assert!(allowed("+@all -config +config|get", "config|get"));
+        assert!(!allowed("+@all -config +config|get", "config|set"));
+        assert!(!allowed("+config|get -config", "config|get"));
+        assert!(allowed("+select|0", "select 0") && !allowed("+select|0", "select 1"));
+        assert!(!allowed("+select|0 -select", "select 0"));
+        assert!(!allowed("+select|0 -@connection", "select 0"));
+    }
+
+    #[test]
+    fn rules_that_have_lost_their_effect_are_dropped() {
+        let cases = [
+            ("+get -get +get", "-@all +get"),
+            ("+config|get +config|set -config", "-@all -config"),
+            ("+get +@read +get", "-@all +@read +get"),
+            ("+get +@all -@dangerous", "+@all -@dangerous"),
+            ("+select|0 +select|1 +select", "-@all +select"),
+        ];
+        for (rules, text) in cases {
+            assert_eq!(commands(rules).describe(), text);
+        }
+    }
+
+    #[test]
+    fn wrong_rules_are_refused_with_the_errors_of_redis() {
+        let cases = [
+            ("+nonsense", "Unknown command or category name in ACL"),
+            ("-select|0", "Unknown command or category name in ACL"),
+            ("+config|nonsense", "Unknown command or category name in ACL"),
+            ("+@nonsense", "Unknown command or category name in ACL"),
+            ("+get|", "Syntax error"),
+            ("+config|get|x", "Allowing first-arg of a subcommand is not supported"),
+        ];
+        for (rule, text) in cases {
+            let refused =
+                CommandRules::default().add(rule.starts_with('+'), &rule.as_bytes()[1..], &TABLE);
+            assert_eq!(refused.unwrap_err().to_string(), text, "{rule}");
+        }
+    }
+
+    fn rule() -> impl Strategy<Value = String> {
+        let categories = Category::ALL.iter().map(|(_, name)| format!("@{name}"));
+        let names = TABLE.all().iter().map(|spec| spec.name.to_owned());
+        let targets: Vec<String> = categories.chain(names).chain(["@all".to_owned()]).collect();
+        (any::<bool>(), select(targets))
+            .prop_map(|(allows, target)| format!("{}{target}", if allows { '+' } else { '-' }))
+    }
+
+    proptest! {
+        /// The model is that of Redis: each rule switches commands on or off.
+        #[test]
+        fn rules_do_what_one_switch_for_each_command_does(
+            rules in proptest::collection::vec(rule(), 0..12)
+        ) {
+            let all: Vec<_> = TABLE.all().iter().collect();
+            let mut switches = vec![false; all.len()];
+            for rule in &rules {
+                let target = &rule[1..];
+                for (spec, switch) in all.iter().zip(&mut switches) {
+                    let command = spec.name.split('|').next().unwrap();
+                    let is_meant = match target.strip_prefix('@') {
+                        Some("all") => true,
+                        Some(name) => spec.is_in(Category::find(name.as_bytes()).unwrap()),
+                        None => target == spec.name || target == command,
+                    };
+                    if is_meant {
+                        *switch = rule.starts_with('+');
+                    }
+                }
+            }
+            let commands = commands(&rules.join(" "));
+            let again = self::commands(&commands.describe());
+            prop_assert_eq!(&again, &commands);
+            for (spec, switch) in all.iter().zip(switches) {
+                prop_assert_eq!(commands.allow(spec, None), switch, "{}", spec.name);
+            }
+        }
+    }
+
+    #[test]
+    fn no_command_of_this_server_is_listed() {
+        assert!(REDIS_ONLY_COMMANDS.is_sorted());
+        assert_eq!(REDIS_ONLY_COMMANDS.iter().find(|name| named(name.as_bytes()).is_some()), None);
+        assert!(is_redis_only("debug|sleep") && is_redis_only("debug") && !is_redis_only("get"));
     }
 }

@@ -5,11 +5,9 @@ use std::fmt::Write;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::{
-    request::{Denied, Request, RuleError},
-    selector::Selector,
-};
-use crate::{spec::Spec, table::CommandTable};
+use super::selector::{Denied, Request, RuleError, Selector};
+use crate::command_table::CommandTable;
+use crate::spec::Spec;
 
 /// SHA-256 of a password.
 pub type Hash = [u8; 32];
@@ -356,10 +354,8 @@ mod tests {
     use proptest::{collection::vec, prelude::*, sample::select};
 
     use super::{Denied, Request, User};
-    use crate::{
-        protocol::with_args,
-        table::tests::{TABLE, named},
-    };
+    use crate::command_table::tests::{TABLE, named};
+    use crate::protocol::with_args;
 
     fn user(rules: &str) -> User {
         let mut user = User::default();

@@ -15,19 +15,23 @@ use crate::{
 pub(super) const COMMANDS: &[Spec] = &[
     command("ping", -1, FAST | WHILE_SUBSCRIBED | WHILE_JOINING, NONE, "[message]",
         "Replies with PONG, or with the given message.", Ping),
-    command("echo", 2, FAST | WHILE_JOINING, NONE, "message", "Replies with the message.", Data(echo)),
+    command("echo", 2, FAST | WHILE_JOINING, NONE, "message",
+        "Replies with the message.", Data(echo)),
     command("select", 2, FAST | WHILE_JOINING, NONE, "index|table",
-        "Selects a table by its database number or its name.", Select).scope(select_scope),
+        "Selects a table by its database number or its name.", Select)
+        .scope(select_scope),
 ];
 
 #[rustfmt::skip]
 pub(super) const PUBSUB_COMMANDS: &[Spec] = &[
     command("publish", 3, FAST | MAY_REPLICATE, NONE, "channel message",
         "Sends a message to the subscribers of a channel, on all nodes.",
-        Publish { is_shard: false }).channels(Channels::First),
+        Publish { is_shard: false })
+        .channels(Channels::First),
     command("spublish", 3, FAST | MAY_REPLICATE, ONE, "shardchannel message",
         "Sends a message to the subscribers of a shard channel, on all nodes.",
-        Publish { is_shard: true }).channels(Channels::First),
+        Publish { is_shard: true })
+        .channels(Channels::First),
 ];
 
 /// Prefix of the channels on which a node tells its clients of cluster events, such as `down n1`.

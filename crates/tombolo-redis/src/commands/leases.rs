@@ -26,12 +26,16 @@ const LEASABLE_COMMANDS: &str = "set setex psetex setnx getset mset msetnx appen
 #[rustfmt::skip]
 pub const LEASE_COMMANDS: [Spec; 2] = [
     command("tombolo|lease", 4, WRITE | FAST, NONE, "GRANT milliseconds|RENEW id|REVOKE id|TTL id",
-        "Grants, renews, revokes or inspects a lease in the selected table.", Run::DataWithUser(lease))
+        "Grants, renews, revokes or inspects a lease in the selected table.",
+        Run::DataWithUser(lease))
         .listed_in(&[Category::Write]),
     command("tombolo|with", -5, WRITE, NONE, "id command key [arg ...]",
         "Runs a write under a lease: the keys or set members that it writes are deleted when the \
          lease ends.", Run::DataWithUser(with))
-        .keys_found_by(keys).keys_spaced_by(key_step).routed_by(route).wraps()
+        .keys_found_by(keys)
+        .keys_spaced_by(key_step)
+        .routed_by(route)
+        .wraps()
         .listed_in(&[Category::Write]),
 ];
 

@@ -7,32 +7,30 @@
 
 mod arguments;
 mod bitmap;
+mod blocking;
+mod collections;
 mod connection;
-mod deadline;
+mod expiry;
 mod generic;
 mod geo;
 mod hash;
 mod hyperloglog;
 mod leases;
 mod list;
-mod paging;
-mod random;
 mod scripts;
 mod server;
 mod set;
-mod small;
 mod sorted_set;
 mod stream;
 mod string;
-mod waits;
 
 pub(crate) use arguments::parse_database;
+pub(crate) use blocking::count_available;
 pub use connection::{
     EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_publish, pong,
 };
 pub use leases::LEASE_COMMANDS;
 pub use server::check_flush_mode;
-pub(crate) use waits::count_available;
 
 use crate::spec::{Group, Spec};
 

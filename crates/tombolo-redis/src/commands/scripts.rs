@@ -1,34 +1,32 @@
 //! The commands that run scripts. The executor runs them, because scripts call other commands.
 
+use crate::spec::ScriptKind::{Function, Sha1, Text};
 use crate::{
     lua,
     protocol::Args,
     spec::{LEADER, NONE, READ, Route, Run::Script, Spec, WRITE, command},
 };
 
-use crate::spec::ScriptKind::{Function, Sha1, Text};
-
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     command("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
         "Executes a Lua script.", Script(Text))
-        .numkeys_at(2)
-        .reveals_content()
-        .routed_by(route),
+        .numkeys_at(2).reveals_content().routed_by(route),
     command("evalsha", -3, WRITE | LEADER, NONE, "sha1 numkeys [key ...] [arg ...]",
         "Executes a loaded script.", Script(Sha1))
-        .numkeys_at(2)
-        .reveals_content(),
+        .numkeys_at(2).reveals_content(),
     command("eval_ro", -3, READ, NONE, "script numkeys [key ...] [arg ...]",
-        "Executes a script that only reads.", Script(Text)).numkeys_at(2),
+        "Executes a script that only reads.", Script(Text))
+        .numkeys_at(2),
     command("evalsha_ro", -3, READ, NONE, "sha1 numkeys [key ...] [arg ...]",
-        "Executes a loaded script that only reads.", Script(Sha1)).numkeys_at(2),
+        "Executes a loaded script that only reads.", Script(Sha1))
+        .numkeys_at(2),
     command("fcall", -3, WRITE | LEADER, NONE, "function numkeys [key ...] [arg ...]",
         "Calls a function of a library.", Script(Function))
-        .numkeys_at(2)
-        .reveals_content(),
+        .numkeys_at(2).reveals_content(),
     command("fcall_ro", -3, READ, NONE, "function numkeys [key ...] [arg ...]",
-        "Calls a function that only reads.", Script(Function)).numkeys_at(2),
+        "Calls a function that only reads.", Script(Function))
+        .numkeys_at(2),
 ];
 
 /// A script that says that it only reads needs no round trip to the leader.

@@ -2,18 +2,19 @@
 
 use tombolo_data::{Transaction, Value};
 
-use crate::{
-    commands::{arguments::parse_integer, deadline::millis},
-    protocol::{Args, Failure, Reply},
-    spec::{
-        Category, CommandResult, FAST, FLUSHES, Group, Keys, NONE, READ, READS_TIME, Run::Data,
-        Spec, WHILE_JOINING, WRITE, command,
-    },
+use super::arguments::parse_integer;
+use super::expiry::millis;
+use crate::protocol::{Args, Failure, Reply};
+use crate::spec::Run::Data;
+use crate::spec::{
+    Category, CommandResult, FAST, FLUSHES, Group, Keys, NONE, READ, READS_TIME, Spec,
+    WHILE_JOINING, WRITE, command,
 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    command("dbsize", 1, READ | FAST, NONE, "", "Returns the number of keys.", Data(dbsize))
+    command("dbsize", 1, READ | FAST, NONE, "",
+        "Returns the number of keys.", Data(dbsize))
         .listed_in(&[Category::Keyspace]),
     command("flushdb", -1, WRITE | FLUSHES, NONE, "[ASYNC|SYNC]",
         "Deletes every key of the selected table.", Data(flushdb))
@@ -22,7 +23,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         "Returns the time in Unix seconds and microseconds.", Data(time)),
     Spec::container("memory", Group::Server, "Reports memory usage."),
     command("memory|usage", -3, READ, Keys(2, 2, 1), "key [SAMPLES count]",
-        "Estimates the memory that a key uses, in bytes.", Data(memory_usage)).reveals_no_content(),
+        "Estimates the memory that a key uses, in bytes.", Data(memory_usage))
+        .reveals_no_content(),
     Spec::help("memory|help", Group::Server),
 ];
 

@@ -2,41 +2,49 @@
 
 use std::collections::BTreeSet;
 
-use tombolo_data::{Bytes, CollectionType::Set, Member, Members, Transaction};
+use tombolo_data::CollectionType::Set;
+use tombolo_data::{Bytes, Member, Members, Transaction};
 
-use crate::{
-    commands::{
-        arguments::{parse_count, parse_intercard},
-        paging, random,
-        small::MAX_INTSET_LEN,
-    },
-    protocol::{Args, Failure, Reply, parse_i64},
-    spec::{
-        ALL, Access, BOTH, CommandResult, FAST, LEADER, NONE, ONE, READ, Run::Data, Spec, WRITE,
-        command,
-    },
+use super::arguments::{parse_count, parse_intercard};
+use super::collections::{
+    MAX_INTSET_LEN, RandomOptions, distinct_random, reply_random, scan_collection,
+};
+use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::spec::Run::Data;
+use crate::spec::{
+    ALL, Access, BOTH, CommandResult, FAST, LEADER, NONE, ONE, READ, Spec, WRITE, command,
 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    command("sadd", -3, WRITE | FAST, ONE, "key member [member ...]", "Adds members.", Data(sadd)),
-    command("srem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.", Data(srem))
+    command("sadd", -3, WRITE | FAST, ONE, "key member [member ...]",
+        "Adds members.", Data(sadd)),
+    command("srem", -3, WRITE | FAST, ONE, "key member [member ...]",
+        "Deletes members.", Data(srem))
         .removes(),
-    command("smembers", 2, READ, ONE, "key", "All members.", Data(smembers)),
-    command("sismember", 3, READ | FAST, ONE, "key member", "Tests if a set has a member.",
-        Data(sismember)).reveals_no_content(),
+    command("smembers", 2, READ, ONE, "key",
+        "All members.", Data(smembers)),
+    command("sismember", 3, READ | FAST, ONE, "key member",
+        "Tests if a set has a member.", Data(sismember))
+        .reveals_no_content(),
     command("smismember", -3, READ | FAST, ONE, "key member [member ...]",
         "Tests for each member if a set has it.", Data(smismember)),
-    command("scard", 2, READ | FAST, ONE, "key", "Returns the number of members.", Data(scard))
+    command("scard", 2, READ | FAST, ONE, "key",
+        "Returns the number of members.", Data(scard))
         .reveals_no_content(),
     command("smove", 4, WRITE | FAST | LEADER, BOTH, "source destination member",
-        "Moves a member to another set.", Data(smove)).needs(Access::BOTH, Access::WRITE),
+        "Moves a member to another set.", Data(smove))
+        .needs(Access::BOTH, Access::WRITE),
     command("spop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes random members, and returns them.", Data(spop)).reveals_content().removes(),
-    command("srandmember", -2, READ, ONE, "key [count]", "Random members.", Data(srandmember)),
-    command("sunion", -2, READ, ALL, "key [key ...]", "Returns the union of sets.",
+        "Removes random members, and returns them.", Data(spop))
+        .reveals_content().removes(),
+    command("srandmember", -2, READ, ONE, "key [count]",
+        "Random members.", Data(srandmember)),
+    command("sunion", -2, READ, ALL, "key [key ...]",
+        "Returns the union of sets.",
         Data(|txn, args, reply| combine(txn, args, reply, Operation::Union))),
-    command("sinter", -2, READ, ALL, "key [key ...]", "Returns the intersection of sets.",
+    command("sinter", -2, READ, ALL, "key [key ...]",
+        "Returns the intersection of sets.",
         Data(|txn, args, reply| combine(txn, args, reply, Operation::Intersection))),
     command("sdiff", -2, READ, ALL, "key [key ...]",
         "Returns the members of the first set that are in no other set.",
@@ -54,10 +62,11 @@ pub(super) const COMMANDS: &[Spec] = &[
         Data(|txn, args, reply| combine_and_store(txn, args, reply, Operation::Difference)))
         .needs(Access::WRITE, Access::READ),
     command("sintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
-        "Counts the members of the intersection of sets.", Data(sintercard)).numkeys_at(1),
+        "Counts the members of the intersection of sets.", Data(sintercard))
+        .numkeys_at(1),
     command("sscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count]",
         "Iterates over the members of a set with a cursor.",
-        Data(|txn, args, reply| paging::scan_collection(txn, args, reply, Set))),
+        Data(|txn, args, reply| scan_collection(txn, args, reply, Set))),
 ];
 
 fn sadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -138,7 +147,7 @@ fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
         return Err(Failure::Syntax);
     }
     let members = txn.members(key, Set)?;
-    let chosen = random::distinct_random(txn, &members, count.unwrap_or(1));
+    let chosen = distinct_random(txn, &members, count.unwrap_or(1));
     let chosen: Vec<_> = chosen.into_iter().map(|member| Bytes::copied(member.name())).collect();
     drop(members);
     match count {
@@ -158,9 +167,9 @@ fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 }
 
 fn srandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let request = random::RandomOptions::parse(args, None)?;
+    let request = RandomOptions::parse(args, None)?;
     let members = txn.members(args.at(1), Set)?;
-    random::reply_random(txn, &members, &request, reply, |member, reply| reply.bulk(member.name()));
+    reply_random(txn, &members, &request, reply, |member, reply| reply.bulk(member.name()));
     Ok(())
 }
 

@@ -2,13 +2,15 @@
 //!
 //! A call is a [`CallHeader`], followed by the commands as a client sends them.
 
+use serde::{Deserialize, Serialize};
 use tombolo_data::Transaction;
 
-use super::{answer::Trailer, executor::Executor, header::CallHeader, host::ExecutorHost};
-use crate::{
-    protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
-    spec::{Executed, Run, WRITE},
-};
+use super::executor::{Executor, ExecutorHost};
+use super::header::CallHeader;
+use super::side_effects::SideEffects;
+use crate::command_table::CommandTable;
+use crate::protocol::{Args, Commands, Failure, Reply, UpcomingKeys, each_command, parse_i64};
+use crate::spec::{CommandResult, Executed, Run, WRITE};
 
 /// Name of the procedure that executes calls: [`serve`].
 pub const PROCEDURE: &str = "redis";
@@ -198,4 +200,200 @@ impl CallExecution<'_> {
         lengths.push(reply.len() - start);
         Ok(executed)
     }
+}
+
+// MERGED: The answer to a call: the replies as the client gets them, followed by a trailer and its length.
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Trailer {
+    /// The length of each reply. It is 0 for a blocking command that found nothing.
+    Executed(Vec<usize>, SideEffects),
+    /// A script has to run in the database with this number.
+    OtherDatabase(u8),
+    /// The call has used up a fixed allowance of work.
+    NeedsLongRun,
+    /// The call has failed with this error.
+    Failed(String),
+    /// The call has to wait for other clients.
+    WaitersAhead,
+}
+
+impl Trailer {
+    /// Completes an answer that begins with `replies`.
+    pub(super) fn append_to(&self, replies: Vec<u8>) -> Vec<u8> {
+        let start = replies.len();
+        let mut response = postcard::to_extend(self, replies).expect("a vector takes any bytes");
+        response.extend(((response.len() - start) as u64).to_le_bytes());
+        response
+    }
+}
+
+/// The answer to a [`Call`](crate::Call).
+#[derive(Debug)]
+pub struct CallResponse<'a> {
+    /// The results of the commands that were executed, in their order.
+    pub replies: CommandOutcomes<'a>,
+    /// The other effects of these commands.
+    pub side_effects: SideEffects,
+}
+
+impl<'a> CallResponse<'a> {
+    /// Returns true if the call has failed as a whole, and has done nothing.
+    pub fn has_failed(bytes: &[u8]) -> bool {
+        let is_bare = bytes
+            .split_last_chunk()
+            .is_some_and(|(rest, length)| rest.len() as u64 == u64::from_le_bytes(*length));
+        is_bare && CallResponse::parse(bytes).is_err()
+    }
+
+    /// Reads what [`serve`](crate::serve) has returned.
+    ///
+    /// # Errors
+    ///
+    /// If the call has failed as a whole, and has written nothing. Also if the answer is damaged.
+    pub fn parse(bytes: &'a [u8]) -> Result<CallResponse<'a>, Failure> {
+        let damaged = || {
+            Failure::other(
+                "UNCERTAIN the leader's reply could not be decoded; the command may or may not \
+                 have taken effect; read the key before retrying",
+            )
+        };
+        let (rest, length) = bytes.split_last_chunk().ok_or_else(damaged)?;
+        let start = (rest.len() as u64).checked_sub(u64::from_le_bytes(*length));
+        let (rest, trailer) = rest.split_at(start.ok_or_else(damaged)? as usize);
+        match postcard::from_bytes(trailer).map_err(|_| damaged())? {
+            Trailer::Executed(lengths, side_effects) => {
+                let total = lengths.iter().try_fold(0, |sum: usize, it| sum.checked_add(*it));
+                total.filter(|total| *total == rest.len()).ok_or_else(damaged)?;
+                Ok(CallResponse {
+                    replies: CommandOutcomes { rest, lengths: lengths.into_iter() },
+                    side_effects,
+                })
+            }
+            Trailer::WaitersAhead => Err(Failure::WaitersAhead),
+            Trailer::OtherDatabase(number) => Err(Failure::OtherDatabase(number)),
+            Trailer::NeedsLongRun => Err(Failure::NeedsLongRun),
+            Trailer::Failed(text) => Err(Failure::Other(text)),
+        }
+    }
+}
+
+/// The results of the commands of a call.
+#[derive(Debug)]
+pub struct CommandOutcomes<'a> {
+    rest: &'a [u8],
+    lengths: std::vec::IntoIter<usize>,
+}
+
+/// The result of one command of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandOutcome<'a> {
+    /// The encoded reply, which may be an error.
+    Replied(&'a [u8]),
+    /// A blocking command found no element.
+    WouldBlock,
+}
+
+impl<'a> Iterator for CommandOutcomes<'a> {
+    type Item = CommandOutcome<'a>;
+
+    fn next(&mut self) -> Option<CommandOutcome<'a>> {
+        let reply = self.rest.split_off(..self.lengths.next()?)?;
+        Some(if reply.is_empty() {
+            CommandOutcome::WouldBlock
+        } else {
+            CommandOutcome::Replied(reply)
+        })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.lengths.size_hint()
+    }
+}
+
+impl ExactSizeIterator for CommandOutcomes<'_> {}
+
+// MERGED: A removal that runs as several calls, because the memory is too short for one.
+
+/// The progress of a removal in portions, on the node of its client.
+pub struct ChunkedRemoval {
+    /// The encoded command that does the rest. Empty at the end.
+    rest: Vec<u8>,
+    removed: i64,
+}
+
+impl ChunkedRemoval {
+    /// Name of the procedure that removes one portion: [`ChunkedRemoval::serve`].
+    pub const PROCEDURE: &str = "redis.portion";
+
+    /// Begins a removal whose arguments are valid, and whose rights were checked.
+    pub fn new(args: Args<'_>) -> ChunkedRemoval {
+        ChunkedRemoval { rest: encode(args), removed: 0 }
+    }
+
+    /// Returns the argument of the next call, or `None` once the reply is written.
+    pub fn next_call(&self) -> Option<&[u8]> {
+        Some(&self.rest[..]).filter(|rest| !rest.is_empty())
+    }
+
+    /// Removes one portion. The answer has the command for the rest, followed by an [`CallResponse`].
+    pub fn serve(txn: &mut Transaction<'_>, table: &CommandTable, command: &[u8]) -> Vec<u8> {
+        // As an EXEC, which is not divided again.
+        let mut call = Call::new(&CallHeader::default().for_exec());
+        let mut rest = Vec::new();
+        let Ok(()) = each_command::<std::convert::Infallible>(command, |args| {
+            let spec =
+                table.resolve(args).ok().flatten().filter(|spec| spec.accepts_arity(args.len()));
+            // A command that cannot be divided reports its own error.
+            match spec.and_then(|spec| spec.split_removal?(txn, args).ok()?) {
+                Some([first, then]) => {
+                    call.push(first.args());
+                    rest = encode(then.args());
+                }
+                None => call.push(args),
+            }
+            Ok(())
+        });
+        let mut response =
+            postcard::to_extend(&rest, Vec::new()).expect("a vector takes any bytes");
+        response.extend(serve(txn, &ExecutorHost::new(table), call.bytes()));
+        response
+    }
+
+    /// Takes the answer to a call. After the last one, writes the reply of the whole removal.
+    ///
+    /// # Errors
+    ///
+    /// If this portion has failed. The earlier ones stay removed.
+    pub fn apply_response(&mut self, response: &[u8], reply: &mut Reply) -> CommandResult {
+        let damaged = || {
+            Failure::other(
+                "ERR the leader's reply could not be decoded; check that all nodes run the same \
+                 release of Tombolo",
+            )
+        };
+        let (rest, response) = postcard::take_from_bytes(response).map_err(|_| damaged())?;
+        self.rest = rest;
+        match CallResponse::parse(response)?.replies.next() {
+            Some(CommandOutcome::Replied([b'-', error @ .., _, _])) => {
+                return Err(Failure::other(String::from_utf8_lossy(error)));
+            }
+            Some(CommandOutcome::Replied([b':', count @ .., _, _])) => {
+                self.removed += parse_i64(count).ok_or_else(damaged)?;
+                if self.rest.is_empty() {
+                    reply.integer(self.removed);
+                }
+            }
+            Some(CommandOutcome::Replied(status)) if self.rest.is_empty() => reply.raw(status),
+            Some(CommandOutcome::Replied(_)) => {}
+            Some(CommandOutcome::WouldBlock) | None => return Err(damaged()),
+        }
+        Ok(())
+    }
+}
+
+fn encode(args: Args<'_>) -> Vec<u8> {
+    let mut commands = Commands::default();
+    commands.push(args.from(0));
+    commands.into_bytes()
 }

@@ -4,21 +4,18 @@ use std::collections::BTreeMap;
 
 use tombolo_data::{Halt, Meter, Transaction, TransactionError};
 
-use super::{
-    events::{KeysBeforeCommand, notification},
-    header::{CallHeader, ScriptSource},
-    host::ExecutorHost,
-    manners::{NotificationMode, WaitTicket, YieldPolicy},
-    notes::{AclDenial, MonitoredCommand, PendingMessage, SideEffects, SideEffectsMark},
-    waiters::{QueuesAhead, WaitQueues},
+use super::header::{CallHeader, NotificationMode, ScriptSource, WaitTicket, YieldPolicy};
+use super::notifications::{KeysBeforeCommand, notification};
+use super::side_effects::{
+    AclDenial, MonitoredCommand, PendingMessage, SideEffects, SideEffectsMark,
 };
-use crate::{
-    acl::{Denied, Request, User},
-    commands::{check_publish, count_available, parse_database, pong},
-    lua::{self, CallKind, Script, ScriptText},
-    protocol::{Args, Failure, Reply, parse_i64},
-    spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
-};
+use super::wait_queues::{QueuesAhead, WaitQueues};
+use crate::acl::{Denied, Request, User};
+use crate::command_table::CommandTable;
+use crate::commands::{check_publish, count_available, parse_database, pong};
+use crate::lua::{self, CallKind, Script, ScriptText};
+use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE};
 
 /// Maximum number of refusals that one execution notes.
 const MAX_DENIALS: usize = 16;
@@ -690,4 +687,28 @@ fn parse_script<'a>(
     let is_reference = kind != ScriptKind::Text && source.first() == Some(&ScriptSource::REFERENCE);
     let text = ScriptText { source, text_of: is_reference.then_some(host.text_of), is_library };
     Ok((Script { text, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
+}
+
+// MERGED: The node on which commands are executed.
+
+/// Everything that the executor asks of its own node.
+#[derive(Clone, Copy)]
+pub struct ExecutorHost<'a> {
+    /// The commands that the node knows.
+    pub commands: &'a CommandTable,
+    /// Returns true once a long script must end.
+    pub is_killed: &'a dyn Fn() -> bool,
+    /// Returns the text for a [`ScriptSource::REFERENCE`](crate::Source::REFERENCE), if the node has it.
+    /// It is asked only if this thread has not compiled that text.
+    pub text_of: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
+    /// The lines of waiting clients, if the node keeps any.
+    pub wait_queues: Option<&'a WaitQueues>,
+}
+
+impl<'a> ExecutorHost<'a> {
+    /// A node that stores no texts, ends no script, and keeps no lines.
+    #[inline]
+    pub fn new(commands: &'a CommandTable) -> ExecutorHost<'a> {
+        ExecutorHost { commands, is_killed: &|| false, text_of: &|_| None, wait_queues: None }
+    }
 }

@@ -1,23 +1,20 @@
 //! The one executor of commands, and the calls that carry commands to the leader.
 
-mod answer;
 mod call;
-mod events;
 mod executor;
 mod header;
-mod host;
-mod manners;
-mod notes;
-mod portions;
-mod waiters;
+mod notifications;
+mod side_effects;
+mod wait_queues;
 
-pub use answer::{CallResponse, CommandOutcome, CommandOutcomes};
-pub use call::{Call, MAX_PIPELINE_REPLY_BYTES, PROCEDURE, serve};
-pub use events::notification;
-pub use executor::Executor;
-pub use header::{CallHeader, ScriptSource};
-pub use host::ExecutorHost;
-pub use manners::{ClientContext, NotificationMode, WaitTicket, YieldPolicy};
-pub use notes::{AclDenial, MonitoredCommand, PendingMessage, SideEffects};
-pub use portions::ChunkedRemoval;
-pub use waiters::{WaitQueueUpdate, WaitQueues};
+pub use call::{
+    Call, CallResponse, ChunkedRemoval, CommandOutcome, CommandOutcomes, MAX_PIPELINE_REPLY_BYTES,
+    PROCEDURE, serve,
+};
+pub use executor::{Executor, ExecutorHost};
+pub use header::{
+    CallHeader, ClientContext, NotificationMode, ScriptSource, WaitTicket, YieldPolicy,
+};
+pub use notifications::notification;
+pub use side_effects::{AclDenial, MonitoredCommand, PendingMessage, SideEffects};
+pub use wait_queues::{WaitQueueUpdate, WaitQueues};

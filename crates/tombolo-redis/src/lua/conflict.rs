@@ -5,8 +5,9 @@
 //! Their budget is counted: a slow node must not decide otherwise. A clock ends only what no count
 //! can see, and that leaves the key unresolved.
 
-use mlua::Value;
 use std::time::Duration;
+
+use mlua::Value;
 
 use super::compiler::ScriptText;
 use super::engine::{Purpose, with_engine};

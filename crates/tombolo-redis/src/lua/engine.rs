@@ -3,25 +3,28 @@
 //! The environment is read-only, and all other state but the variables of libraries is reset before
 //! each run. So successive scripts can share one state.
 
-use super::compiler::{FunctionCache, ScriptText, compile};
-use super::errors::{ErrorReply, current_location, failure_text, is_reply, text, text_of};
-use super::header::{LibraryHeader, ScriptHeader, WRONG_NAME};
-use super::limit::{self, Limits};
-use super::random::Random;
-use super::value::{self, ReplyWriter, TypeFields, strings};
-use super::{bits, json, msgpack, pack, patterns};
-use crate::protocol::{
-    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, format_float,
-    quoted,
-};
+use std::cell::Cell;
+use std::rc::Rc;
+
 use mlua::{
     Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib,
     Table, Value, VmState,
 };
 use scoped_tls_hkt::scoped_thread_local;
 use sha1::{Digest, Sha1};
-use std::cell::Cell;
-use std::rc::Rc;
+
+use super::builtins::{self, Random};
+use super::compiler::{
+    FunctionCache, LibraryHeader, ScriptHeader, ScriptText, WRONG_NAME, compile,
+};
+use super::errors::{ErrorReply, current_location, failure_text, is_reply, text, text_of};
+use super::limit::{self, Limits};
+use super::value::{self, ReplyWriter, TypeFields, strings};
+use super::{json, patterns};
+use crate::protocol::{
+    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, format_float,
+    quoted,
+};
 
 /// A Lua state is reused for the next script only if it uses less memory than this.
 const MAX_REUSED_MEMORY: usize = 8 << 20;
@@ -226,9 +229,9 @@ impl Engine {
         random.install(&lua, &globals.get("math")?)?;
         let (json, restore_json) = json::library(&lua, purpose == Purpose::Conflicts)?;
         globals.raw_set("cjson", json)?;
-        globals.raw_set("cmsgpack", msgpack::msgpack_library(&lua)?)?;
-        globals.raw_set("struct", pack::struct_library(&lua)?)?;
-        globals.raw_set("bit", bits::bit_library(&lua)?)?;
+        globals.raw_set("cmsgpack", builtins::msgpack_library(&lua)?)?;
+        globals.raw_set("struct", builtins::struct_library(&lua)?)?;
+        globals.raw_set("bit", builtins::bit_library(&lua)?)?;
         let load: Function = globals.get("load")?;
         let state = Rc::<RunState>::default();
         let host = host(&lua, load.clone())?;
@@ -475,5 +478,53 @@ fn log(level: i64, line: &str) {
         0 | 1 => tracing::debug!("script: {line}"),
         2 => tracing::info!("script: {line}"),
         _ => tracing::warn!("script: {line}"),
+    }
+}
+
+// MERGED: Compiling and running a script.
+
+/// Memory that Lua takes for a key or an argument beside its bytes.
+const ARG_OVERHEAD: usize = 32;
+
+/// Compiles a script without running it.
+///
+/// # Errors
+///
+/// The text of the error reply, if the script is not valid.
+pub fn check(source: &[u8], limits: &Limits<'_>) -> Result<(), String> {
+    let text = ScriptText { source, text_of: None, is_library: false };
+    let compile =
+        || with_engine(Purpose::Clients, limits, source.len(), |engine| engine.compile(text));
+    limits.with_growing_memory(compile)?.map(drop).map_err(|failure| failure.to_string())
+}
+
+/// Runs a script once, and writes its reply.
+///
+/// # Errors
+///
+/// The error of the script, or [`Failure::NeedsLongRun`] if this node lacks its text.
+pub(crate) fn run(
+    script: &Script<'_>,
+    limits: &Limits<'_>,
+    execute: &mut Execute<'_>,
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    let input = script.text.source.len() + script.args.size() + ARG_OVERHEAD * script.args.len();
+    let ended =
+        with_engine(Purpose::Clients, limits, input, |engine| engine.run(script, execute, reply));
+    match ended.map_err(Failure::Other)? {
+        ScriptOutcome::Replied => Ok(()),
+        ScriptOutcome::Invalid(failure) => Err(failure),
+        ScriptOutcome::Failed(text, line) => {
+            let text = limits.ended_for().map_or(text, |reason| format!("ERR {reason}"));
+            let name = String::from_utf8_lossy(script.args.at(1));
+            // A script has no name of its own: clients know it by its hash.
+            let name = match script.text {
+                ScriptText { is_library: true, .. } => name.into_owned(),
+                ScriptText { text_of: Some(_), .. } => name.to_ascii_lowercase(),
+                ScriptText { source, .. } => sha1_of(source),
+            };
+            Err(Failure::Other(format!("{text} script: {name}, on {}:{line}.", script.text.file())))
+        }
     }
 }

@@ -1,20 +1,13 @@
 //! Libraries of functions, as FUNCTION LOAD takes them.
 
-use std::time::Duration;
-
 use mlua::{Error, LuaString, Table, Value};
 use tombolo_data::Meter;
 
-use super::{
-    compiler::ScriptText,
-    engine::{Engine, Purpose, with_engine},
-    errors::failure_text,
-    header::LibraryHeader,
-    limit::{self, Limits, TIME_IS_OVER},
-};
-
-/// Time that a library has to register its functions, as in Redis.
-const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
+use super::compiler::{LibraryHeader, ScriptText};
+use super::engine::{Engine, Purpose, with_engine};
+use super::errors::failure_text;
+use super::limit::{self, Limits, TIME_IS_OVER};
+use crate::timeouts::LIBRARY_LOAD_TIMEOUT;
 
 /// Error of a library that takes longer.
 const TIMEOUT_ERROR: &str = "ERR FUNCTION LOAD timeout";

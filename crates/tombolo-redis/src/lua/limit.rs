@@ -3,14 +3,17 @@
 //! A script first runs *short*: within milliseconds and a little memory, on the thread that has its
 //! request. If that is not enough, it is undone and runs again, long.
 
-use mlua::Error;
-use rustix::time::{ClockId, clock_gettime};
-use scoped_tls_hkt::scoped_thread_local;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::{Duration, Instant};
+
+use mlua::Error;
+use rustix::time::{ClockId, clock_gettime};
+use scoped_tls_hkt::scoped_thread_local;
 use tombolo_data::Meter;
+
+use crate::timeouts::{LONG_SCRIPT_CHECK_INTERVAL, SHORT_SCRIPT_COMPILE_TIME, SHORT_SCRIPT_TIME};
 
 /// Maximum size of a string or command that the server builds for a script, in bytes. Lua's memory
 /// limit does not cover these, and they can repeat one small value many times.
@@ -22,16 +25,6 @@ const MAX_STACK_BYTES: usize = 1 << 20;
 
 /// The memory of Lua for the successive runs of a script, in bytes, beside its largest input.
 const MEMORY_GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
-
-/// Time of the short scripts of one call.
-const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(5);
-
-/// Time of the short scripts of a call that has to compile a stored text. A text that took longer
-/// than [`SHORT_SCRIPT_TIME`] would otherwise never be compiled on a thread that serves clients.
-const SHORT_SCRIPT_COMPILE_TIME: Duration = Duration::from_millis(25);
-
-/// Interval at which a long script's processor time is read, which takes a system call.
-const LONG_SCRIPT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of items, which are the keys that a script finds and the records that it writes, for
 /// which its time limit doubles.

@@ -238,8 +238,10 @@ fn count<T>(mut items: impl Iterator<Item = mlua::Result<T>>) -> mlua::Result<us
 
 #[cfg(test)]
 mod tests {
-    use super::super::{json, limit::Limits, msgpack};
+    use super::super::json;
+    use super::super::limit::Limits;
     use super::*;
+    use crate::lua::builtins as msgpack;
     use mlua::Function;
 
     /// Converts `input` with ever more memory. Checks that Lua never exceeds its limit.

@@ -1,25 +1,20 @@
 //! The Redis protocol: requests, replies, errors and numbers, as bytes in and bytes out.
 
 mod args;
-mod batch;
-mod commands;
 mod failure;
-mod inline;
 mod number;
 mod parser;
+mod pipeline;
 mod reply;
-mod upcoming;
 
 pub(crate) use args::is_keyword;
-pub use args::{Args, Command, Span};
-pub use batch::{MAX_BATCH_COMMANDS, RequestBatch, Requests};
-pub use commands::{Commands, each_command};
+pub use args::{Args, Command, Span, split_inline};
 pub use failure::{Failure, name_from_arg, quoted};
-pub use inline::split_inline;
 pub use number::{format_float, parse_float, parse_i64, trim_fraction_zeros};
 pub use parser::{Limits, ParseOutcome, ParseStep, Parser, ProtocolError};
+pub(crate) use pipeline::UpcomingKeys;
+pub use pipeline::{Commands, MAX_BATCH_COMMANDS, RequestBatch, Requests, each_command};
 pub use reply::{Protocol, Reply};
-pub(crate) use upcoming::UpcomingKeys;
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.4.1";

@@ -7,12 +7,9 @@
 
 use std::mem;
 
-use super::{
-    args::{Args, Span},
-    batch::{RequestBatch, Requests},
-    inline,
-    number::parse_i64,
-};
+use super::args::{self, Args, Span};
+use super::number::parse_i64;
+use super::pipeline::{RequestBatch, Requests};
 
 /// Length limit of an inline command, and of a line that announces a length.
 const MAX_LINE_LEN: usize = 64 * 1024;
@@ -371,7 +368,7 @@ impl Parser {
         self.inline = true;
         self.spans.clear();
         self.inline_args.clear();
-        if !inline::split_line(line, &mut self.inline_args, &mut self.spans) {
+        if !args::split_line(line, &mut self.inline_args, &mut self.spans) {
             return Err(ProtocolError::UnbalancedQuotes);
         }
         self.cursor = end + 1;

@@ -8,19 +8,11 @@ mod decode;
 mod dialect;
 mod dump;
 mod encode;
-mod file_source;
 mod format;
 mod input;
 mod item;
-mod output;
-mod packed;
 mod reader;
-mod skip;
 mod splitter;
-mod stream_decode;
-mod stream_encode;
-#[cfg(test)]
-mod tests;
 mod writer;
 
 pub use dialect::Dialect;
@@ -32,3 +24,6 @@ pub use reader::{Entry, Key, Reader, Unsupported};
 pub use splitter::{APPENDED_BEFORE, Piece, Splitter};
 pub use tombolo_data::{Message, Producers, Remembering, StreamId};
 pub use writer::{LEFT_OUT, WARNING, Writer};
+
+#[cfg(test)]
+mod tests;

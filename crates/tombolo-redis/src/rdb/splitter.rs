@@ -20,10 +20,9 @@ use tombolo_data::{CollectionType, StreamId};
 
 use super::dialect::Dialect;
 use super::dump::finish;
+use super::encode::{StreamCounts, StreamEncoder, write_length, write_string};
 use super::format::{form, version};
 use super::item::{Item, StreamItem};
-use super::output::{write_length, write_string};
-use super::stream_encode::{StreamCounts, StreamEncoder};
 
 /// Number of items at which a piece is full. A node locks its table for a few milliseconds, and
 /// needs less than the 8 MiB that even a full node leaves to its clients.

@@ -7,10 +7,9 @@ use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 
 use super::dialect::Dialect;
-use super::encode::ValueOutline;
+use super::encode::{ValueOutline, write_length, write_string};
 use super::format::{CHECKSUM, RunningChecksum, opcode, version};
 use super::item::{Item, ItemVisitor, each_item};
-use super::output::{write_length, write_string};
 use crate::lua::Library;
 
 /// Name of the notes in a file that each say what the file lacks.
