@@ -1,21 +1,24 @@
 //! Compiling scripts within their time limit, and keeping the results.
 
-use super::errors::{LIBRARY, SCRIPT, text};
-use super::limit;
-use foldhash::HashMap;
-use mlua::{Function, Lua, Value};
 use std::borrow::Cow;
 use std::cell::RefCell;
 
+use foldhash::HashMap;
+use mlua::{Function, Lua, Value};
+
+use super::errors::{LIBRARY, SCRIPT, text};
+use super::limit;
+use crate::protocol;
+
 /// Number of bytes that the compiler gets between two checks of the time. Its work can grow with
 /// the square of a text's length.
-const PIECE: usize = 256;
+const COMPILE_CHUNK_BYTES: usize = 256;
 
 /// Total size of the texts whose functions are kept, in bytes.
-const KEPT: usize = 1 << 20;
+const MAX_CACHE_BYTES: usize = 1 << 20;
 
 /// Memory of a kept function beside its text, in bytes.
-const OVERHEAD: usize = 512;
+const CACHE_ENTRY_OVERHEAD: usize = 512;
 
 /// A function, or the message of the compiler.
 type Compiled = Result<Function, String>;
@@ -25,7 +28,7 @@ type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
 /// The text of a script or a library.
 #[derive(Clone, Copy)]
-pub(crate) struct Text<'a> {
+pub(crate) struct ScriptText<'a> {
     /// The text, or a reference to it.
     pub(crate) source: &'a [u8],
     /// `Some` for a reference.
@@ -33,9 +36,9 @@ pub(crate) struct Text<'a> {
     pub(crate) is_library: bool,
 }
 
-impl<'a> Text<'a> {
+impl<'a> ScriptText<'a> {
     /// Returns the text itself. `None` if this node lacks it.
-    pub(super) fn whole(self) -> Option<Cow<'a, [u8]>> {
+    pub(super) fn full_text(self) -> Option<Cow<'a, [u8]>> {
         self.text_of.map_or(Some(self.source.into()), |text_of| text_of(self.source).map(Cow::from))
     }
 
@@ -60,8 +63,8 @@ pub(super) fn compile(
     let body = body.to_vec();
     let mut at = 0;
     let read = lua.create_function_mut(move |lua, ()| {
-        limit::spend(limit::ROUND)?;
-        let piece = &body[at..body.len().min(at + PIECE)];
+        limit::spend(limit::WORK_PER_CHECK)?;
+        let piece = &body[at..body.len().min(at + COMPILE_CHUNK_BYTES)];
         at += piece.len();
         lua.create_string(piece)
     })?;
@@ -78,35 +81,123 @@ pub(super) fn compile(
 
 /// The functions of the scripts and libraries that an engine has run. Every user can run the same.
 #[derive(Default)]
-pub(super) struct Cache(RefCell<Kept>);
+pub(super) struct FunctionCache(RefCell<CacheEntries>);
 
 #[derive(Default)]
-struct Kept {
+struct CacheEntries {
     /// By the source, for each [`kind`] of text.
     functions: [HashMap<Box<[u8]>, Function>; 4],
     bytes: usize,
 }
 
-fn kind(text: Text<'_>) -> usize {
+fn kind(text: ScriptText<'_>) -> usize {
     2 * usize::from(text.is_library) + usize::from(text.text_of.is_some())
 }
 
-impl Cache {
-    pub(super) fn get(&self, text: Text<'_>) -> Option<Function> {
+impl FunctionCache {
+    pub(super) fn get(&self, text: ScriptText<'_>) -> Option<Function> {
         self.0.borrow().functions[kind(text)].get(text.source).cloned()
     }
 
     /// Keeps the function of a text with `length` bytes, unless that is too long.
-    pub(super) fn keep(&self, text: Text<'_>, length: usize, function: &Function) {
+    pub(super) fn insert(&self, text: ScriptText<'_>, length: usize, function: &Function) {
         let kept = &mut *self.0.borrow_mut();
-        let size = length + OVERHEAD;
-        if size > KEPT {
+        let size = length + CACHE_ENTRY_OVERHEAD;
+        if size > MAX_CACHE_BYTES {
             return;
         }
-        if kept.bytes + size > KEPT {
-            *kept = Kept::default();
+        if kept.bytes + size > MAX_CACHE_BYTES {
+            *kept = CacheEntries::default();
         }
         kept.bytes += size;
         kept.functions[kind(text)].insert(text.source.into(), function.clone());
+    }
+}
+
+// MERGED: The first line of a script or a library, which can have options.
+
+pub(super) const WRONG_NAME: &str = "Library names can only contain letters, numbers, or \
+                                     underscores(_) and must be at least one character long";
+
+/// True if the first line of a script says that it only reads.
+pub fn only_reads(source: &[u8]) -> bool {
+    ScriptHeader::parse(source).is_ok_and(|header| header.only_reads)
+}
+
+/// The first line of a script, which can have options: `#!lua flags=no-writes`.
+pub(super) struct ScriptHeader<'a> {
+    only_reads: bool,
+    /// The script without its first line. The line break is kept, so that line numbers stay
+    /// correct.
+    pub(super) body: &'a [u8],
+}
+
+impl<'a> ScriptHeader<'a> {
+    pub(super) fn parse(source: &'a [u8]) -> Result<ScriptHeader<'a>, String> {
+        if !source.starts_with(b"#!") {
+            return Ok(ScriptHeader { only_reads: false, body: source });
+        }
+        let end = source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len());
+        let line = String::from_utf8_lossy(&source[..end]);
+        let mut words = line.split_ascii_whitespace();
+        let engine = words.next().unwrap_or_default();
+        if engine != "#!lua" {
+            return Err(format!("ERR Unexpected engine in script shebang: {engine}"));
+        }
+        // Only `no-writes` has an effect. Redis's other flags are accepted and ignored.
+        let mut only_reads = false;
+        for word in words {
+            let flags = word.strip_prefix("flags=");
+            let flags = flags.ok_or_else(|| format!("ERR Unknown lua shebang option: {word}"))?;
+            for flag in flags.split(',') {
+                match flag {
+                    "no-writes" => only_reads = true,
+                    "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                    _ => return Err(format!("ERR Unexpected flag in script shebang: {flag}")),
+                }
+            }
+        }
+        // The body keeps the end of the first line, so that errors name the right line.
+        Ok(ScriptHeader { only_reads, body: &source[end..] })
+    }
+}
+
+/// The first line of a library: `#!lua name=mylib`.
+#[derive(Debug)]
+pub(super) struct LibraryHeader<'a> {
+    pub(super) name: String,
+    /// The library without its first line. The line break is kept, so that line numbers stay
+    /// correct.
+    pub(super) body: &'a [u8],
+}
+
+impl<'a> LibraryHeader<'a> {
+    pub(super) fn parse(source: &'a [u8]) -> Result<LibraryHeader<'a>, String> {
+        let line = source.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
+        let invalid = "ERR Invalid library metadata";
+        let end = line.iter().position(|byte| *byte == b'\n').ok_or(invalid)?;
+        let split = protocol::split_inline(&line[..end]).ok_or(invalid)?;
+        let mut words = split.iter().map(|word| String::from_utf8_lossy(word));
+        // If a space follows `#!`, the engine's name is missing and the first word is an option.
+        let has_engine = line.first().is_some_and(u8::is_ascii_graphic);
+        let engine = if has_engine { words.next().unwrap_or_default() } else { "".into() };
+        let mut name = None;
+        for word in words {
+            let value = word.strip_prefix("name=");
+            let value = value.ok_or_else(|| format!("ERR Invalid metadata value given: {word}"))?;
+            if name.replace(value.to_owned()).is_some() {
+                let text = "ERR Invalid metadata value, name argument was given multiple times";
+                return Err(text.to_owned());
+            }
+        }
+        let name = name.ok_or("ERR Library name was not given")?;
+        let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        if name.is_empty() || !name.chars().all(is_letter) {
+            return Err(format!("ERR {WRONG_NAME}"));
+        }
+        if !engine.eq_ignore_ascii_case("lua") {
+            return Err(format!("ERR Engine '{engine}' not found"));
+        }
+        Ok(LibraryHeader { name, body: &line[end..] })
     }
 }

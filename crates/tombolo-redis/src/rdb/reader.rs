@@ -1,18 +1,16 @@
 //! Reading files.
 
 use std::fmt;
-use std::io::BufRead;
+use std::io::{self, BufRead, Read};
 
-use super::decode::{read_value, type_of};
-use super::file_source::FileSource;
-use super::format::{opcode, version};
+use super::decode::{read_value, skip_module, skip_tagged, skip_value, type_of};
+use super::format::{CHECKSUM, RunningChecksum, opcode, version};
 use super::input::{Input, ReadError};
-use super::item::{Item, See, Type};
-use super::skip::{skip_module, skip_tagged, skip_value};
+use super::item::{Item, ItemVisitor, Type};
 use crate::protocol::parse_i64;
 
 /// Length of the longest string, as Redis limits it by default.
-const LARGEST: u64 = 512 << 20;
+const MAX_STRING_LEN: u64 = 512 << 20;
 
 /// A part of a file. All times are in milliseconds since the Unix epoch, and may have passed.
 #[derive(Debug, PartialEq, Eq)]
@@ -94,7 +92,8 @@ impl<'r> Reader<'r> {
     /// [`ReadError::NotRdb`] or [`ReadError::Io`].
     pub fn open(file: impl BufRead + 'r) -> Result<Reader<'r>, ReadError> {
         let source = FileSource::new(Box::new(file));
-        let mut input = Input { source, version: 0, position: 0, largest: LARGEST, meter: None };
+        let mut input =
+            Input { source, version: 0, position: 0, max_string_len: MAX_STRING_LEN, meter: None };
         let header: [u8; 9] = match input.array() {
             Err(ReadError::Truncated { .. }) => return Err(ReadError::NotRdb),
             read => read?,
@@ -131,19 +130,19 @@ impl<'r> Reader<'r> {
         self.has_checksum
     }
 
-    /// Calls `see` with each item of the key that [`Reader::next_entry`] has just returned. Old
+    /// Calls `visit` with each item of the key that [`Reader::next_entry`] has just returned. Old
     /// files may have collections without items.
     ///
     /// # Errors
     ///
-    /// A [`ReadError`], or the first error of `see`. The file cannot be read further.
+    /// A [`ReadError`], or the first error of `visit`. The file cannot be read further.
     pub fn items<E: From<ReadError>>(
         &mut self,
-        mut see: impl FnMut(Item<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(Item<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut failed = None;
         let read = self.read_items(&mut |item| {
-            see(item).map_err(|error| {
+            visit(item).map_err(|error| {
                 failed = Some(error);
                 None
             })
@@ -152,10 +151,13 @@ impl<'r> Reader<'r> {
     }
 
     /// Does [`Reader::items`] without a type parameter, so that the decoder is compiled only in
-    /// this crate. The error `None` is that of `see`.
+    /// this crate. The error `None` is that of `visit`.
     #[inline(never)]
-    fn read_items(&mut self, see: See<'_, Option<ReadError>>) -> Result<(), Option<ReadError>> {
-        self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, see))
+    fn read_items(
+        &mut self,
+        visit: ItemVisitor<'_, Option<ReadError>>,
+    ) -> Result<(), Option<ReadError>> {
+        self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, visit))
     }
 
     /// Returns the next entry, or `None` once the checksum was found right. Items that were not
@@ -252,7 +254,7 @@ impl<'r> Reader<'r> {
 
     fn end(&mut self) -> Result<(), ReadError> {
         if self.input.version >= version::CHECKSUM {
-            let computed = self.input.source.settle();
+            let computed = self.input.source.consume_read_bytes();
             let stored = u64::from_le_bytes(self.input.array()?);
             // A server with `rdbchecksum no` writes 0.
             self.has_checksum = stored != 0;
@@ -260,12 +262,88 @@ impl<'r> Reader<'r> {
                 return Err(ReadError::Checksum);
             }
         }
-        self.input.source.settle();
+        self.input.source.consume_read_bytes();
         self.has_ended = true;
         Ok(())
     }
 
     fn unsupported(&self, key: Option<Vec<u8>>, what: String) -> Entry {
         Entry::Unsupported(Unsupported { database: self.database, key, what })
+    }
+}
+
+// MERGED: The bytes of a file, with their checksum.
+//
+// The decoder reads a few bytes at a time. Updating the checksum for each read would take longer
+// than the decoding. So [`FileSource`] takes the input in chunks, and adds a chunk to the checksum
+// once the decoder has read all of it.
+//
+// The input is a trait object, so that the decoder is compiled in this crate and with its
+// optimisations, and not in each crate that opens a file.
+//
+// Invariant: only bytes that the decoder has read are consumed from the input. The bytes behind a
+// file stay there, such as the writes that a primary sends after its snapshot.
+
+/// Largest number of bytes that are copied from the input at once.
+const MAX_CHUNK_BYTES: usize = 16 << 10;
+
+/// An input that keeps the checksum of the bytes that were read.
+pub(super) struct FileSource<'r> {
+    input: Box<dyn BufRead + 'r>,
+    /// A copy of the next bytes of `input`. They are neither consumed nor in `checksum` yet.
+    chunk: Vec<u8>,
+    /// Number of the bytes in `chunk` that were read.
+    read: usize,
+    checksum: RunningChecksum,
+}
+
+impl<'r> FileSource<'r> {
+    pub(super) fn new(input: Box<dyn BufRead + 'r>) -> FileSource<'r> {
+        FileSource { input, chunk: Vec::new(), read: 0, checksum: CHECKSUM.digest() }
+    }
+
+    /// Consumes the bytes that were read from the input, and returns the checksum of all so far.
+    pub(super) fn consume_read_bytes(&mut self) -> u64 {
+        self.checksum.update(&self.chunk[..self.read]);
+        self.input.consume(self.read);
+        self.chunk.clear();
+        self.read = 0;
+        self.checksum.clone().finalize()
+    }
+
+    #[inline(never)]
+    fn read_across_chunks(&mut self, mut bytes: &mut [u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            match self.read(bytes) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(count) => bytes = &mut bytes[count..],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Read for FileSource<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        if self.read == self.chunk.len() {
+            self.consume_read_bytes();
+            let more = self.input.fill_buf()?;
+            self.chunk.extend_from_slice(&more[..more.len().min(MAX_CHUNK_BYTES)]);
+        }
+        let count = (&self.chunk[self.read..]).read(bytes)?;
+        self.read += count;
+        Ok(count)
+    }
+
+    #[inline(always)]
+    fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+        let Some(next) = self.chunk.get(self.read..self.read + bytes.len()) else {
+            return self.read_across_chunks(bytes);
+        };
+        bytes.copy_from_slice(next);
+        self.read += bytes.len();
+        Ok(())
     }
 }
