@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|input: &[u8]| tombolo_server::resp::fuzzing::stranger(input));
+fuzz_target!(|input: &[u8]| tombolo_server::resp::fuzzing::unauthenticated(input));

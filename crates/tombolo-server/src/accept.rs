@@ -9,20 +9,20 @@ use tokio::time::Instant;
 use tombolo_platform::current;
 
 /// Pause after a failure, because the next attempt would fail at once.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Time after which a lasting failure is logged again.
-const LOG_AGAIN: Duration = Duration::from_secs(30);
+const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The connections that wait at a port. After a pause of the process there may be thousands, and
 /// the last is as old as the first.
 #[derive(Default)]
-pub(crate) struct Backlog {
+pub(crate) struct AcceptBacklog {
     /// The steady time since which the backlog has not been empty.
-    found: Option<Duration>,
+    nonempty_since: Option<Duration>,
 }
 
-impl Backlog {
+impl AcceptBacklog {
     /// Waits for `accept`. Also returns the steady time at which the backlog was found.
     pub(crate) async fn take<T>(&mut self, accept: impl Future<Output = T>) -> (T, Duration) {
         let mut accept = pin!(accept);
@@ -30,9 +30,11 @@ impl Backlog {
             let polled = accept.as_mut().poll(context);
             // A task that has used up its turn is also told to wait.
             if polled.is_pending() && has_budget_remaining() {
-                self.found = None;
+                self.nonempty_since = None;
             }
-            polled.map(|accepted| (accepted, *self.found.get_or_insert_with(|| current().steady())))
+            polled.map(|accepted| {
+                (accepted, *self.nonempty_since.get_or_insert_with(|| current().steady()))
+            })
         })
         .await
     }
@@ -40,16 +42,16 @@ impl Backlog {
 
 /// Accept failures of one listener. The usual cause is a lack of file descriptors, which ends when
 /// other connections close.
-pub(crate) struct Failures {
+pub(crate) struct AcceptFailures {
     /// Protocol of the listener, for the log.
     protocol: &'static str,
     /// Time at which a failure was last logged.
     logged: Option<Instant>,
 }
 
-impl Failures {
-    pub(crate) fn new(protocol: &'static str) -> Failures {
-        Failures { protocol, logged: None }
+impl AcceptFailures {
+    pub(crate) fn new(protocol: &'static str) -> AcceptFailures {
+        AcceptFailures { protocol, logged: None }
     }
 
     /// Logs the failure, unless another one was logged lately. Then waits until a new attempt makes
@@ -62,11 +64,12 @@ impl Failures {
                 self.protocol
             );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 
     fn is_worth_a_line(&mut self, now: Instant) -> bool {
-        let is_due = self.logged.is_none_or(|logged| now.duration_since(logged) >= LOG_AGAIN);
+        let is_due =
+            self.logged.is_none_or(|logged| now.duration_since(logged) >= ACCEPT_LOG_INTERVAL);
         if is_due {
             self.logged = Some(now);
         }
@@ -80,12 +83,12 @@ mod tests {
 
     #[test]
     fn a_lasting_failure_is_logged_now_and_then() {
-        let mut failures = Failures::new("HTTP");
+        let mut failures = AcceptFailures::new("HTTP");
         let start = Instant::now();
         let mut logged = |after| failures.is_worth_a_line(start + after);
         assert!(logged(Duration::ZERO));
-        assert!(!logged(PAUSE) && !logged(LOG_AGAIN - PAUSE));
-        assert!(logged(LOG_AGAIN));
-        assert!(!logged(LOG_AGAIN + PAUSE));
+        assert!(!logged(ACCEPT_RETRY_DELAY) && !logged(ACCEPT_LOG_INTERVAL - ACCEPT_RETRY_DELAY));
+        assert!(logged(ACCEPT_LOG_INTERVAL));
+        assert!(!logged(ACCEPT_LOG_INTERVAL + ACCEPT_RETRY_DELAY));
     }
 }

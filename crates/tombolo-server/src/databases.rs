@@ -17,7 +17,7 @@ use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
-use crate::declare::{PATIENCE, declare};
+use crate::declare::{ADMIN_TIMEOUT, declare};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
@@ -27,22 +27,22 @@ pub(crate) const SETTINGS: &str = "tombolo:settings";
 pub(crate) const USERS: &str = "tombolo:users";
 
 /// Interval at which a node that does not know the table of a database checks again.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const TABLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the default table name for a database number. An assigned number overrides this name.
-pub(crate) fn usual_name(database: u8) -> String {
+pub(crate) fn default_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
 }
 
 /// Returns the database number whose default table has this name.
-pub(crate) fn usual_number(name: &str) -> Option<u8> {
-    (0..DATABASES).find(|number| usual_name(*number) == name)
+pub(crate) fn default_number(name: &str) -> Option<u8> {
+    (0..DATABASES).find(|number| default_name(*number) == name)
 }
 
 /// Returns true if `table` is the default table of `number`, and has had no write. The number can
 /// then still be given to another table. Database 0 is never given away.
 pub(crate) fn is_placeholder(table: &RawTable, number: u8) -> bool {
-    number > 0 && !table.was_written() && table.name() == usual_name(number)
+    number > 0 && !table.was_written() && table.name() == default_name(number)
 }
 
 /// Returns true if this node knows all assigned database numbers. Before it has joined its
@@ -55,10 +55,10 @@ pub(crate) fn knows_numbers(node: &Node) -> bool {
 pub(crate) async fn wait_for_numbers(node: &Node) -> bool {
     let known = async {
         while !knows_numbers(node) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(TABLE_POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(PATIENCE, known).await.is_ok()
+    tokio::time::timeout(ADMIN_TIMEOUT, known).await.is_ok()
 }
 
 /// Opens a numbered database, or creates it. An existing table keeps its declaration.
@@ -67,12 +67,12 @@ pub(crate) async fn open(
     name: &str,
     consistency: Consistency,
     evict: Evict,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<RawTable, CreateError> {
     // A strict table never evicts.
     let evict = if consistency == Consistency::Strict { Evict::default() } else { evict };
-    let declaration = TableConfig { evict, ..TableConfig::database(consistency) };
-    match declare(node, name, declaration, patience).await {
+    let config = TableConfig { evict, ..TableConfig::database(consistency) };
+    match declare(node, name, config, timeout).await {
         // The database already exists with another declaration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))
@@ -99,7 +99,7 @@ pub(crate) async fn release_numbers(node: &Node, name: &str) {
             );
         }
         // The drop outlasts a crash, and so must this. The status tells of a disk that fails.
-        let _ = tokio::time::timeout(PATIENCE, node.admin().save(NUMBERS)).await;
+        let _ = tokio::time::timeout(ADMIN_TIMEOUT, node.admin().save(NUMBERS)).await;
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn status(node: &Node) -> Status {
 /// Returns the table name for a database number.
 pub(crate) fn table_name(node: &Node, database: u8) -> String {
     let given = node.admin().strict_table_of(database).or_else(|| recorded(node, database));
-    given.unwrap_or_else(|| usual_name(database))
+    given.unwrap_or_else(|| default_name(database))
 }
 
 /// Returns the name that the table of numbers has for a database.
@@ -141,7 +141,7 @@ pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
 /// `rooms`. The keys cannot move by themselves, because `rooms` may be of another kind.
 pub(crate) fn hidden_databases(node: &Node) -> impl Iterator<Item = Risk> {
     (1..DATABASES).filter_map(|number| {
-        let default = usual_name(number);
+        let default = default_name(number);
         let owner = table_name(node, number);
         node.raw_table(&default).filter(|table| owner != default && !table.is_empty())?;
         Some(Risk {
@@ -160,7 +160,7 @@ pub(crate) fn hidden_databases(node: &Node) -> impl Iterator<Item = Risk> {
 
 /// A table that a client has selected.
 #[derive(Clone)]
-pub(crate) struct Selected {
+pub(crate) struct SelectedTable {
     pub(crate) table: RawTable,
     /// Number by which the table was selected. `None` if it was selected by its name.
     pub(crate) number: Option<u8>,

@@ -20,16 +20,16 @@ pub const FRAGMENTS_REMOVED: &str =
 
 /// Longest wait for a new table whose content has to come from peers first, and for an
 /// operator's write that goes through the leader.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval at which a strict table is looked for while it is being created.
-const ASKING: Duration = Duration::from_millis(10);
+const STRICT_CREATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A valid request for a table: from `TOMBOLO CREATE`, from HTTP, or from the configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableSpec {
     name: String,
-    declaration: TableConfig,
+    config: TableConfig,
     number: Option<u8>,
 }
 
@@ -39,10 +39,10 @@ impl TableSpec {
     /// # Errors
     ///
     /// A text for the user, if the name, the declaration or the number is invalid.
-    pub fn new(name: &str, declaration: TableConfig, number: Option<u8>) -> Result<Self, String> {
+    pub fn new(name: &str, config: TableConfig, number: Option<u8>) -> Result<Self, String> {
         check_name(name)?;
-        declaration.check().map_err(|error| error.to_string())?;
-        declaration.ttl_millis().map(check_ttl).transpose()?;
+        config.check().map_err(|error| error.to_string())?;
+        config.ttl_millis().map(check_ttl).transpose()?;
         if number.is_some_and(|number| !(1..DATABASES).contains(&number)) {
             return Err(format!(
                 "the index (database number) must be a number from 1 to {}",
@@ -55,7 +55,7 @@ impl TableSpec {
                     .to_owned(),
             );
         }
-        Ok(TableSpec { name: name.to_owned(), declaration, number })
+        Ok(TableSpec { name: name.to_owned(), config, number })
     }
 
     /// Returns the name of the table.
@@ -64,8 +64,8 @@ impl TableSpec {
     }
 
     /// Returns the settings of the table.
-    pub fn declaration(&self) -> &TableConfig {
-        &self.declaration
+    pub fn config(&self) -> &TableConfig {
+        &self.config
     }
 
     /// Returns the database number that the table gets, if any.
@@ -80,7 +80,7 @@ pub(crate) const INDEX_NOT_ALTERED: &str = "the database number cannot be altere
 
 /// A field of a declaration that clients give as a word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Field {
+pub(crate) enum ConfigField {
     Kind,
     Policy,
     OwnerDown,
@@ -93,7 +93,7 @@ pub(crate) enum Field {
 /// The fields of a declaration that a client gave. A field that was not given keeps its default in
 /// a new table, and its value in an existing one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct DeclarationChanges {
+pub(crate) struct ConfigChanges {
     kind: Option<Kind>,
     pub(crate) policy: Option<Policy>,
     owner_down: Option<OwnerDown>,
@@ -107,34 +107,34 @@ pub(crate) struct DeclarationChanges {
     pub(crate) max_memory: Option<u64>,
 }
 
-impl DeclarationChanges {
+impl ConfigChanges {
     /// Parses `word` as the value of `field`, in upper or lower case. Only the field paths and
     /// function names in a policy's brackets are case-sensitive.
-    pub(crate) fn set(&mut self, field: Field, word: &str) -> Result<(), UnknownWord> {
+    pub(crate) fn set(&mut self, field: ConfigField, word: &str) -> Result<(), UnknownWord> {
         match field {
-            Field::Kind => self.kind = Some(in_any_case(word)?),
-            Field::Policy => self.policy = Some(policy(word)?),
-            Field::OwnerDown => self.owner_down = Some(in_any_case(word)?),
-            Field::Merge => self.merge = Some(in_any_case(word)?),
-            Field::Consistency => self.consistency = Some(in_any_case(word)?),
-            Field::Evict => self.evict = Some(in_any_case(word)?),
-            Field::Encoding => self.encoding = Some(in_any_case(word)?),
+            ConfigField::Kind => self.kind = Some(in_any_case(word)?),
+            ConfigField::Policy => self.policy = Some(policy(word)?),
+            ConfigField::OwnerDown => self.owner_down = Some(in_any_case(word)?),
+            ConfigField::Merge => self.merge = Some(in_any_case(word)?),
+            ConfigField::Consistency => self.consistency = Some(in_any_case(word)?),
+            ConfigField::Evict => self.evict = Some(in_any_case(word)?),
+            ConfigField::Encoding => self.encoding = Some(in_any_case(word)?),
         }
         Ok(())
     }
 
     /// The declaration of a new table. By default it takes the commands of a numbered database.
-    pub(crate) fn declaration(self) -> TableConfig {
+    pub(crate) fn into_config(self) -> TableConfig {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
-        TableConfig { ttl, max_memory, ..self.over(TableConfig::default()) }
+        TableConfig { ttl, max_memory, ..self.apply_to(TableConfig::default()) }
     }
 
     /// Applies the changes to an existing declaration. The kind is applied too, although
     /// no table can change it: the node then refuses the alteration, and says why.
-    pub(crate) fn over(self, old: TableConfig) -> TableConfig {
+    pub(crate) fn apply_to(self, old: TableConfig) -> TableConfig {
         TableConfig {
             kind: self.kind.unwrap_or(old.kind),
             policy: self.policy.unwrap_or(old.policy),
@@ -201,12 +201,12 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
 
 /// Returns the declaration of the server's own tables. The policy is `last_writer_wins`, so that a
 /// deleted user stays deleted although another node has changed it earlier in a partition.
-pub(crate) fn own_declaration() -> TableConfig {
+pub(crate) fn internal_table_config() -> TableConfig {
     TableConfig::last_writer_wins()
 }
 
 /// Refuses a new table while the memory is full: even an empty table takes about 40 KB.
-pub(crate) fn check_room(node: &Node, name: &str) -> Result<(), tombolo::WriteError> {
+pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo::WriteError> {
     let is_full = node.memory().percent().is_some_and(|percent| percent >= 100);
     let is_refused = is_full && node.raw_table(name).is_none();
     if is_refused { Err(tombolo::WriteError::MemoryFull) } else { Ok(()) }
@@ -217,14 +217,16 @@ pub(crate) fn check_room(node: &Node, name: &str) -> Result<(), tombolo::WriteEr
 pub(crate) async fn declare(
     node: &Node,
     name: &str,
-    declaration: TableConfig,
-    patience: Duration,
+    config: TableConfig,
+    timeout: Duration,
 ) -> Result<RawTable, CreateError> {
-    let mut opening = pin!(node.raw_table_with(name, declaration));
+    let mut opening = pin!(node.raw_table_with(name, config));
     loop {
-        match tokio::time::timeout(patience, &mut opening).await {
+        match tokio::time::timeout(timeout, &mut opening).await {
             // A strict table, or one with the name of such, waits for the log.
-            Err(_) if node.raw_table(name).is_none() => tokio::time::sleep(ASKING).await,
+            Err(_) if node.raw_table(name).is_none() => {
+                tokio::time::sleep(STRICT_CREATE_POLL_INTERVAL).await
+            }
             // Only the wait for the table's content has ended.
             Err(_) => return node.raw_table(name).ok_or(CreateError::Stopped),
             Ok(Err(error @ CreateError::CannotJoin(_))) => {
@@ -237,54 +239,54 @@ pub(crate) async fn declare(
 
 #[cfg(test)]
 mod tests {
-    use super::{DeclarationChanges, Field, check_name, check_ttl};
+    use super::{ConfigChanges, ConfigField, check_name, check_ttl};
 
-    fn changes(fields: &[(Field, &str)]) -> DeclarationChanges {
-        let mut changes = DeclarationChanges::default();
+    fn changes(fields: &[(ConfigField, &str)]) -> ConfigChanges {
+        let mut changes = ConfigChanges::default();
         fields.iter().for_each(|(field, word)| changes.set(*field, word).unwrap());
         changes
     }
 
     #[test]
     fn fields_that_are_not_given_stay() {
-        let new = changes(&[(Field::Kind, "BAG"), (Field::Policy, "LAST_VERSION(/Version)")]);
-        let new = DeclarationChanges { ttl: Some(5), ..new }.declaration();
+        let new =
+            changes(&[(ConfigField::Kind, "BAG"), (ConfigField::Policy, "LAST_VERSION(/Version)")]);
+        let new = ConfigChanges { ttl: Some(5), ..new }.into_config();
         assert_eq!(
             new.to_string(),
             "kind=bag policy=last_version(/Version) owner_down=keep ttl=5ms"
         );
-        let altered =
-            changes(&[(Field::Merge, "Hold"), (Field::OwnerDown, "hide")]).over(new.clone());
+        let altered = changes(&[(ConfigField::Merge, "Hold"), (ConfigField::OwnerDown, "hide")])
+            .apply_to(new.clone());
         let text = "kind=bag policy=last_version(/Version) owner_down=hide merge=manual ttl=5ms";
         assert_eq!(altered.to_string(), text);
         assert_eq!(
-            DeclarationChanges { ttl: Some(0), ..DeclarationChanges::default() }.over(altered).ttl,
+            ConfigChanges { ttl: Some(0), ..ConfigChanges::default() }.apply_to(altered).ttl,
             None
         );
 
-        assert_eq!(DeclarationChanges::default().over(new.clone()), new);
-        assert!(DeclarationChanges::default().declaration().takes_collections());
+        assert_eq!(ConfigChanges::default().apply_to(new.clone()), new);
+        assert!(ConfigChanges::default().into_config().takes_collections());
     }
 
     #[test]
     fn a_new_table_whose_records_end_at_once_is_refused() {
-        let declaration =
-            DeclarationChanges { ttl: Some(0), ..DeclarationChanges::default() }.declaration();
-        assert!(declaration.check().unwrap_err().to_string().contains("ttl of 0"));
+        let config = ConfigChanges { ttl: Some(0), ..ConfigChanges::default() }.into_config();
+        assert!(config.check().unwrap_err().to_string().contains("ttl of 0"));
     }
 
     #[test]
     fn an_unknown_word_is_refused_with_the_list_of_known_ones() {
         let cases = [
-            (Field::Kind, "list", "set, ordered_set or bag"),
-            (Field::Policy, "lww", "larger_side_wins"),
-            (Field::OwnerDown, "no", "keep or hide"),
-            (Field::Merge, "Never", "auto or manual"),
-            (Field::Consistency, "quorum", "eventual, ordered, zonal or strict"),
-            (Field::Evict, "lru", "allkeys-lru"),
+            (ConfigField::Kind, "list", "set, ordered_set or bag"),
+            (ConfigField::Policy, "lww", "larger_side_wins"),
+            (ConfigField::OwnerDown, "no", "keep or hide"),
+            (ConfigField::Merge, "Never", "auto or manual"),
+            (ConfigField::Consistency, "quorum", "eventual, ordered, zonal or strict"),
+            (ConfigField::Evict, "lru", "allkeys-lru"),
         ];
         for (field, word, known) in cases {
-            let error = DeclarationChanges::default().set(field, word).unwrap_err().to_string();
+            let error = ConfigChanges::default().set(field, word).unwrap_err().to_string();
             assert!(error.contains(word) && error.contains(known), "{error}");
         }
     }

@@ -16,8 +16,8 @@ use tombolo::raw::{GrantedLease, LeaseId, RawTable};
 use tombolo::{Ack, Node, OwnerDown, Receipt, WriteError};
 use tombolo_redis::protocol::quoted;
 
-use crate::declare::PATIENCE;
-use crate::operate::{self, LISTED, MOST_LISTED, OperationError};
+use crate::declare::ADMIN_TIMEOUT;
+use crate::operate::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 
 /// Number of leases or users that are read under one hold of a table's lock.
 const READS_PER_LOCK: usize = 1_024;
@@ -74,12 +74,12 @@ pub(crate) struct ListOptions<'a> {
 }
 
 /// Looks up a table that can have leases.
-pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError> {
-    let table = operate::filled_table(node, name)?;
+pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
+    let table = operate::synced_table(node, name)?;
     if takes_leases(&table) {
         return Ok(table);
     }
-    Err(OperationError::Conflict(format!(
+    Err(AdminFailure::Conflict(format!(
         "the table {name} does not support leases; only a table with owner_down=hide can have them"
     )))
 }
@@ -89,10 +89,10 @@ fn takes_leases(table: &RawTable) -> bool {
 }
 
 /// Parses the id of a lease.
-pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, OperationError> {
+pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, AdminFailure> {
     LeaseId::parse(text).ok_or_else(|| {
         let text = quoted(text, 64);
-        OperationError::Bad(format!(
+        AdminFailure::Bad(format!(
             "'{text}' is not a lease id; a lease id has ten hexadecimal digits"
         ))
     })
@@ -103,11 +103,11 @@ pub(crate) async fn list(
     table: &RawTable,
     options: ListOptions<'_>,
     user_names: &BTreeMap<u64, String>,
-) -> Result<LeasesView, OperationError> {
-    let mut unexamined = options.limit.unwrap_or(LISTED);
-    if !(1..=MOST_LISTED).contains(&unexamined) {
-        return Err(OperationError::Bad(format!(
-            "the limit must be a number from 1 to {MOST_LISTED}"
+) -> Result<LeasesView, AdminFailure> {
+    let mut unexamined = options.limit.unwrap_or(DEFAULT_LIST_LIMIT);
+    if !(1..=MAX_LIST_LIMIT).contains(&unexamined) {
+        return Err(AdminFailure::Bad(format!(
+            "the limit must be a number from 1 to {MAX_LIST_LIMIT}"
         )));
     }
     let user = options.user.map(|name| find_user(user_names, name)).transpose()?;
@@ -126,11 +126,11 @@ pub(crate) async fn list(
     }
 }
 
-fn find_user(user_names: &BTreeMap<u64, String>, name: &[u8]) -> Result<u64, OperationError> {
+fn find_user(user_names: &BTreeMap<u64, String>, name: &[u8]) -> Result<u64, AdminFailure> {
     let found = user_names.iter().find(|(_, known)| known.as_bytes() == name);
     found.map(|(number, _)| *number).ok_or_else(|| {
         let name = quoted(name, 256);
-        OperationError::Missing(format!("there is no user '{name}'; ACL USERS lists the users"))
+        AdminFailure::Missing(format!("there is no user '{name}'; ACL USERS lists the users"))
     })
 }
 
@@ -142,12 +142,12 @@ pub(crate) async fn revoke(
     ids: &[LeaseId],
     ack: Ack,
     timeout: Duration,
-) -> Result<(usize, Option<Receipt>), OperationError> {
+) -> Result<(usize, Option<Receipt>), AdminFailure> {
     let mut total = 0;
     let mut receipt = None;
     for some_ids in ids.chunks(REVOCATIONS_PER_WRITE) {
         let written = table.revoke_leases(some_ids, ack, timeout).await;
-        let (acked, revoked) = written.map_err(|it| OperationError::of_request(it, timeout))?;
+        let (acked, revoked) = written.map_err(|it| AdminFailure::of_request(it, timeout))?;
         total += revoked;
         receipt = acked.receipt.or(receipt);
         tokio::task::yield_now().await;
@@ -192,7 +192,7 @@ async fn revoke_of_user(table: &RawTable, user: u64, ack: Ack) -> Result<(), Wri
     loop {
         let (leases, next) = table.leases(Some(user), after, REVOCATIONS_PER_WRITE);
         let ids: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
-        table.revoke_leases(&ids, ack, PATIENCE).await?;
+        table.revoke_leases(&ids, ack, ADMIN_TIMEOUT).await?;
         if next.is_none() {
             return Ok(());
         }

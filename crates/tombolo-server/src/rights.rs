@@ -18,13 +18,13 @@ use crate::databases;
 
 /// The rights of one user on a node.
 #[derive(Clone, Copy)]
-pub(crate) struct Rights<'a> {
+pub(crate) struct RecordPermissions<'a> {
     pub(crate) user: &'a User,
     pub(crate) node: &'a Node,
     pub(crate) commands: &'a CommandTable,
 }
 
-impl Rights<'_> {
+impl RecordPermissions<'_> {
     /// Tests a command on a table and a key. Without a table, it concerns all tables.
     pub(crate) fn permit(
         self,
@@ -78,7 +78,7 @@ impl Rights<'_> {
     }
 
     /// Removes the records that the user may not read from the previews of merges.
-    pub(crate) fn hide_in(self, tables: &mut [TableStatus]) {
+    pub(crate) fn redact_previews(self, tables: &mut [TableStatus]) {
         for status in tables.iter_mut().filter(|status| !status.pending_merges.is_empty()) {
             let table = self.node.raw_table(&status.name);
             let previews =

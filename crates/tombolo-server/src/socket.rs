@@ -13,7 +13,7 @@ use tombolo_platform::net::Stream;
 use tombolo_tls::Tls;
 
 /// Time limit of a TLS handshake.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connection of a client.
 pub(crate) enum Socket {
@@ -44,10 +44,10 @@ impl Socket {
         let first = stream.peek();
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
-            if is_local { first.await? } else { timeout(HANDSHAKE_WITHIN, first).await?? };
+            if is_local { first.await? } else { timeout(TLS_HANDSHAKE_TIMEOUT, first).await?? };
         // TLS and plain clients share one port, and only the first byte tells them apart.
         if first == Some(tombolo_tls::FIRST_BYTE) {
-            let stream = timeout(HANDSHAKE_WITHIN, tls.accept(stream)).await??;
+            let stream = timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
         }
         if is_local {

@@ -5,40 +5,42 @@ use tombolo::raw::Reservation;
 use tombolo::{Node, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
-use crate::databases::{NUMBERS, is_placeholder, recorded, table_name, usual_name, usual_number};
-use crate::declare::{PATIENCE, declare, own_declaration};
-use crate::operate::{OperationError, check_not_strict};
+use crate::databases::{
+    NUMBERS, default_name, default_number, is_placeholder, recorded, table_name,
+};
+use crate::declare::{ADMIN_TIMEOUT, declare, internal_table_config};
+use crate::operate::{AdminFailure, check_not_strict};
 
 /// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
 /// `db7` gets its number by itself.
 pub(crate) async fn create(
     node: &Node,
     name: &str,
-    declaration: &TableConfig,
+    config: &TableConfig,
     number: Option<u8>,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let admin = node.admin();
-    let usual = usual_number(name).filter(|usual| table_name(node, *usual) == name);
+    let usual = default_number(name).filter(|usual| table_name(node, *usual) == name);
     if let Some(usual) = usual.filter(|usual| number.is_some_and(|number| number != *usual)) {
         let text = format!(
             "the name {name} is reserved for database {usual}; choose another name, or omit INDEX"
         );
-        return Err(OperationError::Bad(text));
+        return Err(AdminFailure::Bad(text));
     }
     let Some(number) = number.or(usual) else {
-        return Ok(admin.create_strict(name, declaration, None).await?);
+        return Ok(admin.create_strict(name, config, None).await?);
     };
     let has_it = admin.strict_table_of(number).as_deref() == Some(name);
-    if let Some(table) =
-        node.raw_table(name).filter(|it| has_it && it.declaration() == *declaration)
-    {
-        match table.barrier(PATIENCE).await {
+    if let Some(table) = node.raw_table(name).filter(|it| has_it && it.declaration() == *config) {
+        match table.barrier(ADMIN_TIMEOUT).await {
             Err(WriteError::TableDropped) => {}
-            passed => return passed.map_err(|error| OperationError::of_request(error, PATIENCE)),
+            passed => {
+                return passed.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT));
+            }
         }
     }
     let reserved = reserve_unless_kept(node, number, name).await?;
-    Ok(admin.create_strict(name, declaration, Some((number, reserved))).await?)
+    Ok(admin.create_strict(name, config, Some((number, reserved))).await?)
 }
 
 /// Makes sure that no node gives a number to another table than `name`.
@@ -46,7 +48,7 @@ pub(crate) async fn reserve(
     node: &Node,
     number: u8,
     name: &str,
-) -> Result<Reservation, OperationError> {
+) -> Result<Reservation, AdminFailure> {
     check_free(node, number, name)?;
     let reservation = node.admin().reserve(number).await?;
     // Only now has this node heard of all that the others have done with the number.
@@ -57,7 +59,7 @@ async fn reserve_unless_kept(
     node: &Node,
     number: u8,
     name: &str,
-) -> Result<Option<Reservation>, OperationError> {
+) -> Result<Option<Reservation>, AdminFailure> {
     if node.admin().is_kept_strict(number) {
         return check_free(node, number, name).map(|()| None);
     }
@@ -69,7 +71,7 @@ pub(crate) async fn log_number(
     node: &Node,
     table: &RawTable,
     number: u8,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let reserved = reserve_unless_kept(node, number, table.name()).await?;
     Ok(node.admin().give_number(table, (number, reserved)).await?)
 }
@@ -78,42 +80,42 @@ pub(crate) async fn log_number(
 pub(crate) fn check_name(
     node: &Node,
     name: &str,
-    declaration: &TableConfig,
+    config: &TableConfig,
     is_fixed: impl Fn(u8) -> bool,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let is_new = |number: &u8| node.raw_table(&table_name(node, *number)).is_none();
-    let number = usual_number(name).filter(|_| !declaration.is_strict());
+    let number = default_number(name).filter(|_| !config.is_strict());
     let Some(number) = number.filter(is_new) else { return Ok(()) };
     if is_fixed(number) {
         let text = format!(
             "this name belongs to database {number}, which the settings reserve for a strict \
              table; choose another name"
         );
-        return Err(OperationError::Conflict(text));
+        return Err(AdminFailure::Conflict(text));
     }
     check_not_strict(node, number)
 }
 
 /// Refuses a number whose clients use another table than `name`. A number that they have only
 /// selected is still free.
-pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), OperationError> {
+pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), AdminFailure> {
     let owner = table_name(node, number);
     if owner == name {
         return Ok(());
     }
     match node.raw_table(&owner) {
-        None if owner == usual_name(number) => return Ok(()),
+        None if owner == default_name(number) => return Ok(()),
         Some(table) if is_placeholder(&table, number) => {
             // Before its initial sync, this node cannot tell whether the table was written.
             let loading = || format!("this node is still loading {owner}; try again");
             return table
                 .is_writable()
                 .then_some(())
-                .ok_or_else(|| OperationError::not_yet(loading()));
+                .ok_or_else(|| AdminFailure::retry_later(loading()));
         }
         _ => {}
     }
-    Err(OperationError::Conflict(format!(
+    Err(AdminFailure::Conflict(format!(
         "database {number} is the table {owner}: choose another number, or run `tombolo \
          drop {owner}` if nobody needs its keys"
     )))
@@ -151,18 +153,21 @@ pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
 }
 
 /// Copies the numbers of the strict tables to the table of numbers, so that a backup has them.
-pub(crate) async fn record_numbers(node: &Node) -> Result<(), OperationError> {
-    node.look_up(None).await.map_err(OperationError::not_yet)?;
+pub(crate) async fn record_numbers(node: &Node) -> Result<(), AdminFailure> {
+    node.look_up(None).await.map_err(AdminFailure::retry_later)?;
     for number in 0..DATABASES {
         // A node that is cut off may show a number that has been given again since.
         if let Some(table) = node.admin().strict_table_of(number).and_then(|it| node.raw_table(&it))
         {
-            table.barrier(PATIENCE).await.map_err(|it| OperationError::of_request(it, PATIENCE))?;
+            table
+                .barrier(ADMIN_TIMEOUT)
+                .await
+                .map_err(|it| AdminFailure::of_request(it, ADMIN_TIMEOUT))?;
         }
         let logged = node.admin().strict_table_of(number);
-        let present = recorded(node, number).unwrap_or_else(|| usual_name(number));
+        let present = recorded(node, number).unwrap_or_else(|| default_name(number));
         let Some(name) = logged.filter(|name| *name != present) else { continue };
-        let numbers = declare(node, NUMBERS, own_declaration(), PATIENCE).await?;
+        let numbers = declare(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
         numbers.accept_writes_when_full();
         numbers.insert(number.to_string().as_bytes(), name.as_bytes(), None)?;
     }

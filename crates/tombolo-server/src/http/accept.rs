@@ -16,16 +16,16 @@ use tombolo::Node;
 use tombolo_platform::net::{Listener, Stream};
 use tracing::debug;
 
-use super::access::Peer;
-use super::budget::{self, BUFFER, Budget};
-use super::idle::{self, Connection, Idle};
-use crate::accept::Failures;
+use super::access::ClientAddress;
+use super::budget::{self, BUFFER, ConnectionBudget};
+use super::idle::{self, Connection, IdleConnections};
+use crate::accept::AcceptFailures;
 use crate::socket::Socket;
 use tombolo_platform::task;
 use tombolo_tls::Tls;
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
-const SPARE: usize = 16;
+const SPARE_CONNECTIONS: usize = 16;
 
 /// Answer to a client on another machine that does not use TLS. It is JSON like every refusal, so
 /// that `tombolo` shows its text.
@@ -35,20 +35,21 @@ const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 95\r\n\
 
 /// Time limits of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Terms {
-    /// Time limit for the head of a request. The body has its own limit in `BODY_WITHIN`.
-    head_within: Duration,
+pub(super) struct ConnectionLimits {
+    /// Time limit for the head of a request. The body has its own limit in `HTTP_BODY_TIMEOUT`.
+    head_timeout: Duration,
     /// Lifetime of the connection, so that idle clients cannot occupy all slots for ever.
-    pub(super) life: Duration,
+    pub(super) max_age: Duration,
 }
 
-const USUAL: Terms = Terms { head_within: Duration::from_secs(10), life: Duration::from_secs(300) };
+const REGULAR_LIMITS: ConnectionLimits =
+    ConnectionLimits { head_timeout: Duration::from_secs(10), max_age: Duration::from_secs(300) };
 /// Time limits of the spare connections: just long enough for a health probe.
-pub(super) const BRIEF: Terms =
-    Terms { head_within: Duration::from_millis(200), life: Duration::from_secs(2) };
+pub(super) const SPARE_LIMITS: ConnectionLimits =
+    ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };
 
 /// Time limit for the response in progress when the connection is closed by this side.
-const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const HTTP_LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves `router` on every connection until `shutdown`.
 ///
@@ -58,19 +59,19 @@ pub(super) async fn serve(
     node: Node,
     router: Router,
     tls: Option<Tls>,
-    most: usize,
+    max_connections: usize,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
-    let room = Arc::new(Semaphore::new(most));
-    let spare = Arc::new(Semaphore::new(SPARE));
-    let idle = Idle::default();
-    let mut failures = Failures::new("HTTP");
+    let regular = Arc::new(Semaphore::new(max_connections));
+    let spare = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
+    let idle = IdleConnections::default();
+    let mut failures = AcceptFailures::new("HTTP");
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            accepted = next(&listener, &room, &spare, &idle) => accepted,
+            accepted = accept_with_slot(&listener, &regular, &spare, &idle) => accepted,
         };
-        let (stream, peer, terms, permit) = match accepted {
+        let (stream, peer, limits, permit) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 failures.pause(&error).await;
@@ -80,15 +81,15 @@ pub(super) async fn serve(
         let end = CancellationToken::new();
         let connection = Connection::new(&idle, &end);
         let ends = end.clone();
-        let budget = Budget::new(node.account(move || ends.cancel()));
+        let budget = ConnectionBudget::new(node.account(move || ends.cancel()));
         let router = router
             .clone()
-            .layer(middleware::from_fn_with_state(budget, budget::count))
+            .layer(middleware::from_fn_with_state(budget, budget::charge_response))
             // The access rules need the client's address, which the request itself does not carry.
-            .layer(Extension(Peer(peer)))
+            .layer(Extension(ClientAddress(peer)))
             // After a pause of the process, a request runs only if its client is still there.
             .layer(Extension(stream.clone()))
-            .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::keep));
+            .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::track_activity));
         let tls = tls.clone();
         let shutdown = shutdown.clone();
         // The task owns the permit, so the slot is freed when the connection ends.
@@ -97,10 +98,10 @@ pub(super) async fn serve(
                 let opened = Socket::open(stream, tls.as_ref(), NEEDS_TLS);
                 // hyper's time limit starts only after the TLS handshake, so the handshake needs
                 // its own.
-                match timeout(terms.head_within, opened).await {
+                match timeout(limits.head_timeout, opened).await {
                     Ok(Ok(socket)) => {
-                        let over = connection.outlive(terms.life);
-                        converse(socket, terms, over, router, shutdown).await;
+                        let over = connection.wait_until_expired(limits.max_age);
+                        serve_connection(socket, limits, over, router, shutdown).await;
                     }
                     Ok(Err(error)) => debug!("refused an HTTP connection: {error}"),
                     Err(_) => {
@@ -116,14 +117,14 @@ pub(super) async fn serve(
 
 /// Accepts a connection and finds a slot for it. Further connections wait in the kernel's backlog
 /// meanwhile, so that clients cannot use up the file descriptors.
-async fn next(
+async fn accept_with_slot(
     listener: &Listener,
-    room: &Arc<Semaphore>,
+    regular: &Arc<Semaphore>,
     spare: &Arc<Semaphore>,
-    idle: &Idle,
-) -> io::Result<(Stream, SocketAddr, Terms, OwnedSemaphorePermit)> {
+    idle: &IdleConnections,
+) -> io::Result<(Stream, SocketAddr, ConnectionLimits, OwnedSemaphorePermit)> {
     let (stream, peer) = listener.accept().await?;
-    if room.available_permits() == 0 {
+    if regular.available_permits() == 0 {
         // Connections that were just accepted may have a request to read, and must not look idle.
         tokio::task::yield_now().await;
         if idle.end_longest() {
@@ -132,18 +133,18 @@ async fn next(
         }
     }
     // With `biased`, a spare slot is taken only while all regular slots are occupied.
-    let (terms, permit) = tokio::select! {
+    let (limits, permit) = tokio::select! {
         biased;
-        permit = Arc::clone(room).acquire_owned() => (USUAL, permit),
-        permit = Arc::clone(spare).acquire_owned() => (BRIEF, permit),
+        permit = Arc::clone(regular).acquire_owned() => (REGULAR_LIMITS, permit),
+        permit = Arc::clone(spare).acquire_owned() => (SPARE_LIMITS, permit),
     };
-    Ok((stream, peer, terms, permit.map_err(io::Error::other)?))
+    Ok((stream, peer, limits, permit.map_err(io::Error::other)?))
 }
 
 /// Serves one connection until it ends, its life is `over`, or `shutdown`.
-pub(super) async fn converse(
+pub(super) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    terms: Terms,
+    limits: ConnectionLimits,
     over: impl Future<Output = ()>,
     router: Router,
     shutdown: CancellationToken,
@@ -152,7 +153,7 @@ pub(super) async fn converse(
     let connection = http1::Builder::new()
         // hyper has no clock of its own, and `header_read_timeout` needs one.
         .timer(TokioTimer::new())
-        .header_read_timeout(terms.head_within)
+        .header_read_timeout(limits.head_timeout)
         .max_buf_size(BUFFER)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
@@ -169,7 +170,7 @@ pub(super) async fn converse(
     connection.as_mut().graceful_shutdown();
     // Shutdown must not wait for a client that does not read its response, so the result is
     // ignored.
-    let _ = tokio::time::timeout(LAST_ANSWER_WITHIN, connection).await;
+    let _ = tokio::time::timeout(HTTP_LAST_RESPONSE_TIMEOUT, connection).await;
 }
 
 #[cfg(test)]
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
     use tokio::net::{TcpListener, TcpStream};
 
-    async fn ask(address: SocketAddr, path: &str) -> TcpStream {
+    async fn send_request(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -190,12 +191,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_lives_for_as_long_as_its_transfer_advances() {
-        let connection = Connection::new(&Idle::default(), &CancellationToken::new());
-        let life = Duration::from_millis(2);
-        let mut over = pin!(connection.outlive(life));
+        let connection = Connection::new(&IdleConnections::default(), &CancellationToken::new());
+        let max_age = Duration::from_millis(2);
+        let mut over = pin!(connection.wait_until_expired(max_age));
         for _ in 0..10 {
             connection.advance();
-            tokio::time::sleep(2 * life).await;
+            tokio::time::sleep(2 * max_age).await;
             tokio::select! {
                 biased;
                 () = &mut over => panic!("the transfer has advanced"),
@@ -206,12 +207,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_has_said_nothing_makes_room_and_one_that_is_served_stays() {
+    async fn an_idle_connection_is_evicted_and_a_busy_one_stays() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let asked = Arc::new(Notify::new());
-        let answered = Arc::new(Notify::new());
-        let both = (Arc::clone(&asked), Arc::clone(&answered));
+        let requested = Arc::new(Notify::new());
+        let released = Arc::new(Notify::new());
+        let both = (Arc::clone(&requested), Arc::clone(&released));
         let slow = get(|| async move {
             both.0.notify_one();
             both.1.notified().await;
@@ -222,19 +223,20 @@ mod tests {
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
         tokio::spawn(serve(listener.into(), node, router, None, 2, shutdown.clone()));
 
-        let mut served = ask(address, "/slow").await;
-        asked.notified().await;
-        let mut silent = Vec::new();
+        let mut served = send_request(address, "/slow").await;
+        requested.notified().await;
+        let mut idle_clients = Vec::new();
         for _ in 0..100 {
-            silent.push(TcpStream::connect(address).await.unwrap());
+            idle_clients.push(TcpStream::connect(address).await.unwrap());
         }
         let mut buffer = [0; 1024];
-        let length = ask(address, "/").await.read(&mut buffer).await.unwrap();
+        let length = send_request(address, "/").await.read(&mut buffer).await.unwrap();
         assert!(buffer[..length].ends_with(b"at once"));
         // Half of the time after which it would have been closed anyway.
-        let closed = timeout(USUAL.head_within / 2, silent[0].read(&mut buffer)).await;
+        let closed =
+            timeout(REGULAR_LIMITS.head_timeout / 2, idle_clients[0].read(&mut buffer)).await;
         assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
-        answered.notify_one();
+        released.notify_one();
         let length = served.read(&mut buffer).await.unwrap();
         assert!(buffer[..length].ends_with(b"at last"));
         shutdown.cancel();

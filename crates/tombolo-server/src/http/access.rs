@@ -21,18 +21,18 @@ use tombolo_redis::spec::WHILE_JOINING;
 
 use super::idle::Connection;
 use super::response::ApiError;
-use super::rights::{Caller, Needs};
+use super::rights::{Caller, RouteAccess};
 use super::settings::Access;
 use super::state::ApiState;
 use crate::resp::acl::DEFAULT_USER;
 
 /// Pause after a wrong password, which limits the speed of guessing.
 // A fuzzer would spend all its time in this pause.
-const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
 
 /// Address of the client, which [`accept`](super::accept) adds to every request.
 #[derive(Clone, Copy)]
-pub(super) struct Peer(pub(super) SocketAddr);
+pub(super) struct ClientAddress(pub(super) SocketAddr);
 
 impl ApiState {
     fn is_password_of_default(&self, password: &[u8]) -> bool {
@@ -41,7 +41,11 @@ impl ApiState {
     }
 
     /// Finds out which user a request comes from.
-    fn identify(&self, request: &Request, peer: IpAddr) -> Result<(String, Arc<User>), Denied> {
+    fn identify(
+        &self,
+        request: &Request,
+        peer: IpAddr,
+    ) -> Result<(String, Arc<User>), AuthFailure> {
         let headers = request.headers();
         let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
@@ -50,7 +54,7 @@ impl ApiState {
             let is_local = peer.to_canonical().is_loopback();
             let admits = |user: &Arc<User>| user.needs_no_password() || is_local && user.is_on();
             let user = Some(self.users.default_user()).filter(admits);
-            return user.map(default).ok_or(Denied::NoPassword);
+            return user.map(default).ok_or(AuthFailure::NoPassword);
         };
         // A bearer token is either the password of `default`, or has the form `user:password`.
         let is_token = name == DEFAULT_USER
@@ -67,7 +71,7 @@ impl ApiState {
         // `accepts` also refuses a disabled user, so the reply does not reveal which check failed.
         if !user.accepts(&password) {
             // Never log an unknown user name: some tools send the password in that field.
-            return Err(Denied::WrongPassword { user: name });
+            return Err(AuthFailure::WrongPassword { user: name });
         }
         if user.needs_no_password() {
             // A `nopass` user accepts every password, so the credentials prove nothing.
@@ -78,7 +82,7 @@ impl ApiState {
 }
 
 /// Waits while the node is behind after a pause. Fails if the client has left during the pause.
-async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
+async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
     let now = current().steady();
     if !node.may_have_delayed(now, now) {
         return Ok(());
@@ -93,18 +97,18 @@ async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiErr
 
 /// Refuses requests that the rules do not allow.
 pub(super) async fn check(
-    State((state, needs)): State<(Arc<ApiState>, Needs)>,
-    Extension(Peer(peer)): Extension<Peer>,
+    State((state, needs)): State<(Arc<ApiState>, RouteAccess)>,
+    Extension(ClientAddress(peer)): Extension<ClientAddress>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let is_public = matches!(needs, Needs::Nothing);
+    let is_public = matches!(needs, RouteAccess::Nothing);
     // The status must answer at once, also to say that the node is behind.
-    let reads_tables = matches!(needs, Needs::Command(spec) if !spec.has(WHILE_JOINING))
-        || matches!(needs, Needs::Everything);
+    let reads_tables = matches!(needs, RouteAccess::Command(spec) if !spec.has(WHILE_JOINING))
+        || matches!(needs, RouteAccess::Everything);
     if reads_tables || !is_public && request.method() == Method::POST {
         let stream = request.extensions().get::<Stream>().cloned();
-        if let Err(refusal) = outlast_pause(&state.node, stream).await {
+        if let Err(refusal) = wait_out_process_pause(&state.node, stream).await {
             return refusal.into_response();
         }
     }
@@ -114,7 +118,7 @@ pub(super) async fn check(
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
     // and block health probes.
     if !matches!(identified, Some(Ok(_))) {
-        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
+        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.mark_idle());
     }
     let Some(identified) = identified else { return next.run(request).await };
     match identified {
@@ -129,24 +133,26 @@ pub(super) async fn check(
                 biased;
                 response = next.run(request) => response,
                 // Dropping the handler withdraws a write that waits at the leader.
-                refusal = caller.revoked(), if matches!(needs, Needs::Command(_)) => {
+                refusal = caller.revoked(), if matches!(needs, RouteAccess::Command(_)) => {
                     refusal.into_response()
                 }
             }
         }
-        Err(Denied::WrongPassword { user }) => {
+        Err(AuthFailure::WrongPassword { user }) => {
             state.settings.access.log(peer, &user, "auth", b"AUTH");
             state.settings.access.refusals.warn_of_wrong_password(peer);
             // A wait for each wrong password makes guessing slow.
-            tokio::time::sleep(GUESS_PAUSE).await;
+            tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
             unauthorized("wrong user name or password")
         }
-        Err(Denied::NoPassword) => unauthorized(
+        Err(AuthFailure::NoPassword) => unauthorized(
             "authentication required: send a user and password as HTTP Basic credentials, or as \
              `Authorization: Bearer USER:PASSWORD`. The password of the user `default` is the \
              node's --password; a node without one serves only its own machine",
         ),
-        Err(Denied::Foreign(error)) => ApiError::new(StatusCode::FORBIDDEN, error).into_response(),
+        Err(AuthFailure::Foreign(error)) => {
+            ApiError::new(StatusCode::FORBIDDEN, error).into_response()
+        }
     }
 }
 
@@ -165,7 +171,7 @@ fn unauthorized(error: &str) -> Response {
 
 /// Reason to refuse a request.
 #[derive(Debug, PartialEq, Eq)]
-enum Denied {
+enum AuthFailure {
     WrongPassword { user: String },
     NoPassword,
     Foreign(String),
@@ -183,14 +189,19 @@ enum Claim {
 }
 
 impl Access {
-    fn decide(&self, method: &Method, headers: &HeaderMap, peer: IpAddr) -> Result<Claim, Denied> {
+    fn decide(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        peer: IpAddr,
+    ) -> Result<Claim, AuthFailure> {
         // Browsers add credentials to cross-site requests, so the origin is checked before the
         // password.
         if method == Method::POST && is_foreign(headers) {
             let error = "refused a cross-site request: a web page from another origin may not \
                          change data on this node; use the node's own dashboard, or a client such \
                          as curl";
-            return Err(Denied::Foreign(error.to_owned()));
+            return Err(AuthFailure::Foreign(error.to_owned()));
         }
         if let Some(credentials) = credentials(headers) {
             return Ok(credentials);
@@ -200,16 +211,16 @@ impl Access {
 
     /// Refuses a request without a password if it comes from another machine or names an unknown
     /// host.
-    fn admit_without_password(&self, headers: &HeaderMap, peer: IpAddr) -> Result<(), Denied> {
+    fn admit_without_password(&self, headers: &HeaderMap, peer: IpAddr) -> Result<(), AuthFailure> {
         // A socket for IPv4 and IPv6 shows 127.0.0.1 as ::ffff:127.0.0.1, which counts as loopback
         // only in its canonical form.
         if !self.open && !peer.to_canonical().is_loopback() {
-            return Err(Denied::NoPassword);
+            return Err(AuthFailure::NoPassword);
         }
         // A hostile site can point its own domain at this machine (DNS rebinding). Only the `Host`
         // header then reveals that the request is not meant for this node.
         match headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes())) {
-            Some(host) if !self.knows(&host) => Err(Denied::Foreign(format!(
+            Some(host) if !self.knows(&host) => Err(AuthFailure::Foreign(format!(
                 "refused a request for the host {host:?}, which is not a known name of this node; \
                  use the node's IP address, or send the password"
             ))),
@@ -268,7 +279,7 @@ fn is_foreign(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    fn decide(access: &Access, peer: &str, headers: &[(&str, &str)]) -> Result<Claim, Denied> {
+    fn decide(access: &Access, peer: &str, headers: &[(&str, &str)]) -> Result<Claim, AuthFailure> {
         let named = |(name, value): &(&str, &str)| {
             (name.parse::<header::HeaderName>().unwrap(), value.parse().unwrap())
         };
@@ -280,14 +291,14 @@ mod tests {
         Access { hosts: vec!["node-1".into()], ..Access::default() }
     }
 
-    fn claim(name: &str, password: &str) -> Result<Claim, Denied> {
+    fn claim(name: &str, password: &str) -> Result<Claim, AuthFailure> {
         Ok(Claim::Credentials { name: name.to_owned(), password: password.as_bytes().to_vec() })
     }
 
     #[test]
     fn other_machines_need_credentials() {
         let access = known_as_node_1();
-        assert_eq!(decide(&access, "10.0.0.2", &[]), Err(Denied::NoPassword));
+        assert_eq!(decide(&access, "10.0.0.2", &[]), Err(AuthFailure::NoPassword));
         for peer in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
             assert_eq!(decide(&access, peer, &[]), Ok(Claim::Nobody));
         }
@@ -309,13 +320,13 @@ mod tests {
     #[test]
     fn without_a_password_only_known_names_are_served() {
         let access = known_as_node_1();
-        let asked = |host| decide(&access, "127.0.0.1", &[("host", host)]);
+        let decision = |host| decide(&access, "127.0.0.1", &[("host", host)]);
         for known in ["127.0.0.1:7380", "[::1]:7380", "[::1]", "10.1.2.3", "LOCALHOST:1", "node-1"]
         {
-            assert_eq!(asked(known), Ok(Claim::Nobody), "{known}");
+            assert_eq!(decision(known), Ok(Claim::Nobody), "{known}");
         }
         for foreign in ["evil.example", "evil.example:7380", "localhost.evil.example", ""] {
-            assert!(matches!(asked(foreign), Err(Denied::Foreign(_))), "{foreign}");
+            assert!(matches!(decision(foreign), Err(AuthFailure::Foreign(_))), "{foreign}");
         }
         let through_proxy = [("host", "tombolo.example"), ("authorization", "Bearer a:b")];
         assert_eq!(decide(&access, "127.0.0.1", &through_proxy), claim("default", "a:b"));
@@ -330,7 +341,7 @@ mod tests {
         };
         assert_eq!(posted("http://localhost:7380"), claim("default", "a:b"));
         for origin in ["null", "http://evil.example", "http://localhost", ""] {
-            assert!(matches!(posted(origin), Err(Denied::Foreign(_))), "{origin}");
+            assert!(matches!(posted(origin), Err(AuthFailure::Foreign(_))), "{origin}");
         }
     }
 }

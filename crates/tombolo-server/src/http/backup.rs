@@ -20,29 +20,32 @@ use tombolo_redis::DATABASES;
 
 use super::idle::Connection;
 use super::params::query_of;
-use super::response::{self, Answer, ApiError, bad};
+use super::response::{self, ApiError, ApiResult, bad};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
 use crate::databases::{
-    NUMBERS, SETTINGS, USERS, table_name, table_names, usual_name, usual_number,
+    NUMBERS, SETTINGS, USERS, default_name, default_number, table_name, table_names,
 };
 use crate::declare::TableSpec;
-use crate::operate::{self, OperationError};
+use crate::operate::{self, AdminFailure};
 use crate::resp::{self, create::create_exactly};
 use crate::strict;
 
 /// Bytes of a backup by which the progress of its restore advances.
-const STEP: usize = 32 << 10;
+const PROGRESS_STEP_BYTES: usize = 32 << 10;
 
 /// Streams a backup of all tables, or of one.
-pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+pub(super) async fn backup(
+    Extension(mut caller): Extension<Caller>,
+    request: Request,
+) -> ApiResult {
     let state = &caller.state;
     let query: TableQuery = query_of(request.uri())?;
     let advance = progress_of(&request);
     // A backup of an unknown table would be an empty file.
     let only = query.table.as_ref().map(|name| operate::table(&state.node, name)).transpose()?;
-    let place = state.backups.take()?;
+    let permit = state.backups.take()?;
     if only.is_none_or(|table| table.is_strict()) {
         strict::record_numbers(&state.node).await?;
     }
@@ -55,16 +58,16 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     // next send fails then.
     task::spawn_blocking(move || {
         // Move the permit into the thread, so that it is held until the backup ends.
-        let _place = place;
+        let _permit = permit;
         caller.budget.set_borrowed(loan.is_ok());
-        for piece in backup {
+        for chunk in backup {
             advance();
-            let piece = piece.inspect_err(|error| tracing::warn!("{error}"));
-            let piece = match caller.follow_user() {
-                Ok(()) => piece.map_err(io::Error::other),
+            let chunk = chunk.inspect_err(|error| tracing::warn!("{error}"));
+            let chunk = match caller.follow_user() {
+                Ok(()) => chunk.map_err(io::Error::other),
                 Err(_) => Err(io::ErrorKind::PermissionDenied.into()),
             };
-            if !task::block_on(sender.send(piece)) {
+            if !task::block_on(sender.send(chunk)) {
                 break;
             }
         }
@@ -76,28 +79,31 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
 }
 
 /// Makes the keys of a backup equal to it. A dry run only reports what that would change.
-pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+pub(super) async fn restore(
+    Extension(mut caller): Extension<Caller>,
+    request: Request,
+) -> ApiResult {
     let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact, adopt } = query_of(request.uri())?;
-    let _place = state.restores.take()?;
+    let _permit = state.restores.take()?;
     // A restore may create numbered databases, and give numbers.
-    if table.as_ref().is_none_or(|it| it == NUMBERS || usual_number(it).is_some_and(|it| it > 0)) {
+    if table.as_ref().is_none_or(|it| it == NUMBERS || default_number(it).is_some_and(|it| it > 0))
+    {
         protect_strict_numbers(&state.node).await?;
     }
     // The settings go with the declarations of the tables, which a restore does not change.
-    let mut spared = vec![SETTINGS.to_owned()];
+    let mut protected = vec![SETTINGS.to_owned()];
     // The users of the backup's time may have been deleted since, and their passwords revoked.
     let has_users = state.users.file().is_some()
         || state.node.raw_table(USERS).is_some_and(|users| !users.is_empty());
     let users_kept = has_users && table.is_none();
     if users_kept {
-        spared.push(USERS.to_owned());
+        protected.push(USERS.to_owned());
     }
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
     let only = table.clone();
-    let options =
-        RestoreOptions { only: table, protected: spared, dry_run, exact, adopt_owned: adopt };
+    let options = RestoreOptions { only: table, protected, dry_run, exact, adopt_owned: adopt };
     let mut restore = state.node.restore(options);
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
@@ -115,13 +121,13 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         if !is_replaced {
             caller.follow_user()?;
         }
-        for piece in bytes.chunks(STEP) {
-            restore.feed(piece).await.map_err(restore_error)?;
-            progress.send_modify(|view| view.done += piece.len() as u64);
+        for chunk in bytes.chunks(PROGRESS_STEP_BYTES) {
+            restore.feed(chunk).await.map_err(restore_error)?;
+            progress.send_modify(|view| view.done += chunk.len() as u64);
         }
         // A restore goes on if it has itself replaced its user.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
-        share.hold(restore.held());
+        share.set_bytes(restore.held());
         overruled.extend(strict::overruled(&state.node).filter(|_| !dry_run));
     }
     if !is_replaced {
@@ -130,7 +136,7 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     if only.is_none() {
         let server = state.settings.activity.server();
         let declared = server.as_ref().map_or(&[][..], |server| &server.settings.tables[..]);
-        spare_numbers(&state.node, declared, &mut restore);
+        protect_numbers(&state.node, declared, &mut restore);
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
@@ -148,9 +154,9 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
 }
 
 /// Fails if the restore of a single table did nothing, because the backup has no such table.
-fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), OperationError> {
+fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), AdminFailure> {
     match only.filter(|name| tables.iter().all(|table| table.name != *name)) {
-        Some(name) => Err(OperationError::Missing(format!(
+        Some(name) => Err(AdminFailure::Missing(format!(
             "the backup has no table {name:?}, so nothing was restored; a dry run of the entire \
              backup lists its tables"
         ))),
@@ -176,8 +182,8 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
         for &number in table.numbers.iter().filter(|number| (1..DATABASES).contains(*number)) {
             let assigned = match node.raw_table(name).filter(|_| !dry_run) {
                 Some(restored) => {
-                    let declaration = restored.declaration();
-                    create_exactly(node, settings, name, &declaration, Some(number)).await
+                    let config = restored.declaration();
+                    create_exactly(node, settings, name, &config, Some(number)).await
                 }
                 None => strict::check_free(node, number, name),
             };
@@ -204,12 +210,12 @@ fn has_keys(table: &RestoredTable) -> bool {
 /// table. If it also deleted the number, the next client would create `db5`, whose keys never
 /// expire. So a table that the backup lacks, or that the configuration declares with its number,
 /// loses the number only if the backup has keys in that database.
-fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
+fn protect_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
     for number in 1..DATABASES {
         let owner = table_name(node, number);
         let is_declared =
             declared.iter().any(|it| it.name() == owner && it.number() == Some(number));
-        let is_needed = restore.report_of(&usual_name(number)).is_some_and(has_keys);
+        let is_needed = restore.report_of(&default_name(number)).is_some_and(has_keys);
         if !is_needed && (is_declared || restore.report_of(&owner).is_none()) {
             restore.protect_key(NUMBERS, number.to_string().as_bytes());
         }
@@ -219,7 +225,7 @@ fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
 /// Returns a warning if a table such as `db6` has got keys, but `SELECT 6` gives another table.
 fn warn_of_hidden_keys(node: &Node, table: &RestoredTable) -> Option<String> {
     let name = &table.name;
-    let number = usual_number(name).filter(|_| has_keys(table))?;
+    let number = default_number(name).filter(|_| has_keys(table))?;
     let owner = table_name(node, number);
     (owner != *name).then(|| {
         format!(
@@ -230,13 +236,13 @@ fn warn_of_hidden_keys(node: &Node, table: &RestoredTable) -> Option<String> {
 }
 
 /// Lists the restores that are under way.
-pub(super) async fn restores(Extension(caller): Extension<Caller>) -> Answer {
+pub(super) async fn restores(Extension(caller): Extension<Caller>) -> ApiResult {
     let all: Vec<_> = caller.state.restoring().iter().map(|it| *it.borrow()).collect();
     Ok(response::ok(&all))
 }
 
 /// Makes sure that a restore cannot take a number from a strict table: the log must have them all.
-async fn protect_strict_numbers(node: &Node) -> Result<(), OperationError> {
+async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
     (1..DATABASES).try_for_each(|number| operate::check_not_strict(node, number))?;
     for (number, table) in strict::unlogged(node) {
         strict::log_number(node, &table, number).await?;

@@ -5,22 +5,24 @@ use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 
 use super::given::{one_of, required};
-use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::params::Authorized;
+use super::response::{self, ApiError, ApiResult, bad};
 use super::rights::Caller;
 use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
 use super::writes::written;
-use crate::declare::PATIENCE;
-use crate::operate::{self, LISTED, MOST_LISTED};
+use crate::declare::ADMIN_TIMEOUT;
+use crate::operate::{self, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 use crate::rights::key_name_of;
 
-pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
-    let limit = query.limit.unwrap_or(LISTED);
-    if !(1..=MOST_LISTED).contains(&limit) {
-        return Err(bad(format!("limit must be a number from 1 to {MOST_LISTED}")));
+pub(super) async fn list_conflicts(
+    Authorized(caller, query): Authorized<ConflictsQuery>,
+) -> ApiResult {
+    let limit = query.limit.unwrap_or(DEFAULT_LIST_LIMIT);
+    if !(1..=MAX_LIST_LIMIT).contains(&limit) {
+        return Err(bad(format!("limit must be a number from 1 to {MAX_LIST_LIMIT}")));
     }
-    let tables = tables(&caller, query.table.as_deref())?;
-    let view = operate::conflicts(&tables, limit, caller.rights()).await;
+    let tables = visible_tables(&caller, query.table.as_deref())?;
+    let view = operate::conflicts(&tables, limit, caller.permissions()).await;
     let mut share = caller.budget.share(0);
     for conflict in &view.conflicts {
         let values = conflict.kept.iter().chain(&conflict.lost).flat_map(|it| it.value.as_deref());
@@ -33,7 +35,7 @@ pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     Ok(share.work(|| response::ok(&view)))
 }
 
-pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
+pub(super) async fn resolve(Authorized(caller, query): Authorized<ResolveQuery>) -> ApiResult {
     let key = required(query.key, query.key_base64, "key")?;
     let what = "choose the new content of the key with exactly one of take, value, value_base64 \
                 and delete: true";
@@ -47,17 +49,17 @@ pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
         (None, None, true) => Choice::Delete,
         _ => return Err(bad(what)),
     };
-    let receipt = operate::resolve(&table, &key, choice, None, Ack::Local, PATIENCE).await?;
+    let receipt = operate::resolve(&table, &key, choice, None, Ack::Local, ADMIN_TIMEOUT).await?;
     written(&table, receipt)
 }
 
-pub(super) async fn undo(Call(caller, query): Call<UndoQuery>) -> Answer {
-    let tables = tables(&caller, query.table.as_deref())?;
-    let (table, receipt) = operate::undo(&tables, &query.id, Ack::Local, PATIENCE).await?;
+pub(super) async fn undo(Authorized(caller, query): Authorized<UndoQuery>) -> ApiResult {
+    let tables = visible_tables(&caller, query.table.as_deref())?;
+    let (table, receipt) = operate::undo(&tables, &query.id, Ack::Local, ADMIN_TIMEOUT).await?;
     written(&table, receipt)
 }
 
 /// Returns the named table, or all whose conflicts the user may see.
-fn tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, ApiError> {
+fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, ApiError> {
     Ok(operate::tables_in_conflict(caller.node(), name, caller.user.is_unrestricted())?)
 }

@@ -7,24 +7,24 @@ use axum::http::StatusCode;
 use tombolo::raw::Digest;
 use tombolo_platform::task;
 
-use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::params::Authorized;
+use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{DigestPartView, DigestQuery, DigestView, TableQuery};
 use crate::operate;
 use crate::time::moment;
 
-pub(super) async fn converged(Call(caller, query): Call<TableQuery>) -> Answer {
+pub(super) async fn converged(Authorized(caller, query): Authorized<TableQuery>) -> ApiResult {
     let tables = operate::tables(caller.node(), query.table.as_deref())?;
-    tables.iter().try_for_each(operate::check_filled)?;
+    tables.iter().try_for_each(operate::check_synced)?;
     let tables = tables.iter().map(|table| (table.name(), table.converged()));
     Ok(response::field("tables", tables.collect::<BTreeMap<_, _>>()))
 }
 
-pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
+pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -> ApiResult {
     if query.part.is_some_and(|part| part >= Digest::PARTS) {
         return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
-    let table = operate::filled_table(caller.node(), &query.table)?;
+    let table = operate::synced_table(caller.node(), &query.table)?;
     // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
     // blocking thread, because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
@@ -35,7 +35,7 @@ pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
             Some(part) => {
                 let mut keys = table.digest_part(part, moment(query.lasting));
                 // The digest reveals key names, so omit the keys that the user may not read.
-                keys.retain(|(record, _)| caller.rights().may_read_record(&table, record));
+                keys.retain(|(record, _)| caller.permissions().may_read_record(&table, record));
                 response::ok(&DigestPartView::new(&mut share, &keys)?)
             }
         };

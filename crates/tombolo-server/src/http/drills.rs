@@ -6,44 +6,44 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::json;
 
-use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::params::Authorized;
+use super::response::{self, ApiError, ApiResult, bad};
 use super::rights::Caller;
 use super::view::{CutQuery, RehearseQuery};
 
 /// Closes the links with one member and refuses new ones, until [`heal`].
-pub(super) async fn cut(Call(caller, query): Call<CutQuery>) -> Answer {
-    allowed(&caller)?;
+pub(super) async fn cut(Authorized(caller, query): Authorized<CutQuery>) -> ApiResult {
+    check_fault_injection_allowed(&caller)?;
     let peer = query.peer.unwrap_or_default();
     check_peer(&caller, &peer)?;
     let refused =
         |error| ApiError::new(StatusCode::CONFLICT, format!("cannot cut the link: {error}"));
     caller.node().admin().cut(&peer).map_err(refused)?;
-    Ok(drill_state(&caller))
+    Ok(fault_state(&caller))
 }
 
 /// Allows links again to all peers that drills have cut off.
-pub(super) async fn heal(Extension(caller): Extension<Caller>) -> Answer {
-    allowed(&caller)?;
+pub(super) async fn heal(Extension(caller): Extension<Caller>) -> ApiResult {
+    check_fault_injection_allowed(&caller)?;
     caller.node().admin().heal();
-    Ok(drill_state(&caller))
+    Ok(fault_state(&caller))
 }
 
 /// Turns the merge rehearsal on or off. While it is on, no table merges with a returning island,
 /// and the status shows what a merge would do.
-pub(super) async fn rehearse(Call(caller, query): Call<RehearseQuery>) -> Answer {
-    allowed(&caller)?;
+pub(super) async fn rehearse(Authorized(caller, query): Authorized<RehearseQuery>) -> ApiResult {
+    check_fault_injection_allowed(&caller)?;
     caller.node().admin().rehearse(query.on);
-    Ok(drill_state(&caller))
+    Ok(fault_state(&caller))
 }
 
-fn drill_state(caller: &Caller) -> Response {
+fn fault_state(caller: &Caller) -> Response {
     let status = caller.node().status();
     response::ok(&json!({ "cuts": status.cuts, "rehearsing": status.rehearsing }))
 }
 
-fn allowed(caller: &Caller) -> Result<(), ApiError> {
-    if caller.state.settings.drills {
+fn check_fault_injection_allowed(caller: &Caller) -> Result<(), ApiError> {
+    if caller.state.settings.fault_injection {
         return Ok(());
     }
     let error = "fault injection is disabled on this node; start the node with --fault-injection \
@@ -53,8 +53,8 @@ fn allowed(caller: &Caller) -> Result<(), ApiError> {
 
 fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
     let status = caller.node().status();
-    let others = status.nodes.iter().filter(|member| !member.is_self);
-    let mut known: Vec<&str> = others.map(|member| member.name.as_str()).collect();
+    let others = status.nodes.iter().filter(|node| !node.is_self);
+    let mut known: Vec<&str> = others.map(|node| node.name.as_str()).collect();
     known.sort_unstable();
     // A restarted node is listed twice while its previous incarnation is still a member.
     known.dedup();

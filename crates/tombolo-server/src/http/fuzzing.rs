@@ -8,41 +8,44 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
 
-use super::accept::{BRIEF, converse};
-use super::access::Peer;
+use super::accept::{SPARE_LIMITS, serve_connection};
+use super::access::ClientAddress;
 use super::{Access, ApiState, Settings, router};
-use crate::resp::fuzzing::Treasure;
+use crate::resp::fuzzing::SecretRecord;
 
 /// A password-protected node: its runtime, its router, and a secret record that must not leak.
-static SERVER: LazyLock<(Runtime, Router, Treasure)> = LazyLock::new(|| {
+static SERVER: LazyLock<(Runtime, Router, SecretRecord)> = LazyLock::new(|| {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let (node, treasure) = runtime.block_on(async {
+    let (node, secret) = runtime.block_on(async {
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
         let node = node.await.unwrap();
-        let treasure = Treasure::hide(&node).await;
-        (node, treasure)
+        let secret = SecretRecord::hide(&node).await;
+        (node, secret)
     });
     let password = Some("a password that no input has".into());
     let access = Access { password, hosts: vec!["node".to_owned()], ..Access::default() };
     let state = ApiState::new(node, Settings { access, ..Settings::default() });
-    let stranger = Peer("192.0.2.1:1".parse().unwrap());
-    (runtime, router(state).layer(Extension(stranger)), treasure)
+    let unauthenticated = ClientAddress("192.0.2.1:1".parse().unwrap());
+    (runtime, router(state).layer(Extension(unauthenticated)), secret)
 });
 
 /// Serves one connection that sends `bytes` and then closes.
 pub fn connection(bytes: &[u8]) {
-    let (runtime, router, treasure) = &*SERVER;
+    let (runtime, router, secret) = &*SERVER;
     let mut replies = Vec::new();
     runtime.block_on(async {
         let (mut far, near) = duplex(64 << 10);
-        let ask = async {
+        let request = async {
             // The server may have closed the connection already.
             _ = far.write_all(bytes).await;
             _ = far.shutdown().await;
             _ = far.read_to_end(&mut replies).await;
         };
-        let over = tokio::time::sleep(BRIEF.life);
-        tokio::join!(ask, converse(near, BRIEF, over, router.clone(), CancellationToken::new()));
+        let over = tokio::time::sleep(SPARE_LIMITS.max_age);
+        tokio::join!(
+            request,
+            serve_connection(near, SPARE_LIMITS, over, router.clone(), CancellationToken::new())
+        );
     });
-    treasure.check(&replies);
+    secret.check(&replies);
 }

@@ -4,37 +4,37 @@ use tombolo::raw::RawTable;
 
 use super::params::decoded;
 use super::response::{ApiError, bad};
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 
 /// A key or a value as the request has it.
-pub(super) enum Given {
+pub(super) enum KeyOrValue {
     /// Text, which is JSON for a typed table.
     Text(String),
     Bytes(Vec<u8>),
 }
 
-impl Given {
+impl KeyOrValue {
     /// Returns the bytes as they were given.
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
-            Given::Text(text) => text.as_bytes(),
-            Given::Bytes(bytes) => bytes,
+            KeyOrValue::Text(text) => text.as_bytes(),
+            KeyOrValue::Bytes(bytes) => bytes,
         }
     }
 
     /// Returns the key that this means in `table`.
-    pub(super) fn key(&self, table: &RawTable) -> Result<Vec<u8>, OperationError> {
+    pub(super) fn key(&self, table: &RawTable) -> Result<Vec<u8>, AdminFailure> {
         match self {
-            Given::Text(text) => Ok(table.parse_key(text)?),
-            Given::Bytes(bytes) => Ok(bytes.clone()),
+            KeyOrValue::Text(text) => Ok(table.parse_key(text)?),
+            KeyOrValue::Bytes(bytes) => Ok(bytes.clone()),
         }
     }
 
     /// Returns the value that this means under `key` in `table`.
-    pub(super) fn value(self, table: &RawTable, key: &[u8]) -> Result<Vec<u8>, OperationError> {
+    pub(super) fn value(self, table: &RawTable, key: &[u8]) -> Result<Vec<u8>, AdminFailure> {
         match self {
-            Given::Text(text) => Ok(table.parse_value(key, &text)?),
-            Given::Bytes(bytes) => Ok(bytes),
+            KeyOrValue::Text(text) => Ok(table.parse_value(key, &text)?),
+            KeyOrValue::Bytes(bytes) => Ok(bytes),
         }
     }
 }
@@ -44,11 +44,11 @@ pub(super) fn one_of(
     text: Option<String>,
     exact: Option<String>,
     what: &str,
-) -> Result<Option<Given>, ApiError> {
+) -> Result<Option<KeyOrValue>, ApiError> {
     match (text, exact) {
         (Some(_), Some(_)) => Err(bad(what)),
-        (text, None) => Ok(text.map(Given::Text)),
-        (None, Some(exact)) => Ok(Some(Given::Bytes(decoded(&exact)?))),
+        (text, None) => Ok(text.map(KeyOrValue::Text)),
+        (None, Some(exact)) => Ok(Some(KeyOrValue::Bytes(decoded(&exact)?))),
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) fn required(
     text: Option<String>,
     exact: Option<String>,
     name: &str,
-) -> Result<Given, ApiError> {
+) -> Result<KeyOrValue, ApiError> {
     let what = format!("pass exactly one of the parameters {name} and {name}_base64");
     one_of(text, exact, &what)?.ok_or_else(|| bad(what))
 }

@@ -22,7 +22,7 @@ pub(super) async fn health() -> &'static str {
 /// The query of `/ready`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Demands {
+struct ReadyQuery {
     /// Present if no table may be catching up. Its value means nothing.
     #[serde(rename = "caught-up")]
     caught_up: Option<String>,
@@ -48,27 +48,27 @@ pub(super) async fn ready(
     State(state): State<Arc<ApiState>>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    let demands: Demands = params::query_of(&uri)?;
+    let query: ReadyQuery = params::query_of(&uri)?;
     // Only a ready node is a candidate for the master. Asking the node again would wait for large
     // transactions, and a proxy would then take a busy master for a dead one.
-    let mut missing = match demands.master {
+    let mut missing = match query.master {
         Some(_) => Vec::from_iter(why_not_master(&state)),
         None => state.node.missing(),
     };
-    if demands.caught_up.is_some() {
+    if query.caught_up.is_some() {
         let tables = state.node.catching_up();
         missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));
     }
-    missing.extend(demands.majority.and_then(|_| state.node.lacks_majority()));
+    missing.extend(query.majority.and_then(|_| state.node.lacks_majority()));
     // Load balancers judge by the status code alone.
     let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(response::json(code, &ReadyView { ready: missing.is_empty(), missing }))
 }
 
-pub(super) async fn metrics(State(state): State<Arc<ApiState>>) -> Response {
+pub(super) async fn scrape(State(state): State<Arc<ApiState>>) -> Response {
     let applied = state.node.admin().apply_latencies();
     let render = || metrics::render(&state.status(), &state.settings.activity, applied);
-    let text = state.scrapes.text(render).await;
+    let text = state.metrics_cache.text(render).await;
     // Prometheus takes the version of the text format from this header.
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }

@@ -13,15 +13,15 @@ use tombolo_platform::task;
 
 use super::view::{ClientsSample, Sample};
 use crate::lock::lock;
-use crate::resp::Activity;
+use crate::resp::ServerMetrics;
 use crate::resp::statistics::Histogram;
 use crate::time::millis;
 
 /// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
-const SAMPLE_PAUSE: Duration = Duration::from_secs(5);
+const HISTORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES: usize = 120;
 /// Ratio of the pause to the time of a sample, which is taken even without a viewer.
-const SAMPLE_SHARE: u32 = 1_000;
+const SAMPLE_PAUSE_FACTOR: u32 = 1_000;
 
 /// Samples of the last minutes, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -44,19 +44,19 @@ impl History {
     pub(super) async fn record(
         self,
         node: Node,
-        activity: Arc<Activity>,
+        activity: Arc<ServerMetrics>,
         shutdown: CancellationToken,
     ) {
         let mut sampler = Sampler::default();
         loop {
             let began = Instant::now();
-            let asked = node.clone();
+            let sampled = node.clone();
             // Compute the status on a blocking thread, because this thread serves all clients.
-            let status = task::spawn_blocking(move || asked.status());
+            let status = task::spawn_blocking(move || sampled.status());
             if let Ok(status) = status.await {
                 self.add(sampler.take(&status, &activity));
             }
-            let pause = SAMPLE_PAUSE.max(began.elapsed() * SAMPLE_SHARE);
+            let pause = HISTORY_SAMPLE_INTERVAL.max(began.elapsed() * SAMPLE_PAUSE_FACTOR);
             if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return;
             }
@@ -72,7 +72,7 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn take(&mut self, status: &Status, activity: &Activity) -> Sample {
+    pub(super) fn take(&mut self, status: &Status, activity: &ServerMetrics) -> Sample {
         Sample {
             at: millis(status.now),
             changes: status.tables.iter().map(changes).sum(),
@@ -82,7 +82,7 @@ impl Sampler {
         }
     }
 
-    fn clients(&mut self, activity: &Activity) -> Option<ClientsSample> {
+    fn clients(&mut self, activity: &ServerMetrics) -> Option<ClientsSample> {
         let server = activity.server()?;
         let (durations, _) = server.statistics.durations();
         let recent = self.durations.as_ref().map(|earlier| durations.since(earlier));

@@ -21,17 +21,17 @@ use crate::lock::lock;
 
 /// The idle connections of a server.
 #[derive(Clone, Default)]
-pub(super) struct Idle(Arc<Mutex<Queue>>);
+pub(super) struct IdleConnections(Arc<Mutex<IdleQueue>>);
 
 #[derive(Default)]
-struct Queue {
+struct IdleQueue {
     /// Sequence number of the connection that most recently became idle.
     last: u64,
     /// Cancellation tokens of the idle connections, longest idle first.
     waiting: BTreeMap<u64, CancellationToken>,
 }
 
-impl Idle {
+impl IdleConnections {
     /// Ends the connection that has been idle for the longest time. Returns false if none is idle.
     pub(super) fn end_longest(&self) -> bool {
         let longest = lock(&self.0).waiting.pop_first();
@@ -41,7 +41,7 @@ impl Idle {
 
 /// A connection, which is idle from one response to the next request.
 pub(super) struct Connection {
-    idle: Idle,
+    idle: IdleConnections,
     end: CancellationToken,
     number: AtomicU64,
     /// True if a backup or a restore has advanced since the last look.
@@ -50,20 +50,20 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Adds an idle connection, which must end when `end` is cancelled.
-    pub(super) fn new(idle: &Idle, end: &CancellationToken) -> Arc<Connection> {
+    pub(super) fn new(idle: &IdleConnections, end: &CancellationToken) -> Arc<Connection> {
         let connection = Connection {
             idle: idle.clone(),
             end: end.clone(),
             number: AtomicU64::new(0),
             has_advanced: AtomicBool::new(false),
         };
-        connection.wait();
+        connection.mark_idle();
         Arc::new(connection)
     }
 
     /// Marks the connection as idle, so that it may be closed to make room for a new one.
-    pub(super) fn wait(&self) {
-        self.work();
+    pub(super) fn mark_idle(&self) {
+        self.mark_busy();
         let mut queue = lock(&self.idle.0);
         queue.last += 1;
         let number = queue.last;
@@ -78,48 +78,48 @@ impl Connection {
     }
 
     /// Waits until a whole `life` has passed in which nothing advanced.
-    pub(super) async fn outlive(&self, life: Duration) {
-        tokio::time::sleep(life).await;
+    pub(super) async fn wait_until_expired(&self, max_age: Duration) {
+        tokio::time::sleep(max_age).await;
         while self.has_advanced.swap(false, Ordering::Relaxed) {
-            tokio::time::sleep(life).await;
+            tokio::time::sleep(max_age).await;
         }
     }
 
-    fn work(&self) {
+    fn mark_busy(&self) {
         lock(&self.idle.0).waiting.remove(&self.number.load(Ordering::Relaxed));
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.work();
+        self.mark_busy();
     }
 }
 
 /// Middleware that marks a connection as busy until its response has been sent.
-pub(super) async fn keep(
+pub(super) async fn track_activity(
     State(connection): State<Arc<Connection>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    connection.work();
+    connection.mark_busy();
     request.extensions_mut().insert(Arc::clone(&connection));
-    next.run(request).await.map(|body| Body::new(Kept { body, connection }))
+    next.run(request).await.map(|body| Body::new(IdleOnDropBody { body, connection }))
 }
 
 /// A response body that marks its connection as idle again once it has been sent.
-struct Kept {
+struct IdleOnDropBody {
     body: Body,
     connection: Arc<Connection>,
 }
 
-impl Drop for Kept {
+impl Drop for IdleOnDropBody {
     fn drop(&mut self) {
-        self.connection.wait();
+        self.connection.mark_idle();
     }
 }
 
-impl HttpBody for Kept {
+impl HttpBody for IdleOnDropBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -2,16 +2,16 @@
 
 use tombolo::Ack;
 
-use super::params::Call;
-use super::response::{self, Answer};
+use super::params::Authorized;
+use super::response::{self, ApiResult};
 use super::view::{LeaseIds, LeasesQuery, RevokeQuery};
-use crate::declare::PATIENCE;
+use crate::declare::ADMIN_TIMEOUT;
 use crate::leases::{self, ListOptions};
 
 /// Stands for the text of a listed lease, without its user, in the connection's memory budget.
 const ENTRY_TEXT: &[u8] = &[b' '; 160];
 
-pub(super) async fn list(Call(caller, query): Call<LeasesQuery>) -> Answer {
+pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
     let table = leases::table(caller.node(), &query.table)?;
     let options = ListOptions {
         user: query.user.as_deref().map(str::as_bytes),
@@ -27,7 +27,7 @@ pub(super) async fn list(Call(caller, query): Call<LeasesQuery>) -> Answer {
     Ok(share.work(|| response::ok(&page)))
 }
 
-pub(super) async fn revoke(Call(caller, query): Call<RevokeQuery>) -> Answer {
+pub(super) async fn revoke_leases(Authorized(caller, query): Authorized<RevokeQuery>) -> ApiResult {
     let texts: Vec<&str> = match &query.ids {
         LeaseIds::List(ids) => ids.iter().map(String::as_str).collect(),
         LeaseIds::CommaSeparated(ids) => ids.split(',').collect(),
@@ -35,6 +35,6 @@ pub(super) async fn revoke(Call(caller, query): Call<RevokeQuery>) -> Answer {
     let ids = texts.iter().map(|id| leases::parse_id(id.as_bytes()));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
     let table = leases::table(caller.node(), &query.table)?;
-    let (revoked, _) = leases::revoke(&table, &ids, Ack::Local, PATIENCE).await?;
+    let (revoked, _) = leases::revoke(&table, &ids, Ack::Local, ADMIN_TIMEOUT).await?;
     Ok(response::field("revoked", revoked))
 }

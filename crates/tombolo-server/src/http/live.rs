@@ -12,30 +12,30 @@ use tombolo::{Ack, Node};
 use tombolo_platform::task;
 
 use super::history::{Sampler, changes};
-use super::response::{self, Answer};
+use super::response::{self, ApiResult};
 use super::rights::Caller;
 use super::stream::{Sender, stream};
 use super::view::{LiveTable, LiveView, UserView};
 
 /// Shortest pause between two events.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_LIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest pause between two events. On a busy machine the status is slow to compute, but that is
 /// when operators need the dashboard most.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+const MAX_LIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Ratio of the pause between events to the time spent computing one. With thousands of tables a
 /// status takes milliseconds, so events become less frequent.
-const SHARE: u32 = 50;
+const LIVE_PAUSE_FACTOR: u32 = 50;
 /// Duration of a stream. It is shorter than a connection's lifetime, so that the stream ends
 /// cleanly. Browsers then reconnect automatically.
-const LASTS: Duration = Duration::from_secs(240);
+const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
 
 /// Streams the status to a client until the client disconnects.
-pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
-    let place = caller.state.viewers.take()?;
+pub(super) async fn live(Extension(caller): Extension<Caller>) -> ApiResult {
+    let permit = caller.state.viewers.take()?;
     let (sender, body) = stream(&caller.budget);
     // The task owns the permit, so the slot is freed when the client disconnects.
     task::spawn(async move {
-        let _place = place;
+        let _permit = permit;
         follow(&caller, &sender).await;
     });
     Ok(response::events(body))
@@ -43,27 +43,27 @@ pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
 
 async fn follow(caller: &Caller, client: &Sender) {
     let user = UserView { name: caller.name.clone(), permissions: caller.classes() };
-    let mut told = Told { user, ..Told::default() };
+    let mut stream_state = LiveStream { user, ..LiveStream::default() };
     let first = Instant::now();
     // Rights are checked only when a stream opens, so a change of the user ends the stream.
-    while first.elapsed() < LASTS && caller.is_current() {
+    while first.elapsed() < EVENT_STREAM_DURATION && caller.is_current() {
         let began = Instant::now();
-        let asked = caller.clone();
+        let requester = caller.clone();
         // With many tables an event takes milliseconds to compute, which would block all clients.
         // The blocking thread may outlive this future, so it takes `told` and returns it with the
         // event.
-        let made = task::spawn_blocking(move || {
-            let event = told.next(&asked);
-            (event, told)
+        let rendered = task::spawn_blocking(move || {
+            let event = stream_state.next(&requester);
+            (event, stream_state)
         });
-        let Ok((event, back)) = made.await else { return };
-        told = back;
+        let Ok((event, back)) = rendered.await else { return };
+        stream_state = back;
         let took = began.elapsed();
         if !client.send(Ok(event)).await {
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep((took * SHARE).clamp(PAUSE, LONGEST_PAUSE)) => {}
+            () = tokio::time::sleep((took * LIVE_PAUSE_FACTOR).clamp(MIN_LIVE_INTERVAL, MAX_LIVE_INTERVAL)) => {}
             () = client.closed() => return,
         }
     }
@@ -71,14 +71,14 @@ async fn follow(caller: &Caller, client: &Sender) {
 
 /// State of a client: a hash of each table as it was last sent.
 #[derive(Default)]
-struct Told {
+struct LiveStream {
     user: UserView,
     tables: HashMap<String, u64>,
     sampler: Sampler,
     is_following: bool,
 }
 
-impl Told {
+impl LiveStream {
     /// Makes the next event.
     fn next(&mut self, caller: &Caller) -> Vec<u8> {
         let state = &caller.state;
@@ -107,17 +107,17 @@ impl Told {
         }
         // The loop removed every table that still exists from `before`, so the rest were dropped.
         let gone = before.into_keys().collect();
-        let may_drill = self.user.permissions.iter().any(|name| name == "inject_faults");
-        let drills = state.settings.drills && may_drill;
+        let may_inject_faults = self.user.permissions.iter().any(|name| name == "inject_faults");
+        let fault_injection = state.settings.fault_injection && may_inject_faults;
         let user = self.user.clone();
         let server = state.settings.activity.server();
         let required_acks = match server.as_ref().map(|it| it.settings.ack) {
             Some(Ack::Count(count)) => Some(count),
             _ => None,
         };
-        let refuses_clients = server.is_some_and(|it| it.turns_away.load(Ordering::Relaxed));
+        let refuses_clients = server.is_some_and(|it| it.rejects_clients.load(Ordering::Relaxed));
         let view = LiveView {
-            fault_injection: drills,
+            fault_injection,
             refuses_clients,
             required_acks,
             user,
@@ -137,11 +137,11 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
     // These lists grow with the number of nodes, and would make every event large.
     status.seen = Vec::new();
     status.other_nodes = Vec::new();
-    let standings = node.raw_table(&status.name).map(|table| table.converged().nodes);
+    let nodes = node.raw_table(&status.name).map(|table| table.converged().nodes);
     let is_equal = |one: &tombolo::status::NodeConvergence| {
         one.known && one.lacks == 0 && one.ahead == 0 && !one.differs
     };
-    let behind = standings.into_iter().flatten().filter(|one| !is_equal(one)).collect();
+    let behind = nodes.into_iter().flatten().filter(|one| !is_equal(one)).collect();
     LiveTable { status, keys: 0, changes, behind }
 }
 

@@ -2,23 +2,23 @@
 
 use axum::extract::Extension;
 
-use super::params::Call;
-use super::response::{self, Answer, bad};
+use super::params::Authorized;
+use super::response::{self, ApiResult, bad};
 use super::rights::Caller;
 use super::view::{NameQuery, RecoverQuery, RecoveredView};
-use crate::operate::{self, OperationError};
+use crate::operate::{self, AdminFailure};
 
-pub(super) async fn forget(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.node().admin().forget(&query.name).map_err(OperationError::from)?;
+pub(super) async fn forget_node(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
+    caller.node().admin().forget(&query.name).map_err(AdminFailure::from)?;
     Ok(response::field("forgotten", query.name))
 }
 
-pub(super) async fn remove(Call(caller, query): Call<NameQuery>) -> Answer {
+pub(super) async fn remove_node(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
     operate::remove(caller.node(), &query.name).await?;
     Ok(response::field("removed", true))
 }
 
-pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
+pub(super) async fn recover(Authorized(caller, query): Authorized<RecoverQuery>) -> ApiResult {
     if !query.accept_loss {
         return Err(bad(
             "nothing was done, because a recovery may lose acknowledged writes of strict tables; \
@@ -26,11 +26,11 @@ pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
              partition, repeat the request with accept_loss=true",
         ));
     }
-    let recovered = caller.node().admin().recover().await.map_err(OperationError::from)?;
+    let recovered = caller.node().admin().recover().await.map_err(AdminFailure::from)?;
     Ok(response::ok(&RecoveredView { recovered }))
 }
 
-pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> Answer {
-    let level = caller.node().admin().finish_upgrade().map_err(OperationError::from)?;
-    Ok(response::field("protocol_version", level))
+pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> ApiResult {
+    let version = caller.node().admin().finish_upgrade().map_err(AdminFailure::from)?;
+    Ok(response::field("protocol_version", version))
 }

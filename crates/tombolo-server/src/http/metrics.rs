@@ -11,13 +11,13 @@ use tombolo::status::{
     NodeState, SiteStatus, StrictStatus, TableStatus,
 };
 
-use crate::resp::Activity;
-use crate::resp::shared::Shared;
+use crate::resp::ServerMetrics;
+use crate::resp::shared::ServerState;
 use crate::resp::statistics::Statistics;
 use crate::time::millis;
 
 /// Largest integer up to which a double, the value type of Prometheus, represents every integer.
-const EXACT: u64 = (1 << 53) - 1;
+const MAX_EXACT_INTEGER: u64 = (1 << 53) - 1;
 
 /// Error codes that have a sample before their first reply. Prometheus computes no increase for the
 /// first sample of a series, so an alert would miss the first errors.
@@ -27,12 +27,12 @@ const WATCHED_ERRORS: [&str; 4] = ["NOACK", "OOM", "TRYAGAIN", "UNCERTAIN"];
 const COMMAND_BUCKETS: usize = 23;
 
 /// All metrics of a node and its Redis server. `applied` has the times for applying peers' writes.
-pub(super) fn render(status: &Status, activity: &Activity, applied: &Latencies) -> String {
-    let mut text = Text(String::with_capacity(4096));
+pub(super) fn render(status: &Status, activity: &ServerMetrics, applied: &Latencies) -> String {
+    let mut text = MetricsText(String::with_capacity(4096));
     node(&mut text, status);
     snapshots(&mut text, status);
     certificates(&mut text, &status.certificates);
-    members(&mut text, status);
+    nodes(&mut text, status);
     releases(&mut text, status);
     links(&mut text, &status.links);
     tables(&mut text, &status.tables);
@@ -56,7 +56,7 @@ pub(super) fn render(status: &Status, activity: &Activity, applied: &Latencies) 
     text.0
 }
 
-fn node(text: &mut Text, status: &Status) {
+fn node(text: &mut MetricsText, status: &Status) {
     text.family("tombolo_node_info", "Always 1; the labels describe the node.");
     text.sample(
         "tombolo_node_info",
@@ -80,9 +80,9 @@ fn node(text: &mut Text, status: &Status) {
     text.family("tombolo_cluster_state", help);
     use ClusterState::{Alone, Converging, Degraded, Healthy, Joining, MergeBlocked, Split, Stuck};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
-    for verdict in [Joining, Alone, Healthy, Converging, MergeBlocked, Stuck, Degraded, Split] {
-        let value = u8::from(status.cluster_state == verdict);
-        text.sample("tombolo_cluster_state", &[("state", &verdict)], value);
+    for state in [Joining, Alone, Healthy, Converging, MergeBlocked, Stuck, Degraded, Split] {
+        let value = u8::from(status.cluster_state == state);
+        text.sample("tombolo_cluster_state", &[("state", &state)], value);
     }
     let help =
         "Number of cluster secrets that the node accepts; more than one during a secret rotation.";
@@ -124,7 +124,7 @@ fn node(text: &mut Text, status: &Status) {
     );
 }
 
-fn snapshots(text: &mut Text, status: &Status) {
+fn snapshots(text: &mut MetricsText, status: &Status) {
     let Some(snapshots) = &status.snapshots else { return };
     let fails = u8::from(snapshots.error.is_some());
     text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
@@ -140,7 +140,7 @@ fn snapshots(text: &mut Text, status: &Status) {
     );
 }
 
-fn clients(text: &mut Text, server: &Shared) {
+fn clients(text: &mut MetricsText, server: &ServerState) {
     text.single("tombolo_clients", "Open connections of Redis clients.", server.registry.len());
     let help = "Maximum number of Redis client connections.";
     text.single("tombolo_clients_limit", help, server.settings.max_connections);
@@ -175,16 +175,16 @@ fn clients(text: &mut Text, server: &Shared) {
     }
 }
 
-fn commands(text: &mut Text, statistics: &Statistics) {
+fn commands(text: &mut MetricsText, statistics: &Statistics) {
     let name = "tombolo_commands_total";
     text.family(name, "Commands executed, including those called by scripts.");
-    for (command, figures) in statistics.used() {
-        text.sample(name, &[("command", &command)], figures.calls.load(Relaxed));
+    for (command, stats) in statistics.used() {
+        text.sample(name, &[("command", &command)], stats.calls.load(Relaxed));
     }
     let name = "tombolo_command_seconds_total";
     text.family(name, "Total execution time of commands.");
-    for (command, figures) in statistics.used() {
-        text.sample(name, &[("command", &command)], figures.nanos.load(Relaxed) as f64 / 1e9);
+    for (command, stats) in statistics.used() {
+        text.sample(name, &[("command", &command)], stats.nanos.load(Relaxed) as f64 / 1e9);
     }
     // One histogram for all commands: one for each would make thousands of series.
     let (durations, nanos) = statistics.durations();
@@ -207,7 +207,7 @@ fn commands(text: &mut Text, statistics: &Statistics) {
     }
 }
 
-fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
+fn certificates(text: &mut MetricsText, certificates: &[CertificateStatus]) {
     let name = "tombolo_certificate_expiry_timestamp_seconds";
     text.family(name, "Unix time at which the certificate expires.");
     for certificate in certificates {
@@ -220,34 +220,31 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
     }
 }
 
-fn members(text: &mut Text, status: &Status) {
-    let members = &status.nodes;
+fn nodes(text: &mut MetricsText, status: &Status) {
+    let nodes = &status.nodes;
     text.family("tombolo_nodes", "Number of nodes in each state, including this node.");
     for state in [NodeState::Up, NodeState::Down, NodeState::Left] {
-        let count = members.iter().filter(|member| member.state == state).count();
+        let count = nodes.iter().filter(|node| node.state == state).count();
         text.sample("tombolo_nodes", &[("state", &state)], count);
     }
     // Several incarnations can share a name; the label `started` keeps their series apart.
     text.family("tombolo_node_up", "1 if this node reaches the node, else 0.");
-    for member in members {
-        let labels: Labels<'_> = &[
-            ("node", &member.name),
-            ("started", &millis(member.started)),
-            ("address", &member.address),
-        ];
-        text.sample("tombolo_node_up", labels, u8::from(member.state == NodeState::Up));
+    for node in nodes {
+        let labels: Labels<'_> =
+            &[("node", &node.name), ("started", &millis(node.started)), ("address", &node.address)];
+        text.sample("tombolo_node_up", labels, u8::from(node.state == NodeState::Up));
     }
     text.family(
         "tombolo_node_state_timestamp_seconds",
         "Unix time at which the node entered its current state.",
     );
-    for member in members {
-        let labels: Labels<'_> = &[("node", &member.name), ("started", &millis(member.started))];
-        text.sample("tombolo_node_state_timestamp_seconds", labels, seconds(member.since));
+    for node in nodes {
+        let labels: Labels<'_> = &[("node", &node.name), ("started", &millis(node.started))];
+        text.sample("tombolo_node_state_timestamp_seconds", labels, seconds(node.since));
     }
 }
 
-fn releases(text: &mut Text, status: &Status) {
+fn releases(text: &mut MetricsText, status: &Status) {
     text.single(
         "tombolo_protocol_version",
         "Protocol version that the cluster writes.",
@@ -257,14 +254,14 @@ fn releases(text: &mut Text, status: &Status) {
     text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
     let name = "tombolo_node_release_info";
     text.family(name, "Always 1; the labels give the release of a node that is up.");
-    for member in status.nodes.iter().filter(|member| member.state == NodeState::Up) {
-        if let Some(release) = &member.release {
-            text.sample(name, &[("node", &member.name), ("release", release)], 1);
+    for node in status.nodes.iter().filter(|node| node.state == NodeState::Up) {
+        if let Some(release) = &node.release {
+            text.sample(name, &[("node", &node.name), ("release", release)], 1);
         }
     }
 }
 
-fn links(text: &mut Text, links: &[LinkStatus]) {
+fn links(text: &mut MetricsText, links: &[LinkStatus]) {
     let mut family = |name, help, value: fn(&LinkStatus) -> f64| {
         text.family(name, help);
         for link in links {
@@ -298,7 +295,7 @@ fn links(text: &mut Text, links: &[LinkStatus]) {
     family("tombolo_link_overflows_total", "Overflows of the send queue.", |l| l.overflows as f64);
 }
 
-fn tables(text: &mut Text, tables: &[TableStatus]) {
+fn tables(text: &mut MetricsText, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
     family("tombolo_table_records", "Live records.", |t| t.records as u64);
     family("tombolo_table_bytes", "Bytes of the live records.", |t| t.bytes as u64);
@@ -311,7 +308,7 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     // Reduced to 53 bits, which a double holds exactly, so that an alert can compare the nodes:
     // `max by (table) != min by (table)`. As a label, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
-    family("tombolo_table_fingerprint", help, |t| t.fingerprint & EXACT);
+    family("tombolo_table_fingerprint", help, |t| t.fingerprint & MAX_EXACT_INTEGER);
     family("tombolo_table_writable", "1 if the table accepts writes, else 0.", |t| {
         u64::from(t.writable)
     });
@@ -346,7 +343,7 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     });
 }
 
-fn conflicts(text: &mut Text, tables: &[TableStatus]) {
+fn conflicts(text: &mut MetricsText, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
     family(
         "tombolo_table_siblings",
@@ -363,14 +360,16 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     family("tombolo_table_conflict_log_dropped_total", help, |t| t.conflict_log.dropped);
     let help = "Number of linked peers with which the merge of the table is blocked.";
     family("tombolo_table_merge_blocked", help, |t| {
-        t.pending_merges.iter().filter(|held| held.blocked && held.missing_memory.is_none()).count()
-            as u64
+        t.pending_merges
+            .iter()
+            .filter(|merge| merge.blocked && merge.missing_memory.is_none())
+            .count() as u64
     });
     let help = "Additional bytes of memory that this node or a peer needs to merge the table.";
     family("tombolo_table_missing_bytes", help, |t| {
         t.pending_merges
             .iter()
-            .filter_map(|held| Some(held.missing_memory.as_ref()?.bytes))
+            .filter_map(|merge| Some(merge.missing_memory.as_ref()?.bytes))
             .max()
             .unwrap_or(0)
     });
@@ -381,7 +380,7 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
 
 /// Writes one metric for every table.
 fn by_table<'a>(
-    text: &'a mut Text,
+    text: &'a mut MetricsText,
     tables: &'a [TableStatus],
 ) -> impl FnMut(&str, &str, fn(&TableStatus) -> u64) + 'a {
     move |name, help, value| {
@@ -392,7 +391,7 @@ fn by_table<'a>(
     }
 }
 
-fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
+fn clocks(text: &mut MetricsText, clocks: &[ClockStatus]) {
     let name = "tombolo_clock_ahead_seconds";
     let help = "Seconds by which the clock of a node's machine is ahead of the cluster's time.";
     text.family(name, help);
@@ -401,20 +400,20 @@ fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
     }
 }
 
-fn lags(text: &mut Text, freshness: &Freshness) {
+fn lags(text: &mut MetricsText, freshness: &Freshness) {
     let name = "tombolo_lag_seconds";
     let help =
         "Upper bound on how far this node is behind the writes of a linked node, in seconds.";
     text.family(name, help);
-    for member in freshness.nodes.iter().filter(|member| member.reachable) {
+    for node in freshness.nodes.iter().filter(|node| node.reachable) {
         // The lag is unknown during a sync, so the member gets no sample then.
-        if let Some(age) = member.age {
-            text.sample(name, &[("node", &member.node)], age.as_secs_f64());
+        if let Some(age) = node.age {
+            text.sample(name, &[("node", &node.node)], age.as_secs_f64());
         }
     }
 }
 
-fn sites(text: &mut Text, sites: &[SiteStatus]) {
+fn sites(text: &mut MetricsText, sites: &[SiteStatus]) {
     let name = "tombolo_site_lag_seconds";
     text.family(
         name,
@@ -425,7 +424,7 @@ fn sites(text: &mut Text, sites: &[SiteStatus]) {
     }
 }
 
-fn strict(text: &mut Text, group: &StrictStatus) {
+fn strict(text: &mut MetricsText, group: &StrictStatus) {
     let help = "1 if this node serves strict tables, 0 without a majority.";
     text.single("tombolo_strict_available", help, u8::from(group.unavailable.is_none()));
     let help = "Number of alarms about strict tables that need an operator.";
@@ -456,9 +455,9 @@ fn strict(text: &mut Text, group: &StrictStatus) {
     let name = "tombolo_strict_lag_entries";
     text.family(name, "Number of Raft log entries by which a node is behind the leader.");
     // A node that lost its disk is listed twice for a while, but is up only once.
-    for member in group.nodes.iter().filter(|member| member.up) {
-        if let Some(lag) = member.lag {
-            text.sample(name, &[("node", &member.name)], lag);
+    for node in group.nodes.iter().filter(|node| node.up) {
+        if let Some(lag) = node.lag {
+            text.sample(name, &[("node", &node.name)], lag);
         }
     }
     let help = "Index of the last Raft log entry that this node has applied.";
@@ -478,9 +477,9 @@ fn seconds(at: SystemTime) -> f64 {
 type Labels<'a> = &'a [(&'a str, &'a dyn Display)];
 
 /// The Prometheus text under construction.
-struct Text(String);
+struct MetricsText(String);
 
-impl Text {
+impl MetricsText {
     /// Writes the header of a metric. Its samples must follow directly. A name that ends in
     /// `_total` is that of a counter, any other that of a gauge.
     fn family(&mut self, name: &str, help: &str) {
@@ -535,7 +534,7 @@ mod tests {
 
     #[test]
     fn labels_are_escaped() {
-        let mut text = Text(String::new());
+        let mut text = MetricsText(String::new());
         text.sample("a", &[("b", &"x\"y\\z\nw"), ("c", &1)], 2.5);
         text.sample("a", &[], 3);
         assert_eq!(text.0, "a{b=\"x\\\"y\\\\z\\nw\",c=\"1\"} 2.5\na 3\n");

@@ -68,12 +68,12 @@ pub async fn run(
     settings: Settings,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
-    let most = settings.max_connections;
+    let limit = settings.max_connections;
     let tls = settings.tls.clone();
     let state = ApiState::new(node, settings);
     // The dashboard shows a history as soon as it opens, so samples are recorded even without a
     // viewer.
     let activity = Arc::clone(&state.settings.activity);
     task::spawn(state.history.clone().record(state.node.clone(), activity, shutdown.clone()));
-    accept::serve(listener.into(), state.node.clone(), router(state), tls, most, shutdown).await
+    accept::serve(listener.into(), state.node.clone(), router(state), tls, limit, shutdown).await
 }

@@ -14,29 +14,31 @@ use super::rights::Caller;
 use super::view::Parameters;
 
 /// Longest body of a request. Larger values can be written over the Redis protocol.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// Time limit for receiving a body.
-const BODY_WITHIN: Duration = Duration::from_secs(10);
+const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Extractor for the user that a request comes from, and the request's parameters. It refuses a
 /// user who has no right to the table that they name.
-pub(super) struct Call<T>(pub(super) Caller, pub(super) T);
+pub(super) struct Authorized<T>(pub(super) Caller, pub(super) T);
 
-impl<T: Parameters, S: Sync> FromRequest<S> for Call<T> {
+impl<T: Parameters, S: Sync> FromRequest<S> for Authorized<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         let (mut parts, body) = request.into_parts();
         let mut caller: Caller = parts.extensions.remove().expect("only public paths have no user");
-        let size =
-            body.size_hint().upper().map_or(MOST_BYTES, |size| MOST_BYTES.min(size as usize));
+        let size = body
+            .size_hint()
+            .upper()
+            .map_or(MAX_BODY_BYTES, |size| MAX_BODY_BYTES.min(size as usize));
         // The body, its parameters, and the write.
         caller.request = Some(caller.budget.share(4 * size).into());
         let params: T = parse(&parts.uri, &read(body).await?)?;
         // The body may have taken seconds.
         caller.follow_user()?;
         caller.check(params.table(), None)?;
-        Ok(Call(caller, params))
+        Ok(Authorized(caller, params))
     }
 }
 
@@ -64,12 +66,12 @@ pub(super) fn query_of<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
 }
 
 async fn read(body: Body) -> Result<body::Bytes, ApiError> {
-    let read = tokio::time::timeout(BODY_WITHIN, body::to_bytes(body, MOST_BYTES)).await;
-    let seconds = BODY_WITHIN.as_secs();
+    let read = tokio::time::timeout(HTTP_BODY_TIMEOUT, body::to_bytes(body, MAX_BODY_BYTES)).await;
+    let seconds = HTTP_BODY_TIMEOUT.as_secs();
     let read = read.map_err(|_| bad(format!("the body did not arrive within {seconds} s")))?;
     read.map_err(|error| {
         bad(format!(
-            "cannot read the body ({error}); the limit is {MOST_BYTES} bytes, so write larger \
+            "cannot read the body ({error}); the limit is {MAX_BODY_BYTES} bytes, so write larger \
              values over the Redis protocol"
         ))
     })

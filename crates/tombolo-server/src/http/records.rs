@@ -11,37 +11,37 @@ use tombolo_data::{Aspect, Members};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::budget::{OverBudget, Share};
-use super::given::{Given, one_of};
-use super::params::{Call, decoded};
-use super::response::{self, Answer, ApiError, bad};
+use super::budget::{MemoryShare, OverBudget};
+use super::given::{KeyOrValue, one_of};
+use super::params::{Authorized, decoded};
+use super::response::{self, ApiError, ApiResult, bad};
 use super::rights::Caller;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
-use crate::collections::members;
+use crate::collections::collection_at;
 use crate::operate;
 use crate::rights::{key_name_of, name_of, subject_of};
 
-/// Default number of records on a page. `MOST` is the maximum.
-const LIMIT: usize = 100;
-const MOST: usize = 1_000;
+/// Default number of records on a page. `MAX_PAGE_RECORDS` is the maximum.
+const DEFAULT_PAGE_RECORDS: usize = 100;
+const MAX_PAGE_RECORDS: usize = 1_000;
 /// Maximum number of records that are examined for one page. A search with few matches takes
 /// several requests, so other clients are served in between.
-const MOST_SEARCHED: usize = 20_000;
+const MAX_SEARCHED: usize = 20_000;
 /// Number of records that a scan visits between two checks of the page limits.
-const STEP: usize = 16;
+const RECORDS_PER_STEP: usize = 16;
 /// Number of leading bytes of each value that a page shows. `/api/v1/record` shows more.
-const BEGINNING: usize = 1_000;
+const MAX_PREVIEW_BYTES: usize = 1_000;
 /// Maximum number of bytes shown of one value. Larger values need the Redis protocol.
-const LONGEST: usize = 1 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
 /// Prefix that marks a cursor as belonging to the scan of collections.
 const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
-    let limit = query.limit.unwrap_or(LIMIT);
-    if !(1..=MOST).contains(&limit) {
-        return Err(bad(format!("limit must be a number from 1 to {MOST}")));
+pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) -> ApiResult {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_RECORDS);
+    if !(1..=MAX_PAGE_RECORDS).contains(&limit) {
+        return Err(bad(format!("limit must be a number from 1 to {MAX_PAGE_RECORDS}")));
     }
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
@@ -49,7 +49,7 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     let searched = task::spawn_blocking(move || {
         let _turn = turn;
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
-        let mut page = Page::new(&table, &caller, pattern.as_bytes(), limit);
+        let mut page = SearchPage::new(&table, &caller, pattern.as_bytes(), limit);
         let next = match table.kind() {
             Kind::OrderedSet => page.walk(query.cursor.as_deref(), pattern.as_bytes())?,
             Kind::Set | Kind::Bag => page.scan(query.cursor.as_deref())?,
@@ -67,7 +67,7 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     searched.await.map_err(failed)?
 }
 
-pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
+pub(super) async fn get_record(Authorized(caller, query): Authorized<RecordQuery>) -> ApiResult {
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "this table is a bag, so a key can have several values; list them with \
@@ -77,7 +77,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let what = "identify the record with exactly one of the parameters key, key_base64 and id";
     let id = match (one_of(query.key, query.key_base64, what)?, query.id) {
         (Some(key), None) => key,
-        (None, Some(id)) => Given::Bytes(decoded(&id)?),
+        (None, Some(id)) => KeyOrValue::Bytes(decoded(&id)?),
         _ => return Err(bad(what)),
     };
     // Check the rights before the lookup, whose result would reveal whether the key exists.
@@ -87,7 +87,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         // As on the Redis port, the record of a member is no key.
         let record = record.filter(|_| subject_of(&table, &id).aspect == Aspect::String)?;
         let (key, value) = key_and_value(&table, &id, record);
-        Some(RecordView::new(share, &table, &id, &key, value, record.expires, LONGEST))
+        Some(RecordView::new(share, &table, &id, &key, value, record.expires, MAX_VALUE_BYTES))
     });
     let gone = || {
         let error = format!("table {:?} has no such key with a string value", query.table);
@@ -96,40 +96,55 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let view = match found {
         Some(view) => view?,
         None => {
-            let members = members(&table, &id).ok_or_else(gone)?;
-            caller.check_members(&table, &id, members.of())?;
-            RecordView::of_collection(share, &table, &id, &members, LONGEST)?
+            let members = collection_at(&table, &id).ok_or_else(gone)?;
+            caller.check_elements(&table, &id, members.of())?;
+            RecordView::of_collection(share, &table, &id, &members, MAX_VALUE_BYTES)?
         }
     };
     Ok(share.work(|| response::ok(&view)))
 }
 
 /// A page under construction.
-struct Page<'t> {
+struct SearchPage<'t> {
     table: &'t RawTable,
     /// The requesting user. The page lists only keys that this user may read.
     caller: &'t Caller,
     matcher: Matcher<'t>,
     limit: usize,
-    share: Share,
+    share: MemoryShare,
     records: Vec<Result<RecordView, OverBudget>>,
     searched: usize,
     bytes: usize,
 }
 
-impl<'t> Page<'t> {
-    fn new(table: &'t RawTable, caller: &'t Caller, pattern: &'t [u8], limit: usize) -> Page<'t> {
+impl<'t> SearchPage<'t> {
+    fn new(
+        table: &'t RawTable,
+        caller: &'t Caller,
+        pattern: &'t [u8],
+        limit: usize,
+    ) -> SearchPage<'t> {
         let matcher = Matcher::new(pattern);
         let share = caller.budget.share(0);
-        Page { table, caller, matcher, limit, share, records: Vec::new(), searched: 0, bytes: 0 }
+        SearchPage {
+            table,
+            caller,
+            matcher,
+            limit,
+            share,
+            records: Vec::new(),
+            searched: 0,
+            bytes: 0,
+        }
     }
 
-    fn see(&mut self, id: &[u8], record: RawRecord<'_>) {
+    fn visit(&mut self, id: &[u8], record: RawRecord<'_>) {
         self.searched += 1;
         let (key, value) = key_and_value(self.table, id, record);
         let name = name_of(self.table, &key);
-        if self.matcher.matches(&name) && self.caller.rights().may_read_record(self.table, id) {
-            self.bytes += id.len() + value.len().min(BEGINNING);
+        if self.matcher.matches(&name) && self.caller.permissions().may_read_record(self.table, id)
+        {
+            self.bytes += id.len() + value.len().min(MAX_PREVIEW_BYTES);
             let view = RecordView::new(
                 &mut self.share,
                 self.table,
@@ -137,29 +152,35 @@ impl<'t> Page<'t> {
                 &key,
                 value,
                 record.expires,
-                BEGINNING,
+                MAX_PREVIEW_BYTES,
             );
             self.records.push(view);
         }
     }
 
     /// Continues the scan of the collections. Returns its next cursor.
-    fn see_collections(&mut self, cursor: u64) -> u64 {
+    fn visit_collections(&mut self, cursor: u64) -> u64 {
         let (next, found) = self.table.look(|at| {
             let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
-            (at.survey(cursor, STEP, |key, members| found.push((key.to_vec(), members))), found)
+            (
+                at.survey(cursor, RECORDS_PER_STEP, |key, members| {
+                    found.push((key.to_vec(), members))
+                }),
+                found,
+            )
         });
         // Counters and expired collections are searched too, but not passed.
         self.searched += found.len().max(usize::from(next > 0));
         for (key, members) in found {
-            let may_read = || self.caller.rights().may_read(self.table, &key, Some(members.of()));
+            let may_read =
+                || self.caller.permissions().may_read(self.table, &key, Some(members.of()));
             if self.matcher.matches(&key) && may_read() {
                 let view = RecordView::of_collection(
                     &mut self.share,
                     self.table,
                     &key,
                     &members,
-                    BEGINNING,
+                    MAX_PREVIEW_BYTES,
                 );
                 self.bytes += key.len() + view.as_ref().map_or(0, |view| view.value.len());
                 self.records.push(view);
@@ -170,7 +191,7 @@ impl<'t> Page<'t> {
 
     fn is_full(&self) -> bool {
         self.records.len() >= self.limit
-            || self.searched >= MOST_SEARCHED
+            || self.searched >= MAX_SEARCHED
             || self.bytes >= PAGE_BYTES
             || self.matcher.gave_up()
     }
@@ -187,8 +208,8 @@ impl<'t> Page<'t> {
         loop {
             let table = self.table;
             cursor = match has_records {
-                true => table.scan(cursor, STEP, |id, record| self.see(id, record)),
-                false => self.see_collections(cursor),
+                true => table.scan(cursor, RECORDS_PER_STEP, |id, record| self.visit(id, record)),
+                false => self.visit_collections(cursor),
             };
             if cursor == 0 {
                 if !has_records || !table.takes_collections() {
@@ -221,7 +242,7 @@ impl<'t> Page<'t> {
             if !key.starts_with(prefix) {
                 return ControlFlow::Break(());
             }
-            self.see(key, record);
+            self.visit(key, record);
             if self.is_full() {
                 last = Some(BASE64_STANDARD.encode(key));
                 return ControlFlow::Break(());

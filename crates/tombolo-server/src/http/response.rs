@@ -8,10 +8,10 @@ use tombolo::WriteError;
 
 use super::budget::OverBudget;
 use super::view::{ErrorView, Json};
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 
 /// Result of a handler.
-pub(super) type Answer = Result<Response, ApiError>;
+pub(super) type ApiResult = Result<Response, ApiError>;
 
 /// A response in JSON. Ends with a line feed, so that it reads well in a terminal.
 pub(super) fn json(code: StatusCode, view: &impl Json) -> Response {
@@ -52,26 +52,26 @@ impl ApiError {
     }
 }
 
-impl From<OperationError> for ApiError {
-    fn from(error: OperationError) -> Self {
+impl From<AdminFailure> for ApiError {
+    fn from(error: AdminFailure) -> Self {
         let code = match &error {
-            OperationError::Missing(_) => StatusCode::NOT_FOUND,
-            OperationError::Bad(_)
-            | OperationError::Write(
+            AdminFailure::Missing(_) => StatusCode::NOT_FOUND,
+            AdminFailure::Bad(_)
+            | AdminFailure::Write(
                 WriteError::TooLarge { .. }
                 | WriteError::Invalid(_)
                 | WriteError::Typed
                 | WriteError::Json(_),
             ) => StatusCode::BAD_REQUEST,
-            OperationError::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
-            OperationError::Leader(..) | OperationError::Uncertain(_) => {
+            AdminFailure::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
+            AdminFailure::Leader(..) | AdminFailure::Uncertain(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            OperationError::Conflict(_)
-            | OperationError::Outdated(_)
-            | OperationError::Write(_) => StatusCode::CONFLICT,
+            AdminFailure::Conflict(_) | AdminFailure::Outdated(_) | AdminFailure::Write(_) => {
+                StatusCode::CONFLICT
+            }
         };
-        if let OperationError::Write(WriteError::Typed) = error {
+        if let AdminFailure::Write(WriteError::Typed) = error {
             // The library's text names Rust methods.
             let text = "the table is typed, so it does not accept raw bytes; send the key and the \
                         value as JSON";

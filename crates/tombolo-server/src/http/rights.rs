@@ -13,19 +13,19 @@ use tombolo_data::CollectionType;
 use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
-use super::budget::{Budget, Share};
-use super::given::Given;
+use super::budget::{ConnectionBudget, MemoryShare};
+use super::given::KeyOrValue;
 use super::response::ApiError;
 use super::settings::Access;
 use super::state::ApiState;
 use crate::operate;
 use crate::resp::acl::log::{self, Context};
 use crate::resp::commands::TABLE;
-use crate::rights::Rights;
+use crate::rights::RecordPermissions;
 
 /// The rights that a route needs.
 #[derive(Clone, Copy)]
-pub(super) enum Needs {
+pub(super) enum RouteAccess {
     /// No user. For probes and scrapers; such a route must not show a record.
     Nothing,
     /// Any user.
@@ -37,7 +37,7 @@ pub(super) enum Needs {
 }
 
 /// Interval at which a request that waits looks at its user.
-pub(super) const LOOK: Duration = Duration::from_millis(250);
+pub(super) const HTTP_USER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Text that stands in for the command name when a request that needs all rights is refused.
 const EVERY_COMMAND: &str = "every command";
@@ -63,22 +63,22 @@ pub(super) struct Caller {
     pub(super) user: Arc<User>,
     pub(super) state: Arc<ApiState>,
     pub(super) peer: SocketAddr,
-    pub(super) needs: Needs,
+    pub(super) needs: RouteAccess,
     /// The memory of the request's connection.
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Arc<ConnectionBudget>,
     /// The memory of the parameters, which is charged for as long as the request runs.
-    pub(super) request: Option<Arc<Share>>,
+    pub(super) request: Option<Arc<MemoryShare>>,
 }
 
 impl Caller {
-    pub(super) fn rights(&self) -> Rights<'_> {
-        Rights { user: &self.user, node: self.node(), commands: &TABLE }
+    pub(super) fn permissions(&self) -> RecordPermissions<'_> {
+        RecordPermissions { user: &self.user, node: self.node(), commands: &TABLE }
     }
 
     /// Returns the node's status, without the keys that the user may not read.
     pub(super) fn status(&self) -> Status {
         let mut status = self.state.status();
-        self.rights().hide_in(&mut status.tables);
+        self.permissions().redact_previews(&mut status.tables);
         status
     }
 
@@ -91,7 +91,7 @@ impl Caller {
     pub(super) fn locate(
         &self,
         name: &str,
-        key: Given,
+        key: KeyOrValue,
         named: for<'k> fn(&RawTable, &'k [u8]) -> Cow<'k, [u8]>,
     ) -> Result<(RawTable, Vec<u8>), ApiError> {
         let found = operate::table(self.node(), name).and_then(|table| {
@@ -129,7 +129,7 @@ impl Caller {
     /// Resolves once the user is deleted, or has lost the command of the route.
     pub(super) async fn revoked(mut self) -> ApiError {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(HTTP_USER_POLL_INTERVAL).await;
             if self.follow_user().is_err() {
                 let error = "the user's ACL permissions were revoked during the request; the \
                              request may or may not have taken effect";
@@ -141,9 +141,11 @@ impl Caller {
     /// Checks that the user may use the route at all.
     pub(super) fn check_route(&self, is_joining: bool) -> Result<(), ApiError> {
         let (command, is_allowed, works_early) = match self.needs {
-            Needs::Nothing | Needs::Login => return Ok(()),
-            Needs::Command(spec) => (spec.name, self.user.may_run(spec), spec.has(WHILE_JOINING)),
-            Needs::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
+            RouteAccess::Nothing | RouteAccess::Login => return Ok(()),
+            RouteAccess::Command(spec) => {
+                (spec.name, self.user.may_run(spec), spec.has(WHILE_JOINING))
+            }
+            RouteAccess::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
         };
         // The cluster may have revoked the credentials that this node still knows from its files.
         // It may also have granted a right that has not arrived yet.
@@ -163,7 +165,7 @@ impl Caller {
     /// concerns all tables.
     pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
         let (command, checked) = match self.needs {
-            Needs::Command(spec) => (spec.name, self.rights().permit(spec, table, key)),
+            RouteAccess::Command(spec) => (spec.name, self.permissions().permit(spec, table, key)),
             _ if self.user.is_unrestricted() => return Ok(()),
             _ => (EVERY_COMMAND, Err(Denied::Command)),
         };
@@ -177,13 +179,13 @@ impl Caller {
     }
 
     /// Checks that the user may read all members of a collection.
-    pub(super) fn check_members(
+    pub(super) fn check_elements(
         &self,
         table: &RawTable,
         key: &[u8],
         of: CollectionType,
     ) -> Result<(), ApiError> {
-        match self.rights().may_read(table, key, Some(of)) {
+        match self.permissions().may_read(table, key, Some(of)) {
             true => Ok(()),
             false => Err(self.refusal("the command that reads all members of this type")),
         }

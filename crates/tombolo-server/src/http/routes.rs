@@ -9,7 +9,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 
 use super::response::ApiError;
-use super::rights::Needs::{self, Everything, Login, Nothing};
+use super::rights::RouteAccess::{self, Everything, Login, Nothing};
 use super::state::ApiState;
 use super::{
     access, backup, collection, conflicts, convergence, drills, health, leases, live, members,
@@ -25,33 +25,33 @@ fn routes() -> Vec<Route> {
         get("/dashboard.css", Login, page::style),
         get("/health", Nothing, health::health),
         get("/ready", Nothing, health::ready),
-        get("/metrics", Nothing, health::metrics),
-        get("/api/v1/status", like("tombolo|status"), health::status),
-        get("/api/v1/status/live", like("tombolo|status"), live::live),
-        get("/api/v1/slowlog", like("slowlog|get"), slow_log::list),
-        get("/api/v1/record", like("get"), records::one),
-        get("/api/v1/record/members", like("get"), collection::page),
-        get("/api/v1/records", like("scan"), records::search),
-        post("/api/v1/records/set", like("set"), writes::set),
-        post("/api/v1/records/delete", like("del"), writes::delete),
-        get("/api/v1/watch", like("scan"), watch::watch),
-        get("/api/v1/tables", like("tombolo|tables"), tables::list),
-        post("/api/v1/tables/create", like("tombolo|create"), tables::create),
-        post("/api/v1/tables/alter", like("tombolo|alter"), tables::alter),
-        post("/api/v1/tables/drop", like("tombolo|drop"), tables::drop),
-        post("/api/v1/tables/approve", like("tombolo|approve"), tables::approve),
-        post("/api/v1/tables/choose", like("tombolo|choose"), tables::choose),
-        post("/api/v1/nodes/forget", like("tombolo|forget"), members::forget),
-        post("/api/v1/nodes/remove", like("tombolo|remove"), members::remove),
+        get("/metrics", Nothing, health::scrape),
+        get("/api/v1/status", same_as("tombolo|status"), health::status),
+        get("/api/v1/status/live", same_as("tombolo|status"), live::live),
+        get("/api/v1/slowlog", same_as("slowlog|get"), slow_log::list_slow_commands),
+        get("/api/v1/record", same_as("get"), records::get_record),
+        get("/api/v1/record/members", same_as("get"), collection::collection_page),
+        get("/api/v1/records", same_as("scan"), records::search),
+        post("/api/v1/records/set", same_as("set"), writes::set),
+        post("/api/v1/records/delete", same_as("del"), writes::delete),
+        get("/api/v1/watch", same_as("scan"), watch::watch),
+        get("/api/v1/tables", same_as("tombolo|tables"), tables::list_tables),
+        post("/api/v1/tables/create", same_as("tombolo|create"), tables::create_table),
+        post("/api/v1/tables/alter", same_as("tombolo|alter"), tables::alter_table),
+        post("/api/v1/tables/drop", same_as("tombolo|drop"), tables::drop_table),
+        post("/api/v1/tables/approve", same_as("tombolo|approve"), tables::approve),
+        post("/api/v1/tables/choose", same_as("tombolo|choose"), tables::choose),
+        post("/api/v1/nodes/forget", same_as("tombolo|forget"), members::forget_node),
+        post("/api/v1/nodes/remove", same_as("tombolo|remove"), members::remove_node),
         post("/api/v1/upgrade/finish", Everything, members::finish_upgrade),
         post("/api/v1/strict/recover", Everything, members::recover),
-        get("/api/v1/conflicts", like("tombolo|conflicts"), conflicts::list),
-        post("/api/v1/conflicts/resolve", like("tombolo|resolve"), conflicts::resolve),
-        post("/api/v1/conflicts/undo", like("tombolo|undo"), conflicts::undo),
-        get("/api/v1/leases", like("tombolo|leases"), leases::list),
-        post("/api/v1/leases/revoke", like("tombolo|revoke"), leases::revoke),
-        get("/api/v1/converged", like("tombolo|converged"), convergence::converged),
-        get("/api/v1/digest", like("tombolo|fingerprint"), convergence::digest),
+        get("/api/v1/conflicts", same_as("tombolo|conflicts"), conflicts::list_conflicts),
+        post("/api/v1/conflicts/resolve", same_as("tombolo|resolve"), conflicts::resolve),
+        post("/api/v1/conflicts/undo", same_as("tombolo|undo"), conflicts::undo),
+        get("/api/v1/leases", same_as("tombolo|leases"), leases::list_leases),
+        post("/api/v1/leases/revoke", same_as("tombolo|revoke"), leases::revoke_leases),
+        get("/api/v1/converged", same_as("tombolo|converged"), convergence::converged),
+        get("/api/v1/digest", same_as("tombolo|fingerprint"), convergence::digest),
         get("/api/v1/backup", Everything, backup::backup),
         post("/api/v1/restore", Everything, backup::restore),
         get("/api/v1/restores", Everything, backup::restores),
@@ -64,24 +64,30 @@ fn routes() -> Vec<Route> {
 struct Route {
     method: &'static str,
     path: &'static str,
-    needs: Needs,
+    needs: RouteAccess,
     handler: MethodRouter<Arc<ApiState>>,
 }
 
-fn get<T: 'static>(path: &'static str, needs: Needs, run: impl Handler<T, Arc<ApiState>>) -> Route {
+fn get<T: 'static>(
+    path: &'static str,
+    needs: RouteAccess,
+    run: impl Handler<T, Arc<ApiState>>,
+) -> Route {
     Route { method: "GET", path, needs, handler: routing::get(run) }
 }
 
 fn post<T: 'static>(
     path: &'static str,
-    needs: Needs,
+    needs: RouteAccess,
     run: impl Handler<T, Arc<ApiState>>,
 ) -> Route {
     Route { method: "POST", path, needs, handler: routing::post(run) }
 }
 
-fn like(command: &str) -> Needs {
-    Needs::Command(TABLE.named(command.as_bytes()).expect("a route names a command that exists"))
+fn same_as(command: &str) -> RouteAccess {
+    RouteAccess::Command(
+        TABLE.named(command.as_bytes()).expect("a route names a command that exists"),
+    )
 }
 
 pub(super) fn router(state: Arc<ApiState>) -> Router {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tombolo_tls::Tls;
 
 use crate::password::Password;
-use crate::resp::Activity;
-use crate::resp::acl::{AclFile, Log};
+use crate::resp::ServerMetrics;
+use crate::resp::acl::{AclFile, AclLog};
 
 /// Options of the HTTP interface.
 #[derive(Clone, Debug)]
@@ -16,12 +16,12 @@ pub struct Settings {
     /// Certificate for clients. With one, clients on other machines must use TLS.
     pub tls: Option<Tls>,
     /// Allows drills: requests that cut and restore links.
-    pub drills: bool,
+    pub fault_injection: bool,
     /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
     /// make room for a new one.
     pub max_connections: usize,
     /// Figures of the node's Redis server, for the metrics and the dashboard.
-    pub activity: Arc<Activity>,
+    pub activity: Arc<ServerMetrics>,
 }
 
 impl Default for Settings {
@@ -31,7 +31,7 @@ impl Default for Settings {
         Settings {
             access: Access::default(),
             tls: None,
-            drills: false,
+            fault_injection: false,
             max_connections: 256,
             activity: Arc::default(),
         }
@@ -51,5 +51,5 @@ pub struct Access {
     /// `localhost` or to an IP address.
     pub hosts: Vec<String>,
     /// Log of wrong passwords and missing rights, for `ACL LOG`.
-    pub refusals: Arc<Log>,
+    pub refusals: Arc<AclLog>,
 }

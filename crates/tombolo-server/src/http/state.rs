@@ -8,7 +8,7 @@ use tombolo::{Node, Status};
 
 use super::history::History;
 use super::response::ApiError;
-use super::scrapes::Scrapes;
+use super::scrapes::MetricsCache;
 use super::settings::{Access, Settings};
 use super::view::RestoringView;
 use crate::resp::acl::Users;
@@ -26,19 +26,19 @@ pub(super) struct ApiState {
     pub(super) searches: Arc<Semaphore>,
     /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
     /// connection closes.
-    pub(super) backups: Places,
+    pub(super) backups: ConcurrencyLimit,
     /// Lets one backup at a time borrow its memory. The budget of a full node may be smaller than
     /// one of its values.
     pub(super) backup_loan: Arc<Semaphore>,
     /// Restores. Each keeps the incoming record in memory.
-    pub(super) restores: Places,
+    pub(super) restores: ConcurrencyLimit,
     restoring: Mutex<Vec<watch::Receiver<RestoringView>>>,
     /// Clients of the live status. Each costs one status computation per second.
-    pub(super) viewers: Places,
+    pub(super) viewers: ConcurrencyLimit,
     /// Clients that watch a table.
-    pub(super) watches: Places,
+    pub(super) watches: ConcurrencyLimit,
     pub(super) history: History,
-    pub(super) scrapes: Scrapes,
+    pub(super) metrics_cache: MetricsCache,
 }
 
 impl ApiState {
@@ -50,27 +50,27 @@ impl ApiState {
             settings,
             walk: Arc::new(Semaphore::new(1)),
             searches: Arc::new(Semaphore::new(2)),
-            backups: Places::new(
+            backups: ConcurrencyLimit::new(
                 8,
                 "backups are already running, which is the limit; try again when one has finished",
             ),
             backup_loan: Arc::new(Semaphore::new(1)),
-            restores: Places::new(
+            restores: ConcurrencyLimit::new(
                 2,
                 "restores are already running, which is the limit; try again when one has finished",
             ),
             restoring: Mutex::default(),
-            viewers: Places::new(
+            viewers: ConcurrencyLimit::new(
                 32,
                 "clients already follow the live status, which is the limit; close one, such as a \
                  dashboard tab",
             ),
-            watches: Places::new(
+            watches: ConcurrencyLimit::new(
                 64,
                 "clients already watch tables, which is the limit; close one of them",
             ),
             history: History::default(),
-            scrapes: Scrapes::default(),
+            metrics_cache: MetricsCache::default(),
         })
     }
 
@@ -94,19 +94,22 @@ impl ApiState {
 }
 
 /// A limit of the requests of one kind that run at the same time.
-pub(super) struct Places {
+pub(super) struct ConcurrencyLimit {
     free: Arc<Semaphore>,
     refusal: String,
 }
 
-impl Places {
-    fn new(most: usize, are_taken: &str) -> Places {
-        Places { free: Arc::new(Semaphore::new(most)), refusal: format!("{most} {are_taken}") }
+impl ConcurrencyLimit {
+    fn new(limit: usize, are_taken: &str) -> ConcurrencyLimit {
+        ConcurrencyLimit {
+            free: Arc::new(Semaphore::new(limit)),
+            refusal: format!("{limit} {are_taken}"),
+        }
     }
 
     /// Takes a place until the permit is dropped, or refuses the request.
     pub(super) fn take(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let place = Arc::clone(&self.free).try_acquire_owned();
-        place.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
+        let permit = Arc::clone(&self.free).try_acquire_owned();
+        permit.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
     }
 }

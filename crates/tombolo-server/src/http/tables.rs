@@ -5,36 +5,40 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use tombolo::Policy;
 
-use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::params::Authorized;
+use super::response::{self, ApiError, ApiResult, bad};
 use super::rights::Caller;
-use super::view::{DeclareQuery, NameQuery};
-use crate::declare::{self, DeclarationChanges, Field, TableSpec};
-use crate::operate::{self, OperationError};
+use super::view::{NameQuery, TableConfigQuery};
+use crate::declare::{self, ConfigChanges, ConfigField, TableSpec};
+use crate::operate::{self, AdminFailure};
 use crate::resp::{self, policies};
 
-pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
+pub(super) async fn list_tables(Extension(caller): Extension<Caller>) -> Response {
     response::field("tables", caller.status().tables)
 }
 
-pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
-    let declaration = changes(&query)?.declaration();
-    let spec = TableSpec::new(&query.name, declaration, query.index).map_err(bad)?;
-    check_may_choose(&caller, spec.name(), &spec.declaration().policy)?;
+pub(super) async fn create_table(
+    Authorized(caller, query): Authorized<TableConfigQuery>,
+) -> ApiResult {
+    let config = changes(&query)?.into_config();
+    let spec = TableSpec::new(&query.name, config, query.index).map_err(bad)?;
+    check_may_choose(&caller, spec.name(), &spec.config().policy)?;
     let server = caller.state.settings.activity.server();
     if let Some(server) = &server {
         let created = server.pending_tables.wait_for(spec.name(), spec.number()).await;
-        created.map_err(|failure| OperationError::not_yet(failure.to_string()))?;
+        created.map_err(|failure| AdminFailure::retry_later(failure.to_string()))?;
     }
-    declare::check_room(caller.node(), spec.name()).map_err(OperationError::from)?;
+    declare::check_free_memory(caller.node(), spec.name()).map_err(AdminFailure::from)?;
     // A program that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
     let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
     resp::create::create(caller.node(), settings, &spec).await?;
-    show(&caller, &query.name)
+    table_response(&caller, &query.name)
 }
 
-pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
+pub(super) async fn alter_table(
+    Authorized(caller, query): Authorized<TableConfigQuery>,
+) -> ApiResult {
     if query.index.is_some() {
         return Err(bad(declare::INDEX_NOT_ALTERED));
     }
@@ -45,34 +49,34 @@ pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
         policies::prepare(caller.node(), &query.name, policy).await?;
     }
     operate::alter(caller.node(), &query.name, changes).await?;
-    show(&caller, &query.name)
+    table_response(&caller, &query.name)
 }
 
 fn check_may_choose(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
-    if !policies::may_choose(caller.rights(), table, policy) {
-        return Err(ApiError::new(StatusCode::FORBIDDEN, policies::NEEDED));
+    if !policies::may_choose(caller.permissions(), table, policy) {
+        return Err(ApiError::new(StatusCode::FORBIDDEN, policies::LUA_PERMISSIONS_NEEDED));
     }
     Ok(())
 }
 
-pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {
+pub(super) async fn drop_table(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
     operate::drop(caller.node(), &query.name).await?;
     Ok(response::field("dropped", query.name))
 }
 
-fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
+fn changes(query: &TableConfigQuery) -> Result<ConfigChanges, ApiError> {
     if query.fragments.is_some() {
         return Err(bad(declare::FRAGMENTS_REMOVED));
     }
-    let mut changes = DeclarationChanges::default();
+    let mut changes = ConfigChanges::default();
     let words = [
-        (Field::Kind, &query.kind),
-        (Field::Policy, &query.policy),
-        (Field::OwnerDown, &query.owner_down),
-        (Field::Merge, &query.merge),
-        (Field::Consistency, &query.consistency),
-        (Field::Evict, &query.evict),
-        (Field::Encoding, &query.encoding),
+        (ConfigField::Kind, &query.kind),
+        (ConfigField::Policy, &query.policy),
+        (ConfigField::OwnerDown, &query.owner_down),
+        (ConfigField::Merge, &query.merge),
+        (ConfigField::Consistency, &query.consistency),
+        (ConfigField::Evict, &query.evict),
+        (ConfigField::Encoding, &query.encoding),
     ];
     for (field, word) in words {
         if let Some(word) = word {
@@ -84,18 +88,18 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
     Ok(changes)
 }
 
-pub(super) async fn approve(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.node().admin().approve(&query.name).map_err(OperationError::from)?;
-    show(&caller, &query.name)
+pub(super) async fn approve(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
+    caller.node().admin().approve(&query.name).map_err(AdminFailure::from)?;
+    table_response(&caller, &query.name)
 }
 
-pub(super) async fn choose(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.node().admin().choose_side(&query.name).map_err(OperationError::from)?;
-    show(&caller, &query.name)
+pub(super) async fn choose(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
+    caller.node().admin().choose_side(&query.name).map_err(AdminFailure::from)?;
+    table_response(&caller, &query.name)
 }
 
 /// Responds with the table's current state.
-fn show(caller: &Caller, name: &str) -> Answer {
+fn table_response(caller: &Caller, name: &str) -> ApiResult {
     let status = caller.status();
     let table = status.tables.iter().find(|table| table.name == name);
     // Another client may have dropped the table in the meantime.

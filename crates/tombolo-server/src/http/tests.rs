@@ -12,7 +12,7 @@ use tombolo::{Kind, Status, TableConfig};
 
 use super::metrics;
 use super::view::Json;
-use crate::resp::Activity;
+use crate::resp::ServerMetrics;
 
 /// Builds a `#[non_exhaustive]` struct from its default and the fields of a struct literal.
 macro_rules! build {
@@ -45,7 +45,7 @@ fn status() -> Status {
         cluster_state: ClusterState::Healthy,
         summary: "healthy: n1 and n2 hear each other".into(),
         missing: vec![],
-        nodes: vec![member("n1", true), member("n2", false)],
+        nodes: vec![node("n1", true), node("n2", false)],
         sites: vec![site("eu", "n1", 0), site("us", "n2", 250)],
         links: vec![link()],
         tables: vec![table("default")],
@@ -97,9 +97,9 @@ fn status() -> Status {
     })
 }
 
-fn site(name: &str, member: &str, lag_ms: u64) -> SiteStatus {
+fn site(name: &str, node: &str, lag_ms: u64) -> SiteStatus {
     let lag = Duration::from_millis(lag_ms);
-    SiteStatus { name: name.into(), nodes: vec![member.into()], lag }
+    SiteStatus { name: name.into(), nodes: vec![node.into()], lag }
 }
 
 fn link() -> LinkStatus {
@@ -121,7 +121,7 @@ fn link() -> LinkStatus {
     })
 }
 
-fn member(name: &str, is_self: bool) -> NodeStatus {
+fn node(name: &str, is_self: bool) -> NodeStatus {
     build!(NodeStatus {
         name: name.into(),
         address: format!("{name}:7381"),
@@ -164,14 +164,14 @@ fn table(name: &str) -> TableStatus {
             removed: 2,
             conflicts: 3,
         })],
-        pending_merges: vec![held(true), held(false)],
+        pending_merges: vec![pending_merge(true), pending_merge(false)],
         other_nodes: vec!["n2".into()],
         conflicts_with: vec![],
         paused: None,
     })
 }
 
-fn held(apart: bool) -> PendingMerge {
+fn pending_merge(is_blocked: bool) -> PendingMerge {
     let keys = [vec![b"a".to_vec()], vec![vec![0xff]], vec![]];
     let preview = build!(PreviewStatus {
         looked: at(7),
@@ -184,8 +184,8 @@ fn held(apart: bool) -> PendingMerge {
     build!(PendingMerge {
         peer: "n2".into(),
         since: at(7),
-        blocked: apart,
-        preview: apart.then_some(preview)
+        blocked: is_blocked,
+        preview: is_blocked.then_some(preview)
     })
 }
 
@@ -221,7 +221,7 @@ fn fill_discovery(status: &mut Status) {
 
 /// A status in which every field has a value.
 fn strict() -> StrictStatus {
-    let member = |votes, up, lag| StrictNode {
+    let node = |votes, up, lag| StrictNode {
         name: "n2".into(),
         zone: Some("eu".into()),
         votes,
@@ -235,7 +235,7 @@ fn strict() -> StrictStatus {
         survives: Some(1),
         warnings: vec!["w".into()],
         clock_offset_ms: -5,
-        nodes: vec![member(true, false, 9), member(false, true, 2)],
+        nodes: vec![node(true, false, 9), node(false, true, 2)],
         applied: 9,
         log_bytes: 300,
         recoveries: 0,
@@ -304,8 +304,8 @@ fn full_status() -> Status {
     status.strict = Some(strict());
     status.risks = vec![Risk { name: "n".into(), danger: "d".into(), remedy: "r".into() }];
     fill_discovery(&mut status);
-    for member in &mut status.nodes {
-        member.evidence = Evidence::Timeout;
+    for node in &mut status.nodes {
+        node.evidence = Evidence::Timeout;
     }
     status
 }
@@ -330,7 +330,7 @@ fn every_field_of_the_status_is_documented() {
 }
 
 fn render(status: &Status) -> String {
-    metrics::render(status, &Activity::default(), &Latencies::default())
+    metrics::render(status, &ServerMetrics::default(), &Latencies::default())
 }
 
 #[test]

@@ -10,13 +10,13 @@ mod record;
 mod request;
 
 pub use change::{ChangeView, ChangedRecord};
-pub use convergence::{DigestPartView, DigestView, SumView};
+pub use convergence::{DigestPartView, DigestView, KeyChecksumView};
 pub use live::{ClientsSample, LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
-    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, LeaseIds, LeasesQuery,
-    MembersQuery, NameQuery, Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery,
-    ResolveQuery, RestoreQuery, RevokeQuery, SetQuery, TableQuery, UndoQuery, WatchQuery,
+    ConflictsQuery, CutQuery, DeleteQuery, DigestQuery, LeaseIds, LeasesQuery, MembersQuery,
+    NameQuery, Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery,
+    RestoreQuery, RevokeQuery, SetQuery, TableConfigQuery, TableQuery, UndoQuery, WatchQuery,
 };
 
 pub use crate::conflicts::ConflictsView;

@@ -14,9 +14,9 @@ use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::budget::OverBudget;
-use super::params::Call;
-use super::response::{self, Answer, bad};
-use super::rights::{Caller, LOOK};
+use super::params::Authorized;
+use super::response::{self, ApiResult, bad};
+use super::rights::{Caller, HTTP_USER_POLL_INTERVAL};
 use super::stream::{Sender, stream};
 use super::view::{ChangeView, ErrorView, WatchQuery};
 use crate::operate;
@@ -24,19 +24,22 @@ use crate::rights::{name_of, subject_of, type_of};
 
 /// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
 /// cursor.
-const LASTS: Duration = Duration::from_secs(240);
+const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
 
 /// Idle time after which a keep-alive comment is sent to the client.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Streams the content of a table, and then its changes.
-pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQuery>) -> Answer {
+pub(super) async fn watch(
+    headers: HeaderMap,
+    Authorized(caller, query): Authorized<WatchQuery>,
+) -> ApiResult {
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
     let cursor = cursor.map_err(|error| bad(format!("invalid cursor: {error}")))?;
-    let place = caller.state.watches.take()?;
+    let permit = caller.state.watches.take()?;
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
     // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.
     let filter = match table.takes_collections() || table.is_typed() {
@@ -51,7 +54,7 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
     };
     let (client, body) = stream(&caller.budget);
     task::spawn(async move {
-        let _place = place;
+        let _permit = permit;
         follow(&table, watch, pattern.as_bytes(), &caller, &client).await;
     });
     Ok(response::events(body))
@@ -72,14 +75,14 @@ async fn follow(
     caller: &Caller,
     client: &Sender,
 ) {
-    let ends = Instant::now() + LASTS;
+    let ends = Instant::now() + EVENT_STREAM_DURATION;
     let mut matcher = Matcher::new(pattern);
     let mut waiting = caller.budget.share(0);
     while Instant::now() < ends {
         let event = tokio::select! {
             biased;
             () = client.closed() => return,
-            event = timeout(SIGN_OF_LIFE, watch.next()) => event,
+            event = timeout(WATCH_KEEPALIVE_INTERVAL, watch.next()) => event,
             // The changes may go on at the other nodes, so the client must go there.
             outage = table.next_outage() => return end_with(outage, watch, client).await,
         };
@@ -87,7 +90,7 @@ async fn follow(
         if !caller.is_current() {
             return;
         }
-        waiting.hold(watch.held());
+        waiting.set_bytes(watch.held());
         let text = match event {
             // A line that begins with a colon is a comment, which browsers do not show to the page.
             Err(_) => Ok(Some(b":\n\n".to_vec())),
@@ -105,8 +108,8 @@ async fn follow(
         };
         let mut sent = pin!(client.send(Ok(text)));
         // Changes pile up while the client does not read.
-        while timeout(LOOK, &mut sent).await.is_err() {
-            waiting.hold(watch.held());
+        while timeout(HTTP_USER_POLL_INTERVAL, &mut sent).await.is_err() {
+            waiting.set_bytes(watch.held());
             if !caller.is_current() {
                 return;
             }
@@ -127,13 +130,14 @@ fn show(
     let subject = key_of(event).map(|key| subject_of(table, key));
     if let Some(subject) = subject {
         let name = name_of(table, subject.key);
-        if !matcher.matches(&name) || !caller.rights().may_read(table, &name, type_of(subject)) {
+        if !matcher.matches(&name) || !caller.permissions().may_read(table, &name, type_of(subject))
+        {
             return Ok(None);
         }
     }
     let share = &mut caller.budget.share(0);
     let view = match subject.filter(|it| it.aspect != Aspect::String) {
-        Some(subject) => ChangeView::of_member(share, table, subject)?,
+        Some(subject) => ChangeView::of_element(share, table, subject)?,
         None => Some(ChangeView::new(share, table, event)?),
     };
     Ok(view.map(|view| share.work(|| event_of(format!("id: {}", watch.cursor()), &view))))

@@ -7,16 +7,16 @@ use tombolo::raw::{AtomicOp, Edit, Expiry, RawTable};
 use tombolo::{Ack, Kind, Receipt};
 
 use super::given::required;
-use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::params::Authorized;
+use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{DeleteQuery, SetQuery};
-use crate::declare::PATIENCE;
-use crate::operate::OperationError;
+use crate::declare::ADMIN_TIMEOUT;
+use crate::operate::AdminFailure;
 use crate::rights::name_of;
 use crate::time::{moment, unix_millis};
 
 /// Writes a record. In a bag it adds the value to the objects of the key.
-pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
+pub(super) async fn set(Authorized(caller, query): Authorized<SetQuery>) -> ApiResult {
     let key = required(query.key, query.key_base64, "key")?;
     let value = required(query.value, query.value_base64, "value")?;
     let (table, key) = caller.locate(&query.table, key, name_of)?;
@@ -31,7 +31,7 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
         // A bag has no single value that could be replaced.
         Kind::Bag => {
             let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
-            Some(table.insert_object(&key, &value, expires).map_err(OperationError::from)?)
+            Some(table.insert_object(&key, &value, expires).map_err(AdminFailure::from)?)
         }
         Kind::Set | Kind::OrderedSet => {
             let otherwise = if query.keep_ttl { Expiry::Keep } else { Expiry::Default };
@@ -43,11 +43,11 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
 }
 
 /// Deletes a record. In a bag it deletes all objects of the key.
-pub(super) async fn delete(Call(caller, query): Call<DeleteQuery>) -> Answer {
+pub(super) async fn delete(Authorized(caller, query): Authorized<DeleteQuery>) -> ApiResult {
     let key = required(query.key, query.key_base64, "key")?;
     let (table, key) = caller.locate(&query.table, key, name_of)?;
     let receipt = match table.kind() {
-        Kind::Bag => table.remove(&key).map_err(OperationError::from)?,
+        Kind::Bag => table.remove(&key).map_err(AdminFailure::from)?,
         Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,
     };
     written(&table, receipt)
@@ -55,12 +55,12 @@ pub(super) async fn delete(Call(caller, query): Call<DeleteQuery>) -> Answer {
 
 /// Changes a key, through the leader unless the table is `eventual`.
 async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
-    let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, PATIENCE).await;
-    Ok(done.map_err(|error| OperationError::of_request(error, PATIENCE))?.0.receipt)
+    let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, ADMIN_TIMEOUT).await;
+    Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)
 }
 
 /// Responds with the receipt of a write. There is none only after the delete of a missing key.
-pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> Answer {
+pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> ApiResult {
     let nothing = || {
         let error = format!("table {:?} has no such key, so nothing was deleted", table.name());
         ApiError::new(StatusCode::NOT_FOUND, error)

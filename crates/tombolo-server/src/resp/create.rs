@@ -26,9 +26,9 @@ use tombolo::{Ack, Consistency, Node, TableConfig};
 use super::own_tables::save;
 use super::policies;
 use super::settings::Settings;
-use crate::databases::{NUMBERS, is_placeholder, table_name, usual_name, wait_for_numbers};
-use crate::declare::{PATIENCE, TableSpec, declare, own_declaration};
-use crate::operate::{OperationError, check_not_strict};
+use crate::databases::{NUMBERS, default_name, is_placeholder, table_name, wait_for_numbers};
+use crate::declare::{ADMIN_TIMEOUT, TableSpec, declare, internal_table_config};
+use crate::operate::{AdminFailure, check_not_strict};
 use crate::strict;
 
 /// Number of times that a strict placeholder is dropped. A `SELECT` may create it again.
@@ -40,7 +40,7 @@ pub(crate) async fn create(
     node: &Node,
     settings: &Settings,
     spec: &TableSpec,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let first = prepared(node, spec).await?;
     let Err(error) = create_exactly(node, settings, spec.name(), &first, spec.number()).await
     else {
@@ -56,10 +56,10 @@ pub(crate) async fn create(
 }
 
 /// Returns the declaration of `spec`, in which a Lua function has the digest of its library.
-pub(super) async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, OperationError> {
-    let mut declaration = spec.declaration().clone();
-    policies::prepare_create(node, spec.name(), &mut declaration.policy).await?;
-    Ok(declaration)
+pub(super) async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, AdminFailure> {
+    let mut config = spec.config().clone();
+    policies::prepare_create(node, spec.name(), &mut config.policy).await?;
+    Ok(config)
 }
 
 /// Does the same as [`create`] for a declaration whose policy needs no further preparation.
@@ -67,25 +67,25 @@ pub(crate) async fn create_exactly(
     node: &Node,
     settings: &Settings,
     name: &str,
-    declaration: &TableConfig,
+    config: &TableConfig,
     number: Option<u8>,
-) -> Result<(), OperationError> {
-    let request = Request { node, settings, name, declaration };
+) -> Result<(), AdminFailure> {
+    let request = CreateRequest { node, settings, name, config };
     let Some(number) = number else { return request.without_number().await };
     if !wait_for_numbers(node).await {
         let why = "this node has not received the database numbers from its cluster yet; try again";
-        return Err(OperationError::not_yet(why.to_owned()));
+        return Err(AdminFailure::retry_later(why.to_owned()));
     }
     if table_name(node, number) == name {
-        return match declaration.is_strict() {
-            true => strict::create(node, name, declaration, Some(number)).await,
+        return match config.is_strict() {
+            true => strict::create(node, name, config, Some(number)).await,
             false => request.without_number().await,
         };
     }
-    settings.check_fixed(number, declaration.is_strict())?;
+    settings.check_fixed(number, config.is_strict())?;
     if let Some(table) = request.placeholder(number) {
         // `check_free` reports an initial sync that takes longer.
-        let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
+        let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
     }
     for _ in 0..MAX_DROPS {
         let strict_placeholder = || request.placeholder(number).filter(RawTable::is_strict);
@@ -97,21 +97,21 @@ pub(crate) async fn create_exactly(
             return created.and_then(|()| request.confirm(number));
         }
     }
-    Err(OperationError::not_yet(format!(
+    Err(AdminFailure::retry_later(format!(
         "cannot assign database number {number}, because clients keep selecting it, which creates \
          a strict table with that number; try again"
     )))
 }
 
 /// A table that is being created.
-struct Request<'a> {
+struct CreateRequest<'a> {
     node: &'a Node,
     settings: &'a Settings,
     name: &'a str,
-    declaration: &'a TableConfig,
+    config: &'a TableConfig,
 }
 
-impl Request<'_> {
+impl CreateRequest<'_> {
     /// Returns true if any node may create a strict table under a number without asking the others.
     fn is_fixed(&self, number: u8) -> bool {
         self.settings.consistency_of(number) == Consistency::Strict
@@ -124,20 +124,20 @@ impl Request<'_> {
         (owner.name() != self.name && is_placeholder(&owner, number)).then_some(owner)
     }
 
-    async fn without_number(&self) -> Result<(), OperationError> {
-        let Request { node, name, declaration, .. } = *self;
-        if declaration.is_strict() {
-            return strict::create(node, name, declaration, None).await;
+    async fn without_number(&self) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, config, .. } = *self;
+        if config.is_strict() {
+            return strict::create(node, name, config, None).await;
         }
-        strict::check_name(node, name, declaration, |number| self.is_fixed(number))?;
-        declare(node, name, declaration.clone(), PATIENCE).await?;
+        strict::check_name(node, name, config, |number| self.is_fixed(number))?;
+        declare(node, name, config.clone(), ADMIN_TIMEOUT).await?;
         Ok(())
     }
 
-    async fn with_number(&self, number: u8) -> Result<(), OperationError> {
-        let Request { node, name, declaration, .. } = *self;
-        if declaration.is_strict() {
-            return strict::create(node, name, declaration, Some(number)).await;
+    async fn with_number(&self, number: u8) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, config, .. } = *self;
+        if config.is_strict() {
+            return strict::create(node, name, config, Some(number)).await;
         }
         strict::check_free(node, number, name)?;
         check_not_strict(node, number)?;
@@ -150,16 +150,16 @@ impl Request<'_> {
     }
 
     /// Checks that the table has got the number, and that the number hides no write.
-    fn confirm(&self, number: u8) -> Result<(), OperationError> {
-        let Request { node, name, .. } = *self;
+    fn confirm(&self, number: u8) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, .. } = *self;
         let owner = table_name(node, number);
         if owner != name {
             return Err(taken(number, &owner));
         }
-        let default = usual_name(number);
+        let default = default_name(number);
         if node.raw_table(&default).is_some_and(|it| it.was_written()) {
             // The number is not taken back, because clients may have written to the new table.
-            return Err(OperationError::Conflict(format!(
+            return Err(AdminFailure::Conflict(format!(
                 "{name} is database {number} now, but a client wrote to that database in the \
                  meantime; those keys are in the table {default}; read them after `SELECT \
                  {default}`"
@@ -175,26 +175,26 @@ async fn record_number(
     number: u8,
     name: &str,
     timeout: Duration,
-) -> Result<(), OperationError> {
-    let numbers = declare(node, NUMBERS, own_declaration(), PATIENCE).await?;
+) -> Result<(), AdminFailure> {
+    let numbers = declare(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
     numbers.accept_writes_when_full();
     let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
     let key = number.to_string().into_bytes();
     // Atomic, so that two clients on different nodes cannot both take the number.
     let op = AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) };
     let reply = numbers.write_atomic(op, Ack::All, timeout).await;
-    match reply.map_err(|error| OperationError::of_request(error, timeout))? {
+    match reply.map_err(|error| AdminFailure::of_request(error, timeout))? {
         (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
             Err(taken(number, &String::from_utf8_lossy(&other)))
         }
         _ => save(node, NUMBERS).await.map_err(|failure| {
-            OperationError::Conflict(failure.to_string().trim_start_matches("ERR ").to_owned())
+            AdminFailure::Conflict(failure.to_string().trim_start_matches("ERR ").to_owned())
         }),
     }
 }
 
-fn taken(number: u8, owner: &str) -> OperationError {
-    OperationError::Conflict(format!(
+fn taken(number: u8, owner: &str) -> AdminFailure {
+    AdminFailure::Conflict(format!(
         "the table exists, but did not get its database number, because database {number} is the \
          table {owner}; choose another number, or run `tombolo drop {owner}` if nobody needs its \
          keys"

@@ -22,14 +22,14 @@ use super::policies;
 use super::settings::Settings;
 use crate::databases::{knows_numbers, table_name};
 use crate::declare::TableSpec;
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 use crate::strict;
 
 /// Interval between two attempts to create a table.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval at which a table checks whether its Lua function has been loaded.
-const FUNCTION_INTERVAL: Duration = Duration::from_millis(500);
+const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates one declared table, for as long as that takes. Each table has its own task, so that a
 /// strict table without a majority delays no other table.
@@ -43,7 +43,7 @@ pub(super) async fn create_declared(
     loop {
         match try_create(node, settings, spec).await {
             Ok(()) => break,
-            Err(OperationError::Bad(reason)) => {
+            Err(AdminFailure::Bad(reason)) => {
                 tracing::error!(
                     "cannot create the table {name} from the setting `tables`: {reason}"
                 );
@@ -56,7 +56,7 @@ pub(super) async fn create_declared(
         if node.has_joined() && node.may_lack(Some(name)).is_some() {
             node.admin().waive_table(name);
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(CREATE_RETRY_INTERVAL).await;
     }
     pending.finish(name);
     if let Some(table) = node.raw_table(name) {
@@ -71,7 +71,7 @@ async fn try_create(
     node: &Node,
     settings: &Settings,
     spec: &TableSpec,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let name = spec.name();
     let existing = node.raw_table(name).map(|table| table.declaration());
     // This comes first, so that a restart needs neither a leader nor a majority.
@@ -79,29 +79,29 @@ async fn try_create(
         return Ok(());
     }
     if !knows_numbers(node) {
-        return Err(OperationError::not_yet(JOINING.to_owned()));
+        return Err(AdminFailure::retry_later(JOINING.to_owned()));
     }
     if let Some(why) = node.may_lack(Some(name)) {
-        return Err(OperationError::not_yet(why));
+        return Err(AdminFailure::retry_later(why));
     }
-    let declaration = match existing.clone() {
-        Some(declaration) => declaration,
+    let config = match existing.clone() {
+        Some(config) => config,
         None => match prepared(node, spec).await {
             // The conflict function may be missing: libraries are loaded through a node that
             // serves, and Rust programs join later.
-            Err(OperationError::Bad(_)) => spec.declaration().clone(),
+            Err(AdminFailure::Bad(_)) => spec.config().clone(),
             other => other?,
         },
     };
     let is_refused = |number: u8| {
-        settings.check_fixed(number, declaration.is_strict()).is_err()
-            || matches!(strict::check_free(node, number, name), Err(OperationError::Conflict(_)))
+        settings.check_fixed(number, config.is_strict()).is_err()
+            || matches!(strict::check_free(node, number, name), Err(AdminFailure::Conflict(_)))
     };
     let number = spec.number().filter(|number| !is_refused(*number));
     if existing.is_some() && number.is_none() {
         return Ok(());
     }
-    create_exactly(node, settings, name, &declaration, number).await
+    create_exactly(node, settings, name, &config, number).await
 }
 
 /// Alters a table that was created before its Lua function was loaded, as soon as a library has
@@ -124,6 +124,6 @@ async fn bind_function(node: &Node, name: &str) {
                 return tracing::warn!("cannot set the conflict function of table {name}: {error}");
             }
         }
-        sleep(FUNCTION_INTERVAL).await;
+        sleep(FUNCTION_POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use tombolo::{Node, NodeEvent};
 use tombolo_redis::EVENT_CHANNELS;
 
-use crate::rights::Rights;
+use crate::rights::RecordPermissions;
 
 /// The channel of `up NAME` and `down NAME`.
 const NODES: &str = "__tombolo__:node";
@@ -28,8 +28,12 @@ pub(super) fn publish(node: &Node, event: &NodeEvent) {
 }
 
 /// Returns false for a message that names a key which the user may not read.
-pub(super) fn may_hear(rights: Rights<'_>, channel: &[u8], message: &[u8]) -> bool {
+pub(super) fn may_receive(
+    permissions: RecordPermissions<'_>,
+    channel: &[u8],
+    message: &[u8],
+) -> bool {
     let Some(name) = channel.strip_prefix(CONFLICTS.as_bytes()) else { return true };
-    let table = str::from_utf8(name).ok().and_then(|name| rights.node.raw_table(name));
-    table.is_some_and(|table| rights.may_read_record(&table, message))
+    let table = str::from_utf8(name).ok().and_then(|name| permissions.node.raw_table(name));
+    table.is_some_and(|table| permissions.may_read_record(&table, message))
 }

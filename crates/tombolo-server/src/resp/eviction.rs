@@ -13,22 +13,22 @@ use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::own_tables::own_table;
-use super::shared::Shared;
-use crate::databases::{SETTINGS, usual_name};
+use super::own_tables::internal_table;
+use super::shared::ServerState;
+use crate::databases::{SETTINGS, default_name};
 use crate::declare::TableSpec;
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 
 /// Name of the setting.
 pub(crate) const POLICY: &str = "maxmemory-policy";
 
 /// Key of the policy with which a node was last started.
-const AT_START: &str = "maxmemory-policy-at-start";
+const POLICY_AT_START: &str = "maxmemory-policy-at-start";
 
 /// Interval at which new databases are checked.
-const CHECK: Duration = Duration::from_secs(1);
+const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Shared {
+impl ServerState {
     /// Returns the eviction policy of a database that is created now.
     pub(crate) fn eviction_policy(&self) -> Evict {
         self.stored_policy(POLICY).or(self.settings.maxmemory_policy).unwrap_or_default()
@@ -51,21 +51,21 @@ impl Shared {
     async fn set_eviction_policy_except(
         &self,
         evict: Evict,
-        spared: &[TableSpec],
+        excluded: &[TableSpec],
     ) -> Result<(RawTable, Receipt), Failure> {
         self.numbers_known().await?;
-        let settings = own_table(&self.node, SETTINGS).await?;
+        let settings = internal_table(&self.node, SETTINGS).await?;
         settings.accept_writes_when_full();
         let tables = self.databases().into_iter().filter_map(|name| self.node.raw_table(&name));
-        for table in tables.filter(|table| spared.iter().all(|it| it.name() != table.name())) {
-            self.give_policy(&table, evict).await?;
+        for table in tables.filter(|table| excluded.iter().all(|it| it.name() != table.name())) {
+            self.apply_policy(&table, evict).await?;
         }
         let receipt = settings.insert(POLICY.as_bytes(), evict.to_string().as_bytes(), None);
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
     /// Alters a database, unless it is a bag or strict, and so cannot evict.
-    async fn give_policy(&self, table: &RawTable, evict: Evict) -> Result<(), OperationError> {
+    async fn apply_policy(&self, table: &RawTable, evict: Evict) -> Result<(), AdminFailure> {
         let old = table.declaration();
         if old.kind == Kind::Bag || table.is_strict() || old.evict == evict {
             return Ok(());
@@ -78,12 +78,13 @@ impl Shared {
     async fn apply_policy_at_start(&self) -> Result<(), Failure> {
         let Some(evict) = self.settings.maxmemory_policy else { return Ok(()) };
         self.joined().await;
-        let settings = own_table(&self.node, SETTINGS).await?;
+        let settings = internal_table(&self.node, SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
-        if self.stored_policy(AT_START) != Some(evict) {
+        if self.stored_policy(POLICY_AT_START) != Some(evict) {
             // A table of the configuration has its own `evict` there.
             self.set_eviction_policy_except(evict, &self.settings.tables).await?;
-            let stored = settings.insert(AT_START.as_bytes(), evict.to_string().as_bytes(), None);
+            let stored =
+                settings.insert(POLICY_AT_START.as_bytes(), evict.to_string().as_bytes(), None);
             stored.map_err(failure::of_write)?;
         }
         Ok(())
@@ -91,27 +92,27 @@ impl Shared {
 
     /// Gives the policy to databases that a node created before it had heard of the policy. One
     /// that was altered since keeps its own.
-    async fn give_policy_to_new_databases(&self) -> Result<(), OperationError> {
+    async fn apply_policy_to_new_databases(&self) -> Result<(), AdminFailure> {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
-        let tables = (0..DATABASES).filter_map(|number| self.node.raw_table(&usual_name(number)));
+        let tables = (0..DATABASES).filter_map(|number| self.node.raw_table(&default_name(number)));
         let others = tables.filter(|table| table.declaration().evict != evict);
         for new in others.filter(|table| table.is_writable() && !table.was_altered()) {
-            self.give_policy(&new, evict).await?;
+            self.apply_policy(&new, evict).await?;
         }
         Ok(())
     }
 }
 
 /// Keeps the policy of the databases as it was set. Never returns.
-pub(super) async fn keep_policy(shared: Arc<Shared>) {
-    while let Err(error) = shared.apply_policy_at_start().await {
+pub(super) async fn keep_policy(server: Arc<ServerState>) {
+    while let Err(error) = server.apply_policy_at_start().await {
         tracing::warn!("cannot apply --{POLICY} yet, will retry: {error}");
-        tokio::time::sleep(CHECK).await;
+        tokio::time::sleep(EVICTION_POLICY_INTERVAL).await;
     }
-    shared.has_set_policy.store(true, Relaxed);
+    server.has_set_policy.store(true, Relaxed);
     loop {
-        tokio::time::sleep(CHECK).await;
-        if let Err(error) = shared.give_policy_to_new_databases().await {
+        tokio::time::sleep(EVICTION_POLICY_INTERVAL).await;
+        if let Err(error) = server.apply_policy_to_new_databases().await {
             tracing::warn!("cannot apply the {POLICY} to a new database: {error}");
         }
     }

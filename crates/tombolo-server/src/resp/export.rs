@@ -27,20 +27,20 @@ use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 
-use super::libraries::{LIBRARIES, Loaded};
-use super::shared::{Shared, random_id};
+use super::libraries::{LIBRARIES, LoadedLibrary};
+use super::shared::{ServerState, random_id};
 
 /// Number of keys after which the next table has its turn.
-const KEYS: usize = 512;
+const KEYS_PER_TURN: usize = 512;
 /// Largest piece of the file that waits for the connection, in bytes.
-const PIECE: usize = 256 << 10;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// The rest of the reply to SYNC, piece by piece. Nothing follows an error.
-pub(crate) type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;
+pub(crate) type ExportChunks = mpsc::Receiver<io::Result<Vec<u8>>>;
 
 /// The options that a client has set with REPLCONF, and the export that it has asked for.
 #[derive(Default)]
-pub(crate) struct Request {
+pub(crate) struct ExportRequest {
     /// True if the client knows a transfer that ends with a mark, instead of having a length.
     pub(crate) knows_mark: bool,
     /// True if the client expects no commands after the file.
@@ -48,7 +48,7 @@ pub(crate) struct Request {
     pub(crate) wants_only_functions: bool,
     pub(crate) dialect: Dialect,
     /// The export that the connection has yet to send.
-    pub(crate) pieces: Option<Pieces>,
+    pub(crate) chunks: Option<ExportChunks>,
 }
 
 /// The captured tables of an export.
@@ -61,44 +61,44 @@ struct Export {
 
 /// Begins an export, which a thread writes as fast as the pieces are taken.
 pub(crate) async fn begin(
-    shared: &Shared,
+    server: &ServerState,
     only_functions: bool,
     dialect: Dialect,
-) -> Result<Pieces, Failure> {
-    let place = Semaphore::try_acquire_owned(Arc::clone(&shared.exports)).map_err(|_| {
+) -> Result<ExportChunks, Failure> {
+    let permit = Semaphore::try_acquire_owned(Arc::clone(&server.exports)).map_err(|_| {
         Failure::other("ERR too many exports are running; try again when one has finished")
     })?;
     let (numbered, left_out) = if only_functions {
-        shared.numbers_known().await?;
+        server.numbers_known().await?;
         Default::default()
     } else {
-        shared.databases_known().await?;
-        choose(shared)
+        server.databases_known().await?;
+        choose(server)
     };
     let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();
-    tables.extend(shared.node.raw_table(LIBRARIES));
-    let captures = shared.node.capture(&tables).await;
+    tables.extend(server.node.raw_table(LIBRARIES));
+    let captures = server.node.capture(&tables).await;
     let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
     let databases = numbers.into_iter().zip(captures.by_ref().map(TableCapture::into_export));
     let databases = databases.collect();
     let export = Export { databases, libraries: captures.next(), left_out };
-    let (sender, pieces) = mpsc::channel(2);
+    let (sender, chunks) = mpsc::channel(2);
     // The thread ends with the connection, because its next write fails then.
     task::spawn_blocking(move || {
-        let _place = place;
-        if let Err(error) = export.write(dialect, &mut Sink(&sender)) {
+        let _permit = permit;
+        if let Err(error) = export.write(dialect, &mut ChunkSink(&sender)) {
             let _ = task::block_on(sender.send(Err(error)));
         }
     });
-    Ok(pieces)
+    Ok(chunks)
 }
 
 /// Returns the tables of an export with their numbers, and a note for each other one with records.
-fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
-    let names = shared.databases();
+fn choose(server: &ServerState) -> (Vec<(u8, RawTable)>, Vec<String>) {
+    let names = server.databases();
     let mut numbered = Vec::new();
     let mut left_out = Vec::new();
-    for table in shared.node.raw_tables() {
+    for table in server.node.raw_tables() {
         let name = table.name();
         let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
         match numbers.next() {
@@ -152,14 +152,14 @@ fn refusal(error: BackupError) -> String {
     }
 }
 
-fn given_up(error: BackupError) -> io::Error {
+fn log_failure(error: BackupError) -> io::Error {
     tracing::warn!("an export failed: {error}");
     io::Error::other(error)
 }
 
 impl Export {
     /// Writes the file between two marks. No value can contain the mark, because it is random.
-    fn write(mut self, dialect: Dialect, sink: &mut Sink<'_>) -> io::Result<()> {
+    fn write(mut self, dialect: Dialect, sink: &mut ChunkSink<'_>) -> io::Result<()> {
         let mark = random_id();
         sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
         let mut file = rdb::Writer::new(&mut *sink, dialect);
@@ -167,7 +167,7 @@ impl Export {
         file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
         let libraries = self.loadable_libraries()?;
         self.left_out.iter().try_for_each(|note| write_note(&mut file, LEFT_OUT, note))?;
-        for Loaded { library, source, .. } in libraries {
+        for LoadedLibrary { library, source, .. } in libraries {
             file.library(library.name.as_bytes(), &source)?;
         }
         while let Some((number, mut table)) = self.databases.pop_front() {
@@ -184,19 +184,19 @@ impl Export {
     /// Returns libraries of which no two have a function of one name. Two nodes may have loaded
     /// such libraries at once, and Redis would not start from them. As in `FCALL`, the last name
     /// wins.
-    fn loadable_libraries(&mut self) -> io::Result<Vec<Loaded>> {
+    fn loadable_libraries(&mut self) -> io::Result<Vec<LoadedLibrary>> {
         let mut all = Vec::new();
         if let Some(mut capture) = self.libraries.take() {
             let mut parse = |name: &[u8], value: Value<'_>| {
                 if let Value::String(record) = value {
-                    all.push(Loaded::parse(name, record.bytes()));
+                    all.push(LoadedLibrary::parse(name, record.bytes()));
                 }
             };
-            while capture.step(&mut parse).map_err(given_up)? {}
+            while capture.step(&mut parse).map_err(log_failure)? {}
         }
         all.sort_by(|one, other| other.library.name.cmp(&one.library.name));
         let mut taken = BTreeSet::new();
-        all.retain(|Loaded { library, .. }| {
+        all.retain(|LoadedLibrary { library, .. }| {
             let names = || library.functions.iter().map(|it| it.name.to_ascii_lowercase());
             let Some(name) = names().find(|name| taken.contains(name)) else {
                 taken.extend(names());
@@ -212,13 +212,13 @@ impl Export {
     }
 }
 
-/// Writes about [`KEYS`] keys of a table to the database `number`. Returns false at its end.
+/// Writes about [`KEYS_PER_TURN`] keys of a table to the database `number`. Returns false at its end.
 fn write_keys(
     file: &mut rdb::Writer<impl Write>,
     number: u8,
     table: &mut TableExport,
 ) -> io::Result<bool> {
-    for _ in 0..KEYS {
+    for _ in 0..KEYS_PER_TURN {
         let mut written = Ok(());
         let has_more = table.step(|name, value, expires| {
             if written.is_err() {
@@ -230,7 +230,7 @@ fn write_keys(
             };
         });
         written?;
-        if !has_more.map_err(given_up)? {
+        if !has_more.map_err(log_failure)? {
             return Ok(false);
         }
     }
@@ -274,13 +274,13 @@ fn write_note(file: &mut rdb::Writer<impl Write>, kind: &str, note: &str) -> io:
 }
 
 /// Passes bytes to the connection, and waits while that is behind.
-struct Sink<'a>(&'a mpsc::Sender<io::Result<Vec<u8>>>);
+struct ChunkSink<'a>(&'a mpsc::Sender<io::Result<Vec<u8>>>);
 
-impl Write for Sink<'_> {
+impl Write for ChunkSink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE)];
-        task::block_on(self.0.send(Ok(piece.to_vec()))).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(piece.len())
+        let chunk = &bytes[..bytes.len().min(MAX_CHUNK_BYTES)];
+        task::block_on(self.0.send(Ok(chunk.to_vec()))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

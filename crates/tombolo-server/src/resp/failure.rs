@@ -6,7 +6,7 @@ use tombolo::raw::{RawTable, TransactionError};
 use tombolo::{AckTimeout, CreateError, Refused, WriteError};
 use tombolo_redis::protocol::Failure;
 
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 
 pub(crate) fn of_write(error: WriteError) -> Failure {
     match error {
@@ -24,7 +24,7 @@ pub(crate) fn of_write(error: WriteError) -> Failure {
 }
 
 pub(crate) fn of_create(error: CreateError) -> Failure {
-    OperationError::from(error).into()
+    AdminFailure::from(error).into()
 }
 
 /// Returns the reply to a request to the leader that was given `waited` in all.
@@ -55,12 +55,12 @@ pub(crate) fn unacknowledged(lacking: &AckTimeout, waited: Duration) -> Failure 
     ))
 }
 
-impl From<OperationError> for Failure {
-    fn from(error: OperationError) -> Failure {
+impl From<AdminFailure> for Failure {
+    fn from(error: AdminFailure) -> Failure {
         match error {
-            OperationError::Write(error) => of_write(error),
-            OperationError::Leader(error, waited) => of_call(error, waited),
-            OperationError::Uncertain(text) => Failure::Other(format!("UNCERTAIN {text}")),
+            AdminFailure::Write(error) => of_write(error),
+            AdminFailure::Leader(error, waited) => of_call(error, waited),
+            AdminFailure::Uncertain(text) => Failure::Other(format!("UNCERTAIN {text}")),
             other => Failure::Other(format!("ERR {other}")),
         }
     }

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 use super::master::Majority;
-use super::shared::Shared;
+use super::shared::ServerState;
 
 /// What [`Fencing::follow`] remembers between its calls.
 #[derive(Default)]
@@ -30,10 +30,10 @@ pub(super) struct Fencing {
 }
 
 impl Fencing {
-    /// Disconnects the clients if `majority` calls for that, and sets [`Shared::turns_away`].
-    pub(super) fn follow(&mut self, majority: &Majority, shared: &Shared) {
-        let sentinel = shared.sentinel.as_ref();
-        let requires_majority = shared.settings.require_majority;
+    /// Disconnects the clients if `majority` calls for that, and sets [`ServerState::rejects_clients`].
+    pub(super) fn follow(&mut self, majority: &Majority, server: &ServerState) {
+        let sentinel = server.sentinel.as_ref();
+        let requires_majority = server.settings.require_majority;
         let mut disconnects_once = false;
         if let Majority::JustLost(why) = majority
             && (sentinel.is_some() || requires_majority)
@@ -47,10 +47,11 @@ impl Fencing {
             self.named_until = of_master.map(|sentinel| Instant::now() + sentinel.named_after_loss);
         }
         let is_named = self.named_until.is_some_and(|until| Instant::now() < until);
-        let turns_away = !matches!(majority, Majority::Present) && (requires_majority || is_named);
-        shared.turns_away.store(turns_away, Ordering::Relaxed);
-        if turns_away || disconnects_once {
-            let clients = shared.registry.clients();
+        let rejects_clients =
+            !matches!(majority, Majority::Present) && (requires_majority || is_named);
+        server.rejects_clients.store(rejects_clients, Ordering::Relaxed);
+        if rejects_clients || disconnects_once {
+            let clients = server.registry.clients();
             clients.iter().filter(|client| !client.is_sentinel).for_each(|client| client.kill());
         }
         // The majority may be lost just now, and the next call must still know the master.

@@ -15,25 +15,27 @@ use crate::databases::DEFAULT_TABLE;
 
 /// A record that nobody may read or change without the password. It is longer than any input, so
 /// that no error message can repeat it.
-pub(crate) struct Treasure(RawTable);
+pub(crate) struct SecretRecord(RawTable);
 
-impl Treasure {
+impl SecretRecord {
     const KEY: &[u8] = b"treasure";
     const VALUE: &[u8] = &[b'x'; 64 << 10];
 
-    pub(crate) async fn hide(node: &Node) -> Treasure {
-        let declaration = TableConfig::database(Consistency::Eventual);
-        let table = node.raw_table_with(DEFAULT_TABLE, declaration).await.unwrap();
-        table.insert(Treasure::KEY, Treasure::VALUE, None).unwrap();
-        Treasure(table)
+    pub(crate) async fn hide(node: &Node) -> SecretRecord {
+        let config = TableConfig::database(Consistency::Eventual);
+        let table = node.raw_table_with(DEFAULT_TABLE, config).await.unwrap();
+        table.insert(SecretRecord::KEY, SecretRecord::VALUE, None).unwrap();
+        SecretRecord(table)
     }
 
     /// Checks that an unauthenticated client, which got `replies`, has neither read nor changed
     /// anything.
     pub(crate) fn check(&self, replies: &[u8]) {
-        let holds = self.0.get(Treasure::KEY);
-        assert!(self.0.len() == 1 && holds.is_some_and(|holds| *holds == *Treasure::VALUE));
-        assert!(!replies.windows(Treasure::VALUE.len()).any(|part| part == Treasure::VALUE));
+        let holds = self.0.get(SecretRecord::KEY);
+        assert!(self.0.len() == 1 && holds.is_some_and(|holds| *holds == *SecretRecord::VALUE));
+        assert!(
+            !replies.windows(SecretRecord::VALUE.len()).any(|part| part == SecretRecord::VALUE)
+        );
     }
 }
 
@@ -41,24 +43,24 @@ impl Treasure {
 struct Server {
     runtime: Runtime,
     address: SocketAddr,
-    treasure: Treasure,
+    secret: SecretRecord,
 }
 
 impl Server {
     fn start(password: Option<&str>) -> Server {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let (address, treasure) = runtime.block_on(async {
+        let (address, secret) = runtime.block_on(async {
             let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
             let node = node.await.unwrap();
-            let treasure = Treasure::hide(&node).await;
+            let secret = SecretRecord::hide(&node).await;
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let password = password.map(Into::into);
             let settings = Settings { password, ..Settings::default() };
             tokio::spawn(run(listener, None, node, settings, CancellationToken::new()));
-            (address, treasure)
+            (address, secret)
         });
-        Server { runtime, address, treasure }
+        Server { runtime, address, secret }
     }
 
     /// Sends `bytes` on a new connection, ends it, and returns all replies.
@@ -79,10 +81,10 @@ impl Server {
 }
 
 /// Answers a client that does not know the password.
-pub fn stranger(bytes: &[u8]) {
+pub fn unauthenticated(bytes: &[u8]) {
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| Server::start(Some("a password that no input has")));
-    server.treasure.check(&server.answer(bytes));
+    server.secret.check(&server.answer(bytes));
 }
 
 /// Words of commands that would change the server permanently and affect later inputs.

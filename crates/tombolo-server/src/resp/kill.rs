@@ -4,36 +4,37 @@ use std::cell::{Cell, RefCell};
 
 use tombolo::{Node, Subscriber};
 
-const TOPIC: &[u8] = b"\0tombolo:kill";
+const KILL_TOPIC: &[u8] = b"\0tombolo:kill";
 
 /// Bytes of messages that may wait for a script. More end it, too.
-const UNREAD: usize = 4_096;
+const MAX_UNREAD_KILL_BYTES: usize = 4_096;
 
 /// Ends the scripts that run on any linked node. Returns false if there is none.
 pub(crate) fn kill_scripts(node: &Node) -> bool {
-    node.publish(TOPIC, b"").is_ok_and(|scripts| scripts > 0)
+    node.publish(KILL_TOPIC, b"").is_ok_and(|scripts| scripts > 0)
 }
 
 /// The ear of a script. It subscribes at its first use, which most scripts do not live to see.
 #[derive(Default)]
-pub(crate) struct Kill {
+pub(crate) struct KillSignal {
     subscriber: RefCell<Option<Subscriber>>,
-    came: Cell<bool>,
+    was_killed: Cell<bool>,
 }
 
-impl Kill {
+impl KillSignal {
     /// Returns true if SCRIPT KILL was sent since the first call.
-    pub(crate) fn has_come(&self, node: &Node) -> bool {
+    pub(crate) fn poll_killed(&self, node: &Node) -> bool {
         let mut subscriber = self.subscriber.borrow_mut();
-        let subscriber = subscriber.get_or_insert_with(|| node.subscriber(UNREAD));
+        let subscriber = subscriber.get_or_insert_with(|| node.subscriber(MAX_UNREAD_KILL_BYTES));
         // A node without room for the subscription is asked again at the next call.
-        let _ = subscriber.subscribe(TOPIC);
-        self.came.set(self.came() || subscriber.try_next().is_some() || subscriber.is_cut_off());
-        self.came()
+        let _ = subscriber.subscribe(KILL_TOPIC);
+        self.was_killed
+            .set(self.was_killed() || subscriber.try_next().is_some() || subscriber.is_cut_off());
+        self.was_killed()
     }
 
-    /// Returns what [`Kill::has_come`] has returned last.
-    pub(crate) fn came(&self) -> bool {
-        self.came.get()
+    /// Returns what [`KillSignal::poll_killed`] has returned last.
+    pub(crate) fn was_killed(&self) -> bool {
+        self.was_killed.get()
     }
 }

@@ -14,20 +14,20 @@ use tombolo_redis::spec::Done;
 
 use crate::lock::lock;
 use crate::resp::failure;
-use crate::resp::own_tables::{check_filled, own_table, room};
+use crate::resp::own_tables::{check_synced, internal_table, script_memory_limit};
 
 /// Table of the libraries, by their names.
 pub(crate) const LIBRARIES: &str = "tombolo:functions";
 
 /// Maximum number of libraries in a cluster.
-const MOST: usize = 1_000;
+const MAX_LIBRARIES: usize = 1_000;
 /// Maximum size of all libraries, in bytes. Every node parses them after each change.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_LIBRARY_BYTES: usize = 8 << 20;
 /// Memory of a function beside its name and description, in bytes.
-const OVERHEAD: usize = 256;
+const FUNCTION_OVERHEAD: usize = 256;
 
 /// A library with its source.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedLibrary {
     pub(crate) library: Library,
     pub(crate) source: Vec<u8>,
     /// The SHA1 of the source, in hexadecimal digits.
@@ -38,18 +38,18 @@ pub(crate) struct Loaded {
 }
 
 /// Reads one library from the table, without a lock.
-pub(crate) fn read(node: &Node, name: &[u8]) -> Option<Loaded> {
-    Some(Loaded::parse(name, &node.raw_table(LIBRARIES)?.get(name)?))
+pub(crate) fn read(node: &Node, name: &[u8]) -> Option<LoadedLibrary> {
+    Some(LoadedLibrary::parse(name, &node.raw_table(LIBRARIES)?.get(name)?))
 }
 
-impl Loaded {
-    pub(crate) fn new(library: Library, source: Vec<u8>) -> Loaded {
-        Loaded { library, sha1: sha1_of(&source), source, version: 0 }
+impl LoadedLibrary {
+    pub(crate) fn new(library: Library, source: Vec<u8>) -> LoadedLibrary {
+        LoadedLibrary { library, sha1: sha1_of(&source), source, version: 0 }
     }
 
     fn size(&self) -> usize {
         let size = |it: &LibraryFunction| {
-            OVERHEAD + it.name.len() + it.description.as_ref().map_or(0, String::len)
+            FUNCTION_OVERHEAD + it.name.len() + it.description.as_ref().map_or(0, String::len)
         };
         self.source.len() + self.library.functions.iter().map(size).sum::<usize>()
     }
@@ -58,28 +58,28 @@ impl Loaded {
         let mut record = Commands::default();
         for LibraryFunction { name, description, flags } in &self.library.functions {
             let flags = flags.join(",");
-            let words = [Some(name), Some(&flags), description.as_ref()];
-            record.push(words.into_iter().flatten().map(|word| word.as_bytes()));
+            let args = [Some(name), Some(&flags), description.as_ref()];
+            record.push(args.into_iter().flatten().map(|word| word.as_bytes()));
         }
         record.push([&self.source[..]]);
         record.into_bytes()
     }
 
-    pub(crate) fn parse(name: &[u8], record: &[u8]) -> Loaded {
+    pub(crate) fn parse(name: &[u8], record: &[u8]) -> LoadedLibrary {
         let mut functions = Vec::new();
         let mut source = Vec::new();
         let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
-        let Ok(()) = each_command::<std::convert::Infallible>(record, |words| {
+        let Ok(()) = each_command::<std::convert::Infallible>(record, |args| {
             // In the record, the source is the only command with one word. All others describe a
             // function.
-            let Some(flags) = words.get(1) else {
-                source = words.at(0).to_vec();
+            let Some(flags) = args.get(1) else {
+                source = args.at(0).to_vec();
                 return Ok(());
             };
             let flags = text(flags);
             functions.push(LibraryFunction {
-                name: text(words.at(0)),
-                description: words.get(2).map(text),
+                name: text(args.at(0)),
+                description: args.get(2).map(text),
                 flags: flags
                     .split(',')
                     .filter(|flag| !flag.is_empty())
@@ -88,45 +88,45 @@ impl Loaded {
             });
             Ok(())
         });
-        Loaded::new(Library { name: text(name), functions }, source)
+        LoadedLibrary::new(Library { name: text(name), functions }, source)
     }
 }
 
 /// The libraries, as a node knows them.
 pub(crate) struct Libraries {
     node: Node,
-    known: Mutex<Known>,
+    cache: Mutex<LibraryCache>,
 }
 
 /// Content of the table when it was read last.
 #[derive(Default)]
-struct Known {
+struct LibraryCache {
     fingerprint: u64,
     /// The libraries, sorted by name.
-    all: Vec<Arc<Loaded>>,
+    all: Vec<Arc<LoadedLibrary>>,
     /// The library of each function, by its name in lower case, and true if it only reads.
-    functions: HashMap<Vec<u8>, (Arc<Loaded>, bool)>,
+    functions: HashMap<Vec<u8>, (Arc<LoadedLibrary>, bool)>,
 }
 
 impl Libraries {
     pub(crate) fn new(node: Node) -> Libraries {
-        Libraries { node, known: Mutex::default() }
+        Libraries { node, cache: Mutex::default() }
     }
 
     /// Returns the libraries, after reading them again if their table has changed.
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn cache(&self) -> MutexGuard<'_, LibraryCache> {
         let table = self.node.raw_table(LIBRARIES);
-        let mut known = lock(&self.known);
+        let mut cache = lock(&self.cache);
         let fingerprint = table.as_ref().map_or(0, RawTable::fingerprint);
-        if fingerprint == known.fingerprint {
-            return known;
+        if fingerprint == cache.fingerprint {
+            return cache;
         }
         let mut all = Vec::new();
         if let Some(table) = table {
             table.for_each(|name, record| {
-                all.push(Arc::new(Loaded {
+                all.push(Arc::new(LoadedLibrary {
                     version: fingerprint,
-                    ..Loaded::parse(name, record.value)
+                    ..LoadedLibrary::parse(name, record.value)
                 }));
             });
         }
@@ -139,47 +139,47 @@ impl Libraries {
                     .insert(name.to_ascii_lowercase().into(), (Arc::clone(loaded), only_reads));
             }
         }
-        *known = Known { fingerprint, all, functions };
-        known
+        *cache = LibraryCache { fingerprint, all, functions };
+        cache
     }
 
     /// Fails while this node may lack libraries of its cluster.
-    pub(crate) fn check_filled(&self) -> Done {
-        check_filled(&self.node, LIBRARIES)
+    pub(crate) fn check_synced(&self) -> Done {
+        check_synced(&self.node, LIBRARIES)
     }
 
-    /// Returns all libraries, sorted by name. Fails as [`Libraries::check_filled`].
-    pub(crate) fn all(&self) -> Result<Vec<Arc<Loaded>>, Failure> {
-        self.check_filled()?;
-        Ok(self.known().all.clone())
+    /// Returns all libraries, sorted by name. Fails as [`Libraries::check_synced`].
+    pub(crate) fn all(&self) -> Result<Vec<Arc<LoadedLibrary>>, Failure> {
+        self.check_synced()?;
+        Ok(self.cache().all.clone())
     }
 
     /// Returns the library that has a function, and true if the function only reads.
-    pub(crate) fn with_function(&self, function: &[u8]) -> Option<(Arc<Loaded>, bool)> {
-        self.known().functions.get(&function.to_ascii_lowercase()).cloned()
+    pub(crate) fn with_function(&self, function: &[u8]) -> Option<(Arc<LoadedLibrary>, bool)> {
+        self.cache().functions.get(&function.to_ascii_lowercase()).cloned()
     }
 
     /// Numbers of libraries and of functions.
     pub(crate) fn counts(&self) -> (usize, usize) {
-        let known = self.known();
-        (known.all.len(), known.functions.len())
+        let cache = self.cache();
+        (cache.all.len(), cache.functions.len())
     }
 
     /// Opens the table of the libraries, or creates it.
     pub(crate) async fn table(&self) -> Result<RawTable, Failure> {
-        own_table(&self.node, LIBRARIES).await
+        internal_table(&self.node, LIBRARIES).await
     }
 
     /// Checks that the nodes can keep these libraries together.
-    pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l Loaded>) -> Done {
-        let room = room(&self.node).min(MOST_BYTES);
+    pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l LoadedLibrary>) -> Done {
+        let max_bytes = script_memory_limit(&self.node).min(MAX_LIBRARY_BYTES);
         let mut names = HashSet::new();
         let mut bytes = 0;
         for (earlier, loaded) in all.enumerate() {
             bytes += loaded.size();
-            if earlier == MOST || bytes > room {
+            if earlier == MAX_LIBRARIES || bytes > max_bytes {
                 return Err(Failure::Other(format!(
-                    "OOM the cluster stores at most {MOST} libraries with {room} bytes in total; \
+                    "OOM the cluster stores at most {MAX_LIBRARIES} libraries with {max_bytes} bytes in total; \
                      delete unused libraries with FUNCTION DELETE"
                 )));
             }
@@ -196,7 +196,7 @@ impl Libraries {
     pub(crate) fn replace(
         table: &RawTable,
         gone: &[String],
-        new: &[Loaded],
+        new: &[LoadedLibrary],
     ) -> Result<Option<Receipt>, Failure> {
         let mut batch =
             gone.iter().fold(table.batch(), |batch, name| batch.remove(name.as_bytes()));

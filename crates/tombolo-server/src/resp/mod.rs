@@ -70,30 +70,30 @@ use self::fencing::Fencing;
 use self::master::Candidacy;
 use self::own_tables::keep_saved;
 use self::sentinel::Sentinel;
-use self::shared::Shared;
-use crate::accept::{Backlog, Failures};
+use self::shared::ServerState;
+use crate::accept::{AcceptBacklog, AcceptFailures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
 use crate::socket::Socket;
 
-pub use activity::Activity;
+pub use activity::ServerMetrics;
 pub use sentinel::{Address, SentinelPort};
 pub use settings::Settings;
 
 /// Time that connections have to finish their work when the server stops.
-const GRACE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval at which a strict database 0 is tried again, if the cluster cannot have it yet.
-const OPEN_AGAIN: Duration = Duration::from_millis(200);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which the first clients wait for a strict database 0, before they get an error.
-const OPENS_WITHIN: Duration = Duration::from_secs(3);
+const STARTUP_TABLES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reply to them while the node waits for its cluster.
-const JOINING: &str =
+const JOINING_REPLY: &str =
     "-LOADING this node is waiting to get database 0 from its cluster; try again shortly\r\n";
 
 /// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
 /// the same time again. Both times are as in Redis.
-const PROBE_AFTER: Duration = Duration::from_secs(300);
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 
 /// Reply to a client on another machine that does not use TLS.
 const NEEDS_TLS: &str =
@@ -137,13 +137,13 @@ pub fn run(
 fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
     // The node owns its procedures, so they must not keep it running.
     let weak = Arc::downgrade(node);
-    node.set_interpreter(policies::Lua::new(Arc::downgrade(node)));
+    node.set_interpreter(policies::LuaInterpreter::new(Arc::downgrade(node)));
     let waiters = Arc::<Waiters>::default();
-    let [of_calls, of_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
+    let [for_calls, for_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
     node.set_procedure(PROCEDURE, move |transaction, call| {
-        data::procedure(&weak, &TABLE, &of_calls, transaction, call)
+        data::procedure(&weak, &TABLE, &for_calls, transaction, call)
     });
-    node.set_procedure(Errand::PROCEDURE, move |at, errand| of_errands.run(errand, at.now()));
+    node.set_procedure(Errand::PROCEDURE, move |at, errand| for_errands.run(errand, at.now()));
     node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
     waiters
 }
@@ -166,45 +166,45 @@ async fn listen(
     let Some(table) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
-    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel, waiters));
-    shared.settings.activity.attach(&shared);
+    let server = Arc::new(ServerState::new(node, &TABLE, table, settings, port, sentinel, waiters));
+    server.settings.activity.attach(&server);
 
     let mut connections = TaskSet::default();
     let closing = CancellationToken::new();
-    let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
-    let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&shared))));
-    let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&shared))));
-    let _creating = create_declared_tables(&shared, &shutdown).await;
+    let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&server)));
+    let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
+    let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
+    let _creating = create_declared_tables(&server, &shutdown).await;
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
-    let mut failures = Failures::new("Redis");
-    let mut backlog = Backlog::default();
+    let mut failures = AcceptFailures::new("Redis");
+    let mut backlog = AcceptBacklog::default();
     let mut totals = [0; 3];
-    let mut events = shared.node.events();
-    let mut generation = shared.users.refresh();
+    let mut events = server.node.events();
+    let mut generation = server.users.refresh();
     loop {
         tokio::select! {
             _ = seconds.tick() => {
-                end_second(&shared, &mut totals);
+                end_second(&server, &mut totals);
                 // Users can be changed on any node, and idle connections do not notice that.
-                let latest = shared.users.refresh();
+                let latest = server.users.refresh();
                 if latest != generation {
                     generation = latest;
-                    shared.enforce_rights(None);
+                    server.enforce_permissions(None);
                 }
             }
             Some(event) = events.next() => {
-                events::publish(&shared.node, &event);
+                events::publish(&server.node, &event);
                 // Another node may have created a database.
                 if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
-                    shared.notifier.refresh();
+                    server.notifier.refresh();
                 }
             }
             () = &mut keeping_policy => unreachable!("it never returns"),
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}
-            (accepted, found) = backlog.take(listeners.accept()) => match accepted {
-                Ok(accepted) => admit(accepted, found, &shared, &closing, &mut connections),
+            (accepted, seen_at) = backlog.take(listeners.accept()) => match accepted {
+                Ok(accepted) => admit(accepted, seen_at, &server, &closing, &mut connections),
                 Err(error) => failures.pause(&error).await,
             },
         }
@@ -215,28 +215,31 @@ async fn listen(
 }
 
 /// Does the work that is due once a second. `totals` has the counters of a second ago.
-fn end_second(shared: &Shared, totals: &mut [u64; 3]) {
-    shared.counters.end_second(totals);
-    shared.uses.end_second();
-    shared.notifier.refresh();
-    shared.notifier.trim_caches();
-    shared.waiters.expire(tombolo::raw::cluster_time());
-    shared.peak_memory();
-    shared.notifier.invalidate_unserved();
+fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
+    server.counters.end_second(totals);
+    server.uses.end_second();
+    server.notifier.refresh();
+    server.notifier.trim_caches();
+    server.waiters.expire(tombolo::raw::cluster_time());
+    server.peak_memory();
+    server.notifier.invalidate_unserved();
 }
 
 /// Starts to create the tables of the settings, and waits a moment for them. A longer wait would
 /// lock out the operator and the clients of other tables. The work ends if the result is dropped.
-async fn create_declared_tables(shared: &Arc<Shared>, shutdown: &CancellationToken) -> TaskSet<()> {
+async fn create_declared_tables(
+    server: &Arc<ServerState>,
+    shutdown: &CancellationToken,
+) -> TaskSet<()> {
     let mut tasks = TaskSet::default();
-    for spec in shared.settings.tables.clone() {
-        let shared = Arc::clone(shared);
+    for spec in server.settings.tables.clone() {
+        let server = Arc::clone(server);
         tasks.spawn(async move {
-            let Shared { node, settings, pending_tables, .. } = &*shared;
+            let ServerState { node, settings, pending_tables, .. } = &*server;
             declared_tables::create_declared(node, settings, pending_tables, &spec).await;
         });
     }
-    let created = timeout(OPENS_WITHIN, shared.pending_tables.wait_for_all());
+    let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables.wait_for_all());
     let _ = shutdown.run_until_cancelled(created).await;
     tasks
 }
@@ -248,7 +251,7 @@ async fn create_declared_tables(shared: &Arc<Shared>, shutdown: &CancellationTok
 async fn drain(mut connections: TaskSet<()>, closing: &CancellationToken) {
     closing.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
-    if timeout(GRACE, drained).await.is_err() {
+    if timeout(SHUTDOWN_GRACE_PERIOD, drained).await.is_err() {
         connections.shutdown().await;
     }
 }
@@ -283,19 +286,19 @@ impl Listeners {
 
 /// Acts on what operators change on any node. A crash must not undo that: a revoked password would
 /// work again, and the clients of a table would get an empty database under its number.
-async fn follow_cluster(shared: Arc<Shared>) {
+async fn follow_cluster(server: Arc<ServerState>) {
     tokio::join!(
-        keep_saved(&shared.node, NUMBERS, || {
-            shared.close_renumbered();
-            shared.notifier.refresh();
+        keep_saved(&server.node, NUMBERS, || {
+            server.close_renumbered();
+            server.notifier.refresh();
         }),
-        keep_saved(&shared.node, USERS, || {}),
-        keep_saved(&shared.node, policies::TEXTS, || {}),
-        keep_saved(&shared.node, SETTINGS, || shared.notifier.refresh()),
-        overruled::warn(&shared),
-        keep_revoking_leases(&shared),
-        sources::prepare_for_sites(&shared.node),
-        shared.follow_strict_tables(),
+        keep_saved(&server.node, USERS, || {}),
+        keep_saved(&server.node, policies::TEXTS, || {}),
+        keep_saved(&server.node, SETTINGS, || server.notifier.refresh()),
+        overruled::warn(&server),
+        keep_revoking_leases(&server),
+        sources::prepare_for_sites(&server.node),
+        server.follow_strict_tables(),
     );
 }
 
@@ -303,25 +306,25 @@ async fn follow_cluster(shared: Arc<Shared>) {
 ///
 /// `ACL DELUSER` revokes only the leases that its node has. Others arrive later, for example from
 /// the other side of a partition. Every node does this, because a repeated revocation is harmless.
-async fn keep_revoking_leases(shared: &Shared) {
-    shared.joined().await;
+async fn keep_revoking_leases(server: &ServerState) {
+    server.joined().await;
     loop {
-        shared.users.revoke_leases_of_deleted(tombolo::Ack::Local).await;
+        server.users.revoke_leases_of_deleted(tombolo::Ack::Local).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
 /// Keeps this node a candidate for the master while it can be one. Never returns; the candidacy
 /// ends when the future is dropped.
-async fn watch_master(shared: Arc<Shared>) {
+async fn watch_master(server: Arc<ServerState>) {
     // A Sentinel pushes changes to its clients. Proxies poll, so an idle node can wake less often.
-    let interval = Duration::from_millis(if shared.sentinel.is_some() { 100 } else { 250 });
-    let mut candidacy = Candidacy::new(&shared.master_choice);
+    let interval = Duration::from_millis(if server.sentinel.is_some() { 100 } else { 250 });
+    let mut candidacy = Candidacy::new(&server.master_choice);
     let mut fencing = Fencing::default();
     loop {
         // Until its clients are disconnected, a node that is cut off gives out locks.
-        let peer_lost = shared.node.peer_lost();
-        fencing.follow(&candidacy.renew(), &shared);
+        let peer_lost = server.node.peer_lost();
+        fencing.follow(&candidacy.renew(), &server);
         let _ = timeout(interval, peer_lost).await;
     }
 }
@@ -334,7 +337,7 @@ async fn open_default(
     settings: &Settings,
 ) -> Result<RawTable, CreateError> {
     let evict = settings.maxmemory_policy.unwrap_or_default();
-    let told = Mutex::new(None);
+    let logged_reason = Mutex::new(None);
     let opening = async {
         loop {
             // Do not wait for the table's first sync: clients get LOADING until it completes.
@@ -354,19 +357,19 @@ async fn open_default(
                 }
                 opened => return opened,
             };
-            if lock(&told).replace(why.clone()).is_none_or(|before| before != why) {
+            if lock(&logged_reason).replace(why.clone()).is_none_or(|before| before != why) {
                 tracing::warn!(
                     "Redis clients must wait, because database 0 is not available yet: {why}"
                 );
             }
-            tokio::time::sleep(OPEN_AGAIN).await;
+            tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
         }
     };
     let refusing = async {
-        let mut failures = Failures::new("Redis");
+        let mut failures = AcceptFailures::new("Redis");
         let began = Instant::now();
-        while lock(&told).is_none() && began.elapsed() < OPENS_WITHIN {
-            tokio::time::sleep(OPEN_AGAIN).await;
+        while lock(&logged_reason).is_none() && began.elapsed() < STARTUP_TABLES_TIMEOUT {
+            tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
         }
         loop {
             // The node may count as ready from the moment that it has the table.
@@ -380,8 +383,9 @@ async fn open_default(
                 // error.
                 Ok(Accepted { is_sentinel: true, .. }) => {}
                 Ok(Accepted { stream, .. }) => {
-                    let why = lock(&told).as_ref().map(|why| format!("-TRYAGAIN {why}\r\n"));
-                    refuse(stream, why.as_deref().unwrap_or(JOINING)).await;
+                    let why =
+                        lock(&logged_reason).as_ref().map(|why| format!("-TRYAGAIN {why}\r\n"));
+                    refuse(stream, why.as_deref().unwrap_or(JOINING_REPLY)).await;
                 }
                 Err(error) => failures.pause(&error).await,
             }
@@ -395,19 +399,19 @@ async fn open_default(
 
 fn admit(
     Accepted { stream, is_sentinel }: Accepted,
-    found: Duration,
-    shared: &Arc<Shared>,
+    seen_at: Duration,
+    server: &Arc<ServerState>,
     closing: &CancellationToken,
     connections: &mut TaskSet<()>,
 ) {
-    shared.counters.connections.fetch_add(1, Ordering::Relaxed);
+    server.counters.connections.fetch_add(1, Ordering::Relaxed);
     // No reply: a closed connection is the one thing after which every client asks for the master.
-    if !is_sentinel && shared.turns_away.load(Ordering::Relaxed) {
-        shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+    if !is_sentinel && server.rejects_clients.load(Ordering::Relaxed) {
+        server.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
         return;
     }
     let client = prepare(&stream).and_then(|()| {
-        ClientInfo::new(shared.registry.next_id(), &stream, is_sentinel, &shared.node)
+        ClientInfo::new(server.registry.next_id(), &stream, is_sentinel, &server.node)
     });
     let client = match client {
         Ok(client) => client,
@@ -417,21 +421,23 @@ fn admit(
         }
     };
     // Only this task admits connections, so the free slot cannot be taken before `add`.
-    if shared.registry.len() >= shared.settings.max_connections && !shared.registry.make_room() {
-        shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+    if server.registry.len() >= server.settings.max_connections
+        && !server.registry.evict_unauthenticated()
+    {
+        server.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
         connections.spawn(refuse(stream, "-ERR max number of clients reached\r\n"));
         return;
     }
-    let is_admitted = shared.admits(&shared.users.default_user(), None, client.address);
-    let client = shared.registry.add(client, is_admitted);
-    let entry = Entry { shared: Arc::clone(shared), id: client.id };
-    let shared = Arc::clone(shared);
+    let is_admitted = server.admits(&server.users.default_user(), None, client.address);
+    let client = server.registry.add(client, is_admitted);
+    let entry = RegistryGuard { server: Arc::clone(server), id: client.id };
+    let server = Arc::clone(server);
     let known = Arc::clone(&client);
     // Use a child token per connection. Otherwise all would contend for the waiter list of one
     // token.
     let stop = closing.child_token();
     let task = connections.spawn(in_order(async move {
-        if let Err(error) = serve(stream, found, shared, client, &stop).await {
+        if let Err(error) = serve(stream, seen_at, server, client, &stop).await {
             tracing::debug!(%error, id = entry.id, "a Redis connection failed");
         }
         // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
@@ -443,36 +449,36 @@ fn admit(
 
 async fn serve(
     stream: Stream,
-    found: Duration,
-    shared: Arc<Shared>,
+    seen_at: Duration,
+    server: Arc<ServerState>,
     client: Arc<ClientInfo>,
     stop: &CancellationToken,
 ) -> io::Result<()> {
-    let opening = Socket::open(stream, shared.settings.tls.as_ref(), NEEDS_TLS);
+    let opening = Socket::open(stream, server.settings.tls.as_ref(), NEEDS_TLS);
     // A client that never finishes its TLS handshake must not hold up the end of the server.
     match stop.run_until_cancelled(opening).await {
-        Some(socket) => Connection::new(socket?, found, shared, client).run(stop).await,
+        Some(socket) => Connection::new(socket?, seen_at, server, client).run(stop).await,
         None => Ok(()),
     }
 }
 
 /// Entry of a connection in the registry. It is removed with the connection, also when the task is
 /// aborted.
-struct Entry {
-    shared: Arc<Shared>,
+struct RegistryGuard {
+    server: Arc<ServerState>,
     id: u64,
 }
 
-impl Drop for Entry {
+impl Drop for RegistryGuard {
     fn drop(&mut self) {
-        self.shared.registry.remove(self.id);
+        self.server.registry.remove(self.id);
     }
 }
 
 fn prepare(stream: &Stream) -> io::Result<()> {
     // A machine that loses power or its network closes no connection. Without probes, its clients
     // would hold their slots for ever, and blocked ones would still consume list elements.
-    stream.tune(Keepalive { after: PROBE_AFTER, every: PROBE_AFTER / 3, probes: 3 })
+    stream.tune(Keepalive { after: TCP_KEEPALIVE_IDLE, every: TCP_KEEPALIVE_IDLE / 3, probes: 3 })
 }
 
 async fn refuse(mut stream: Stream, reply: &str) {
@@ -494,6 +500,6 @@ mod tests {
         let socket = SockRef::from(&stream).try_clone().unwrap();
         prepare(&stream.into()).unwrap();
         assert!(socket.keepalive().unwrap());
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), PROBE_AFTER);
+        assert_eq!(socket.tcp_keepalive_time().unwrap(), TCP_KEEPALIVE_IDLE);
     }
 }

@@ -8,19 +8,19 @@ use tombolo::{Consistency, TableConfig};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::shared::Shared;
+use super::shared::ServerState;
 use crate::databases::{
-    POLL_INTERVAL, is_placeholder, knows_numbers, open, table_name, table_names, usual_name,
-    wait_for_numbers,
+    TABLE_POLL_INTERVAL, default_name, is_placeholder, knows_numbers, open, table_name,
+    table_names, wait_for_numbers,
 };
-use crate::declare::PATIENCE;
-use crate::operate::{OperationError, check_not_strict};
+use crate::declare::ADMIN_TIMEOUT;
+use crate::operate::{AdminFailure, check_not_strict};
 use crate::strict;
 
 /// Interval at which the numbers of strict tables are compared with the log.
-const RECONCILE: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Shared {
+impl ServerState {
     /// Returns the table name for each database number, starting at 0.
     pub(crate) fn databases(&self) -> Vec<String> {
         table_names(&self.node)
@@ -62,14 +62,14 @@ impl Shared {
     /// their next command.
     async fn after_initial_sync(&self, table: RawTable) -> RawTable {
         if !table.is_writable() && self.node.has_joined() {
-            let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
+            let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
         }
         table
     }
 
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ADMIN_TIMEOUT;
         let consistency = self.settings.consistency_of(number);
         let is_logged = consistency == Consistency::Strict;
         let mut name = loop {
@@ -89,19 +89,20 @@ impl Shared {
             match known {
                 Ok(()) => break name,
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
-                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(_) => tokio::time::sleep(TABLE_POLL_INTERVAL).await,
             }
         };
         if is_logged && self.node.raw_table(&name).is_none() {
-            let declaration = TableConfig::database(consistency);
-            let created = strict::create(&self.node, &name, &declaration, Some(number)).await;
+            let config = TableConfig::database(consistency);
+            let created = strict::create(&self.node, &name, &config, Some(number)).await;
             // Another node may have been first, with any table.
             name = self.table_name(number);
             if self.node.raw_table(&name).is_none() {
                 created?;
             }
         }
-        let opened = open(&self.node, &name, consistency, self.eviction_policy(), PATIENCE).await;
+        let opened =
+            open(&self.node, &name, consistency, self.eviction_policy(), ADMIN_TIMEOUT).await;
         let table = opened.map_err(failure::of_create)?;
         self.settings.check_fixed(number, table.is_strict())?;
         if self.lacks_logged_number(&table, number) {
@@ -124,16 +125,16 @@ impl Shared {
     }
 
     /// Returns true if `table` is an unwritten default table whose number may belong to another.
-    pub(crate) fn is_in_doubt(&self, table: &RawTable, number: u8) -> bool {
+    pub(crate) fn is_number_uncertain(&self, table: &RawTable, number: u8) -> bool {
         // A table that still loads refuses all commands on data. They check again afterwards.
         table.is_writable()
             && is_placeholder(table, number)
             && self.check_unclaimed(number, table.is_strict()).is_err()
     }
 
-    /// Returns true if clients may have a table under a number without [`Shared::open_database`].
+    /// Returns true if clients may have a table under a number without [`ServerState::open_database`].
     fn is_settled(&self, table: &RawTable, number: u8) -> bool {
-        if self.is_in_doubt(table, number) {
+        if self.is_number_uncertain(table, number) {
             return false;
         }
         match table.is_strict() {
@@ -165,13 +166,13 @@ impl Shared {
             let now = details.number.map(|number| (number, &names[usize::from(number)]));
             // The clients of a dropped table keep getting errors, instead of an empty database.
             let is_given = |number: u8, is: &str| {
-                is != usual_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
+                is != default_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
             };
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
                 // A strict default table is dropped before its number is given away.
                 let is_unwritten = self.node.raw_table(was).map_or_else(
-                    || details.is_strict && *was == usual_name(number),
+                    || details.is_strict && *was == default_name(number),
                     |table| is_placeholder(&table, number),
                 );
                 if is_unwritten && details.cache.is_none() && !client.is_blocked() {
@@ -206,7 +207,7 @@ impl Shared {
         let reconciling = async {
             let mut overruled = Vec::new();
             loop {
-                tokio::time::sleep(RECONCILE).await;
+                tokio::time::sleep(RECONCILE_INTERVAL).await;
                 strict::reconcile(&self.node, &mut overruled).await;
             }
         };
@@ -221,7 +222,7 @@ impl Shared {
     /// Waits until this node has the tables of its cluster: `only` that one, or all.
     pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
         self.node.look_up(only).await.map_err(|why| match self.node.has_joined() {
-            true => OperationError::not_yet(why).into(),
+            true => AdminFailure::retry_later(why).into(),
             false => Failure::Loading,
         })
     }
@@ -246,7 +247,7 @@ impl Shared {
     /// Waits until this node has joined its cluster.
     pub(super) async fn joined(&self) {
         while !self.node.has_joined() {
-            tokio::time::sleep(10 * POLL_INTERVAL).await;
+            tokio::time::sleep(10 * TABLE_POLL_INTERVAL).await;
         }
     }
 }

@@ -7,44 +7,44 @@ use tombolo::Kind;
 use tombolo_redis::DATABASES;
 
 use super::policies;
-use super::shared::Shared;
-use crate::databases::{hidden_databases, usual_name};
+use super::shared::ServerState;
+use crate::databases::{default_name, hidden_databases};
 
 /// Interval at which the settings are compared with the cluster.
-const CHECK: Duration = Duration::from_secs(1);
+const CONFIG_DRIFT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs each difference when it arises. Never returns.
-pub(super) async fn warn(shared: &Shared) {
-    shared.joined().await;
-    let mut told = Vec::new();
+pub(super) async fn warn(server: &ServerState) {
+    server.joined().await;
+    let mut logged = Vec::new();
     let mut of_users = Vec::new();
     let mut compared = None;
     loop {
         // There can be thousands of users, so they are compared only after a change.
-        let generation = shared.users.refresh();
+        let generation = server.users.refresh();
         if compared.replace(generation) != Some(generation) {
-            of_users = shared.users.overruled();
+            of_users = server.users.overruled();
         }
-        let found = [of_users.clone(), of_databases(shared), of_declared_tables(shared)].concat();
-        for text in found.iter().filter(|text| !told.contains(*text)) {
+        let found = [of_users.clone(), of_databases(server), of_declared_tables(server)].concat();
+        for text in found.iter().filter(|text| !logged.contains(*text)) {
             tracing::warn!("{text}");
         }
-        told = found;
-        tokio::time::sleep(CHECK).await;
+        logged = found;
+        tokio::time::sleep(CONFIG_DRIFT_INTERVAL).await;
     }
 }
 
-fn of_databases(shared: &Shared) -> Vec<String> {
-    let policy = shared.settings.maxmemory_policy.filter(|_| shared.has_set_policy.load(Relaxed));
-    let hidden = hidden_databases(&shared.node);
+fn of_databases(server: &ServerState) -> Vec<String> {
+    let policy = server.settings.maxmemory_policy.filter(|_| server.has_set_policy.load(Relaxed));
+    let hidden = hidden_databases(&server.node);
     let mut found: Vec<String> = hidden.map(|it| format!("{} {}", it.danger, it.remedy)).collect();
     for number in 0..DATABASES {
-        let Some(table) = shared.node.raw_table(&usual_name(number)) else { continue };
-        if shared.table_name(number) != table.name() {
+        let Some(table) = server.node.raw_table(&default_name(number)) else { continue };
+        if server.table_name(number) != table.name() {
             continue;
         }
         let declared = table.declaration();
-        let consistency = shared.settings.consistency_of(number);
+        let consistency = server.settings.consistency_of(number);
         if declared.consistency != consistency {
             found.push(format!(
                 "--consistency {consistency} does not apply to database {number}, which already \
@@ -71,14 +71,14 @@ fn of_databases(shared: &Shared) -> Vec<String> {
 }
 
 /// Compares the setting `tables` with the tables that the cluster has.
-fn of_declared_tables(shared: &Shared) -> Vec<String> {
+fn of_declared_tables(server: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
-    for spec in &shared.settings.tables {
+    for spec in &server.settings.tables {
         let name = spec.name();
-        if shared.pending_tables.check(name, None).is_err() {
+        if server.pending_tables.check(name, None).is_err() {
             continue;
         }
-        let Some(table) = shared.node.raw_table(name) else {
+        let Some(table) = server.node.raw_table(name) else {
             found.push(format!(
                 "the setting `tables` lists the table {name}, which was dropped; remove it from \
                  the setting, or this node will create it again at its next start"
@@ -86,7 +86,7 @@ fn of_declared_tables(shared: &Shared) -> Vec<String> {
             continue;
         };
         let actual = table.declaration();
-        let mut wanted = spec.declaration().clone();
+        let mut wanted = spec.config().clone();
         if policies::is_version_of(&actual.policy, &wanted.policy) {
             wanted.policy = actual.policy.clone();
         }
@@ -96,12 +96,12 @@ fn of_declared_tables(shared: &Shared) -> Vec<String> {
                  table exists with {actual}; use `tombolo alter`, or change the setting"
             ));
         }
-        if let Some(number) = spec.number().filter(|number| shared.table_name(*number) != name) {
+        if let Some(number) = spec.number().filter(|number| server.table_name(*number) != name) {
             found.push(format!(
                 "the setting `tables` cannot give {name} the database number {number}, because \
                  that database is the table {}; choose another number, or drop that table and \
                  restart",
-                shared.table_name(number)
+                server.table_name(number)
             ));
         }
     }

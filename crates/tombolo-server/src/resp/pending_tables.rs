@@ -9,8 +9,8 @@ use std::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tombolo_redis::protocol::Failure;
 
-use crate::databases::POLL_INTERVAL;
-use crate::declare::{PATIENCE, TableSpec};
+use crate::databases::TABLE_POLL_INTERVAL;
+use crate::declare::{ADMIN_TIMEOUT, TableSpec};
 use crate::lock::lock;
 
 /// The reason why a table is pending before the first attempt, and while the node joins.
@@ -18,10 +18,10 @@ pub(super) const JOINING: &str = "this node is joining its cluster";
 
 /// The declared tables that this node has not created or found yet.
 pub(crate) struct PendingTables {
-    by_name: Mutex<BTreeMap<String, Pending>>,
+    by_name: Mutex<BTreeMap<String, PendingTable>>,
 }
 
-struct Pending {
+struct PendingTable {
     number: Option<u8>,
     /// The reason why the latest attempt has failed.
     reason: String,
@@ -30,7 +30,10 @@ struct Pending {
 impl PendingTables {
     pub(super) fn new(specs: &[TableSpec]) -> PendingTables {
         let entry = |spec: &TableSpec| {
-            (spec.name().to_owned(), Pending { number: spec.number(), reason: JOINING.to_owned() })
+            (
+                spec.name().to_owned(),
+                PendingTable { number: spec.number(), reason: JOINING.to_owned() },
+            )
         };
         PendingTables { by_name: Mutex::new(specs.iter().map(entry).collect()) }
     }
@@ -41,7 +44,7 @@ impl PendingTables {
         let found = pending
             .iter()
             .find(|(key, it)| *key == name || number.is_some() && it.number == number);
-        found.map_or(Ok(()), |(name, Pending { reason, .. })| {
+        found.map_or(Ok(()), |(name, PendingTable { reason, .. })| {
             Err(Failure::Other(format!("LOADING table {name} is being created: {reason}")))
         })
     }
@@ -50,16 +53,16 @@ impl PendingTables {
     pub(crate) async fn wait_for(&self, name: &str, number: Option<u8>) -> Result<(), Failure> {
         let created = async {
             while self.check(name, number).is_err() {
-                sleep(POLL_INTERVAL).await;
+                sleep(TABLE_POLL_INTERVAL).await;
             }
         };
-        timeout(PATIENCE, created).await.or_else(|_| self.check(name, number))
+        timeout(ADMIN_TIMEOUT, created).await.or_else(|_| self.check(name, number))
     }
 
     /// Waits until no table is pending.
     pub(super) async fn wait_for_all(&self) {
         while !lock(&self.by_name).is_empty() {
-            sleep(POLL_INTERVAL).await;
+            sleep(TABLE_POLL_INTERVAL).await;
         }
     }
 

@@ -12,35 +12,35 @@ use tombolo_data::Interpreter;
 use tombolo_redis::lua::{decide, sha1_of};
 
 use super::libraries::Libraries;
-use super::own_tables::{own_table, save};
-use crate::declare::PATIENCE;
+use super::own_tables::{internal_table, save};
+use crate::declare::ADMIN_TIMEOUT;
 use crate::lock::lock;
-use crate::operate::OperationError;
-use crate::rights::Rights;
+use crate::operate::AdminFailure;
+use crate::rights::RecordPermissions;
 
 /// Table of the texts of the libraries that policies have named, by their digests.
 pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;
 
 /// Number of the hexadecimal digits of a digest.
-const DIGITS: usize = 20;
+const DIGEST_DIGITS: usize = 20;
 
 /// Bytes of the decisions that a node remembers, and those of each beside its value.
-const REMEMBERED: usize = 16 << 20;
-const OVERHEAD: usize = 160;
+const MAX_CACHED_DECISION_BYTES: usize = 16 << 20;
+const DECISION_OVERHEAD: usize = 160;
 
 type Decision = Result<Option<Vec<u8>>, String>;
 
 /// The runner of conflict functions on a node.
-pub(super) struct Lua {
+pub(super) struct LuaInterpreter {
     node: Weak<Node>,
     /// The latest decisions by the hashes of their questions, and their size. Every read of a key
     /// asks, until its outcome is written.
     decided: Mutex<(HashMap<String, Decision>, usize)>,
 }
 
-impl Lua {
-    pub(super) fn new(node: Weak<Node>) -> Lua {
-        Lua { node, decided: Mutex::default() }
+impl LuaInterpreter {
+    pub(super) fn new(node: Weak<Node>) -> LuaInterpreter {
+        LuaInterpreter { node, decided: Mutex::default() }
     }
 }
 
@@ -50,7 +50,7 @@ fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
     Some((name, node.raw_table(TEXTS)?.get(digest.as_bytes())?))
 }
 
-impl Interpreter for Lua {
+impl Interpreter for LuaInterpreter {
     fn has(&self, function: &str) -> bool {
         self.node.upgrade().is_some_and(|node| find(&node, function).is_some())
     }
@@ -68,12 +68,12 @@ impl Interpreter for Lua {
         )?;
         let decision = decide(&library, name, key, values);
         let (decided, bytes) = &mut *lock(&self.decided);
-        if *bytes > REMEMBERED {
+        if *bytes > MAX_CACHED_DECISION_BYTES {
             decided.clear();
             *bytes = 0;
         }
-        *bytes +=
-            OVERHEAD + decision.as_ref().map_or_else(String::len, |it| it.iter().flatten().count());
+        *bytes += DECISION_OVERHEAD
+            + decision.as_ref().map_or_else(String::len, |it| it.iter().flatten().count());
         decided.insert(question, decision.clone());
         decision
     }
@@ -81,15 +81,15 @@ impl Interpreter for Lua {
 
 /// Returns true if a user may give a table a policy. A function in Lua reads and replaces every
 /// value in conflict, and runs for no user.
-pub(crate) fn may_choose(rights: Rights<'_>, table: &str, policy: &Policy) -> bool {
-    let load = rights.commands.named(b"function|load");
+pub(crate) fn may_choose(permissions: RecordPermissions<'_>, table: &str, policy: &Policy) -> bool {
+    let load = permissions.commands.named(b"function|load");
     !matches!(policy, Policy::Lua(_))
-        || rights.has_all_keys(table)
-            && load.is_some_and(|it| rights.permit(it, None, None).is_ok())
+        || permissions.has_all_keys(table)
+            && load.is_some_and(|it| permissions.permit(it, None, None).is_ok())
 }
 
 /// The refusal of a user that may not.
-pub(crate) const NEEDED: &str = "setting a Lua conflict function requires the permissions to run \
+pub(crate) const LUA_PERMISSIONS_NEEDED: &str = "setting a Lua conflict function requires the permissions to run \
                                  FUNCTION LOAD, and to read and write all keys of the table";
 
 /// Refuses a policy for `table` that no node can carry out. A function in Lua gets the digest of
@@ -98,13 +98,13 @@ pub(crate) async fn prepare(
     node: &Node,
     table: &str,
     policy: &mut Policy,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let is_unchanged = node.raw_table(table).is_some_and(|it| it.declaration().policy == *policy);
     if is_unchanged && !lacks_digest(policy) {
         return Ok(());
     }
     if let Some(name) = node.admin().missing_function(policy) {
-        return Err(OperationError::Bad(format!(
+        return Err(AdminFailure::Bad(format!(
             "no node can run policy={policy}, because no Rust application in the cluster has \
              registered the conflict function {name:?}. Start that application first, or load a \
              Lua function and use the policy lua(NAME)"
@@ -117,18 +117,18 @@ pub(crate) async fn prepare(
     let Some((loaded, _)) = Libraries::new(node.clone()).with_function(function.as_bytes()) else {
         let text =
             format!("there is no function {function:?}; load its library with FUNCTION LOAD");
-        return Err(OperationError::Bad(text));
+        return Err(AdminFailure::Bad(text));
     };
-    let digest = &loaded.sha1[..DIGITS];
+    let digest = &loaded.sha1[..DIGEST_DIGITS];
     let refusal = |failure| {
-        OperationError::Conflict(format!(
+        AdminFailure::Conflict(format!(
             "cannot store the source code of the conflict function: {failure}"
         ))
     };
-    let texts = own_table(node, TEXTS).await.map_err(refusal)?;
+    let texts = internal_table(node, TEXTS).await.map_err(refusal)?;
     let receipt = texts.insert(digest.as_bytes(), &loaded.source, None)?;
-    let acked = texts.acknowledged(receipt, Ack::All, PATIENCE).await;
-    acked.map_err(|error| OperationError::of_request(error.into(), PATIENCE))?;
+    let acked = texts.acknowledged(receipt, Ack::All, ADMIN_TIMEOUT).await;
+    acked.map_err(|error| AdminFailure::of_request(error.into(), ADMIN_TIMEOUT))?;
     save(node, TEXTS).await.map_err(refusal)?;
     *function = format!("{function}@{digest}");
     Ok(())
@@ -144,7 +144,7 @@ pub(super) async fn prepare_create(
     node: &Node,
     table: &str,
     policy: &mut Policy,
-) -> Result<(), OperationError> {
+) -> Result<(), AdminFailure> {
     let present = node.raw_table(table).map(|it| it.declaration().policy);
     let Some(present) = present.filter(|present| is_version_of(present, policy)) else {
         return prepare(node, table, policy).await;

@@ -18,7 +18,7 @@ use crate::lock::lock;
 
 /// Time for which a new master is named before it is announced. Clients that have lost their
 /// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
-const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
+const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
 
 /// The port on which a node answers as a Redis Sentinel.
 #[derive(Debug)]
@@ -53,42 +53,42 @@ impl fmt::Display for Address {
 
 /// A candidate for the master that has a Sentinel port, with its addresses.
 #[derive(Clone, PartialEq)]
-pub(crate) struct Offer {
+pub(crate) struct SentinelCandidate {
     pub(crate) node: String,
     pub(crate) data: Address,
     pub(crate) sentinel: Address,
 }
 
-impl Offer {
+impl SentinelCandidate {
     /// Returns `None` for a candidate without a Sentinel port.
-    fn of(candidate: Candidate) -> Option<Offer> {
+    fn of(candidate: Candidate) -> Option<SentinelCandidate> {
         let mut words = candidate.addresses.split(' ');
         let mut address =
             || Some(Address { host: words.next()?.to_owned(), port: words.next()?.parse().ok()? });
         let data = address()?;
         let sentinel = address()?;
-        Some(Offer { node: candidate.node, data, sentinel })
+        Some(SentinelCandidate { node: candidate.node, data, sentinel })
     }
 }
 
 /// The masters that a Sentinel has named.
 #[derive(Default)]
-struct Named {
-    latest: Option<Offer>,
+struct ReportedMasters {
+    latest: Option<SentinelCandidate>,
     /// The master before, and the time at which the change is to be announced.
-    replaced: Option<(Offer, Instant)>,
+    replaced: Option<(SentinelCandidate, Instant)>,
 }
 
 /// The state of a node's Sentinel.
 pub(crate) struct Sentinel {
     pub(super) choice: MasterChoice,
     pub(crate) names: Vec<String>,
-    pub(crate) own: Offer,
+    pub(crate) own: SentinelCandidate,
     /// The channels of the port. Clients of the data can neither publish nor be heard here.
     pub(crate) channels: LocalTopics,
     /// See [`SentinelPort::named_after_loss`].
     pub(super) named_after_loss: Duration,
-    named: Mutex<Named>,
+    named: Mutex<ReportedMasters>,
 }
 
 impl Sentinel {
@@ -96,7 +96,11 @@ impl Sentinel {
         let sentinel = Sentinel {
             choice: MasterChoice::new(node, format!("{} {}", port.data, port.address)),
             names: port.names,
-            own: Offer { node: node.name().to_owned(), data: port.data, sentinel: port.address },
+            own: SentinelCandidate {
+                node: node.name().to_owned(),
+                data: port.data,
+                sentinel: port.address,
+            },
             channels: node.local_topics(),
             named_after_loss: port.named_after_loss,
             named: Mutex::default(),
@@ -105,18 +109,18 @@ impl Sentinel {
     }
 
     /// Returns the candidates that have a Sentinel port, the best first.
-    pub(crate) fn offers(&self) -> Vec<Offer> {
-        self.choice.candidates().into_iter().filter_map(Offer::of).collect()
+    pub(crate) fn sentinel_candidates(&self) -> Vec<SentinelCandidate> {
+        self.choice.candidates().into_iter().filter_map(SentinelCandidate::of).collect()
     }
 
     /// Returns the master, or the reason why there is none. Notes a change for its announcement.
-    pub(crate) fn master(&self) -> Result<Offer, String> {
+    pub(crate) fn master(&self) -> Result<SentinelCandidate, String> {
         // Locked from the start, so that an older choice cannot be noted after a newer one.
         let mut named = lock(&self.named);
-        let master = Offer::of(self.choice.master()?);
+        let master = SentinelCandidate::of(self.choice.master()?);
         let master = master.ok_or("no node with a Sentinel port is ready")?;
         if let Some(old) = named.latest.replace(master.clone()).filter(|old| *old != master) {
-            named.replaced = Some((old, Instant::now() + ANNOUNCE_AFTER));
+            named.replaced = Some((old, Instant::now() + MASTER_ANNOUNCE_DELAY));
         }
         Ok(master)
     }
@@ -132,7 +136,7 @@ impl Sentinel {
             new.node,
             old.node
         );
-        let is_down = !self.offers().contains(&old);
+        let is_down = !self.sentinel_candidates().contains(&old);
         for name in &self.names {
             // node-redis does not listen to `+switch-master`.
             if is_down {

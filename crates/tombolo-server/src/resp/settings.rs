@@ -6,10 +6,10 @@ use std::time::Duration;
 use tombolo::{Ack, Consistency, Evict};
 use tombolo_tls::Tls;
 
-use super::acl::{AclFile, Log};
-use super::activity::Activity;
+use super::acl::{AclFile, AclLog};
+use super::activity::ServerMetrics;
 use crate::declare::TableSpec;
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 use crate::password::Password;
 
 /// Options of the Redis server.
@@ -63,10 +63,10 @@ pub struct Settings {
     pub login_timeout: Duration,
     /// Figures of this server. Share them with [`http::Settings`](crate::http::Settings), for the
     /// metrics and the dashboard.
-    pub activity: Arc<Activity>,
+    pub activity: Arc<ServerMetrics>,
     /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
     /// adds the refused HTTP requests.
-    pub refusals: Arc<Log>,
+    pub refusals: Arc<AclLog>,
 }
 
 impl Settings {
@@ -76,11 +76,11 @@ impl Settings {
     }
 
     /// Refuses a table that is not strict under a number of `strict_databases`.
-    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), OperationError> {
+    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), AdminFailure> {
         if is_strict || !self.strict_databases.contains(&number) {
             return Ok(());
         }
-        Err(OperationError::Conflict(format!(
+        Err(AdminFailure::Conflict(format!(
             "the setting strict-databases reserves database {number} for a strict table, and this \
              table is not strict; drop the table if it exists, or change the setting"
         )))

@@ -17,8 +17,8 @@ use super::acl::Users;
 use super::clients::client_pause::ClientPause;
 use super::clients::monitors::Monitors;
 use super::clients::pause_budget::PauseBudget;
-use super::clients::registry::Registry;
-use super::clients::turns::Turns;
+use super::clients::registry::ClientRegistry;
+use super::clients::turns::Scheduler;
 use super::failure;
 use super::libraries::Libraries;
 use super::master::MasterChoice;
@@ -27,12 +27,12 @@ use super::pending_tables::PendingTables;
 use super::sentinel::Sentinel;
 use super::settings::Settings;
 use super::statistics::Statistics;
-use super::tuning::Tuning;
-use super::uses::Uses;
+use super::tuning::IgnoredSettings;
+use super::uses::UsageDetector;
 use crate::databases::DEFAULT_TABLE;
 use crate::time::unix_millis;
 
-pub(crate) struct Shared {
+pub(crate) struct ServerState {
     pub(crate) node: Node,
     pub(crate) commands: &'static CommandTable,
     /// Database 0 as it was at the start. A strict table may have taken its place since.
@@ -48,15 +48,15 @@ pub(crate) struct Shared {
     pub(crate) master_choice: MasterChoice,
     pub(crate) sentinel: Option<Sentinel>,
     /// True while the node closes new connections to its Redis port, for lack of a majority.
-    pub(crate) turns_away: AtomicBool,
-    pub(crate) registry: Arc<Registry>,
+    pub(crate) rejects_clients: AtomicBool,
+    pub(crate) registry: Arc<ClientRegistry>,
     pub(crate) started: Instant,
     /// The same moment, in seconds since the Unix epoch.
     pub(crate) start_time: u64,
     /// Random identifier of this run of the server, as in Redis.
     pub(crate) run_id: String,
-    pub(crate) counters: Counters,
-    pub(crate) blocked: Blocked,
+    pub(crate) counters: ServerCounters,
+    pub(crate) blocked: BlockedClients,
     /// The blocked clients of all nodes, for the tables that this node leads.
     pub(crate) waiters: Arc<Waiters>,
     /// The number by which leaders tell this node's waiting clients from those of others.
@@ -64,14 +64,14 @@ pub(crate) struct Shared {
     peak_memory: AtomicU64,
     pub(crate) notifier: Arc<Notifier>,
     pub(crate) statistics: Statistics,
-    pub(crate) uses: Uses,
+    pub(crate) uses: UsageDetector,
     pub(crate) users: Users,
-    pub(crate) tuning: Tuning,
+    pub(crate) ignored_settings: IgnoredSettings,
     pub(crate) client_pause: ClientPause,
     pub(crate) pause_budget: PauseBudget,
 
     pub(crate) monitors: Monitors,
-    pub(crate) turns: Turns,
+    pub(crate) scheduler: Scheduler,
     pub(crate) libraries: Libraries,
     /// Limits the exports that are sent at a time. Each has a thread, and keeps replaced values.
     pub(crate) exports: Arc<Semaphore>,
@@ -79,7 +79,7 @@ pub(crate) struct Shared {
 
 /// Counters since the start of the server, or since CONFIG RESETSTAT.
 #[derive(Default)]
-pub(crate) struct Counters {
+pub(crate) struct ServerCounters {
     pub(crate) connections: AtomicU64,
     pub(crate) rejected_connections: AtomicU64,
     pub(crate) commands: AtomicU64,
@@ -96,7 +96,7 @@ pub(crate) struct Counters {
     pub(crate) bytes_per_second: [AtomicU64; 2],
 }
 
-impl Counters {
+impl ServerCounters {
     pub(crate) fn reset(&self) {
         let all = [
             &self.connections,
@@ -125,21 +125,21 @@ impl Counters {
 
 /// Number of connections that wait for peers or for the end of a pause.
 #[derive(Clone, Default)]
-pub(crate) struct Blocked(Arc<()>);
+pub(crate) struct BlockedClients(Arc<()>);
 
-impl Blocked {
+impl BlockedClients {
     /// Counts a connection as blocked until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> Blocked {
+    pub(crate) fn enter(&self) -> BlockedClients {
         self.clone()
     }
 
     pub(crate) fn count(&self) -> usize {
-        // `Shared` holds one reference, which does not belong to a connection.
+        // `ServerState` holds one reference, which does not belong to a connection.
         Arc::strong_count(&self.0) - 1
     }
 }
 
-impl Shared {
+impl ServerState {
     /// Returns database 0.
     pub(crate) fn default_table(&self) -> RawTable {
         self.node.raw_table(DEFAULT_TABLE).unwrap_or_else(|| self.first_table.clone())
@@ -161,12 +161,12 @@ impl Shared {
             settings.acl_file.clone(),
         );
         let idle_timeout = settings.idle_timeout.map_or(0, |limit| limit.as_millis() as u64);
-        let registry = Arc::<Registry>::default();
+        let registry = Arc::<ClientRegistry>::default();
         let master_choice = match &sentinel {
             Some(sentinel) => sentinel.choice.clone(),
             None => MasterChoice::new(&node, String::new()),
         };
-        Shared {
+        ServerState {
             pending_tables: PendingTables::new(&settings.tables),
             libraries: Libraries::new(node.clone()),
             notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
@@ -179,27 +179,27 @@ impl Shared {
             port,
             master_choice,
             sentinel,
-            turns_away: AtomicBool::new(false),
+            rejects_clients: AtomicBool::new(false),
             registry,
             started: Instant::now(),
             start_time: unix_millis() / 1000,
             run_id: random_id(),
-            counters: Counters::default(),
+            counters: ServerCounters::default(),
             exports: Arc::new(Semaphore::new(4)),
-            blocked: Blocked::default(),
+            blocked: BlockedClients::default(),
             waiters,
             node_number: tombolo_platform::random(),
             peak_memory: AtomicU64::new(0),
 
             statistics: Statistics::new(commands),
-            uses: Uses::new(commands),
+            uses: UsageDetector::new(commands),
             users,
-            tuning: Tuning::default(),
+            ignored_settings: IgnoredSettings::default(),
             client_pause: ClientPause::default(),
             pause_budget: PauseBudget::default(),
 
             monitors: Monitors::default(),
-            turns: Turns::default(),
+            scheduler: Scheduler::default(),
         }
     }
 
@@ -214,7 +214,7 @@ impl Shared {
 
     /// Closes the connections of deleted users, except `own`. Wakes all other connections to
     /// recheck their rights.
-    pub(crate) fn enforce_rights(&self, own: Option<u64>) {
+    pub(crate) fn enforce_permissions(&self, own: Option<u64>) {
         let users = self.users.all();
         for client in self.registry.clients() {
             let details = client.details();
@@ -225,7 +225,7 @@ impl Shared {
                 client.kill();
             } else {
                 // A connection rechecks its user whenever it wakes.
-                client.stale.wake();
+                client.invalidations.wake();
             }
         }
     }
@@ -243,7 +243,7 @@ impl Shared {
 
     /// Maximum size of the reply to one of the server's own commands. No meter watches it grow, so
     /// it must fit the memory that clients always have.
-    pub(crate) fn max_own_reply(&self) -> usize {
+    pub(crate) fn max_server_reply(&self) -> usize {
         let reserved = self.node.memory().reserved_for_clients;
         self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
     }

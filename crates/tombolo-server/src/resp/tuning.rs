@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use crate::lock::lock;
 
 /// The settings with Redis's defaults.
-const DEFAULTS: &[(&str, &str)] = &[
+const IGNORED_DEFAULTS: &[(&str, &str)] = &[
     ("activedefrag", "no"),
     ("activerehashing", "yes"),
     ("busy-reply-threshold", "5000"),
@@ -44,19 +44,19 @@ const DEFAULTS: &[(&str, &str)] = &[
 
 /// Values that clients of this node have set.
 #[derive(Default)]
-pub(crate) struct Tuning(Mutex<BTreeMap<&'static str, String>>);
+pub(crate) struct IgnoredSettings(Mutex<BTreeMap<&'static str, String>>);
 
-impl Tuning {
+impl IgnoredSettings {
     /// Finds a setting by its name in any case.
     pub(crate) fn name(name: &[u8]) -> Option<&'static str> {
-        let mut names = DEFAULTS.iter().map(|(known, _)| *known);
+        let mut names = IGNORED_DEFAULTS.iter().map(|(known, _)| *known);
         names.find(|known| known.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// Returns the settings whose names are wanted, with their values.
     pub(crate) fn find(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(&'static str, String)> {
         let set = lock(&self.0);
-        let wanted = DEFAULTS.iter().filter(|(name, _)| is_wanted(name));
+        let wanted = IGNORED_DEFAULTS.iter().filter(|(name, _)| is_wanted(name));
         let value = |name, default: &str| set.get(name).cloned().unwrap_or(default.to_owned());
         wanted.map(|(name, default)| (*name, value(*name, default))).collect()
     }

@@ -17,38 +17,38 @@ use tombolo_redis::spec::Spec;
 use crate::lock::lock;
 
 /// Beginning of the topics. The name of the use, a space and the name of the table follow.
-const TOPICS: &str = "\0tombolo:uses ";
+const USE_TOPICS: &str = "\0tombolo:uses ";
 
 /// Seconds for which a use is named after its latest sign.
-const KEPT: u64 = 3_600;
+const USE_RETENTION_SECONDS: u64 = 3_600;
 
 /// Number of uses that a node keeps.
-const MOST: usize = 64;
+const MAX_USES: usize = 64;
 
 /// Bytes of a key that are searched for the name of a lock, and most bytes of a lock's token.
-const SHORT: usize = 128;
+const MAX_INSPECTED_BYTES: usize = 128;
 
 /// A use of a table that needs it to be strict.
 #[derive(Clone, Copy)]
-pub(crate) enum Use {
+pub(crate) enum RiskyUse {
     Locks,
     Queues,
 }
 
-impl Use {
+impl RiskyUse {
     fn name(self) -> &'static str {
         match self {
-            Use::Locks => "locks",
-            Use::Queues => "queues",
+            RiskyUse::Locks => "locks",
+            RiskyUse::Queues => "queues",
         }
     }
 
     fn loss(self) -> &'static str {
         match self {
-            Use::Locks => {
+            RiskyUse::Locks => {
                 "In a network partition, or after a crash, two clients can hold the same lock."
             }
-            Use::Queues => {
+            RiskyUse::Queues => {
                 "In a network partition, two workers can get the same job. A crash of all nodes \
                  loses the latest jobs."
             }
@@ -58,22 +58,24 @@ impl Use {
 
 /// The way in which a command can show a use.
 #[derive(Clone, Copy)]
-enum Sign {
+enum UseSignal {
     Pop,
     Set,
     SetNx,
     Script,
 }
 
-impl Sign {
-    fn of(command: &str) -> Option<Sign> {
+impl UseSignal {
+    fn of(command: &str) -> Option<UseSignal> {
         match command {
-            "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" | "xreadgroup" => Some(Sign::Pop),
-            "blpop" | "brpop" | "blmpop" | "blmove" | "brpoplpush" => Some(Sign::Pop),
-            "bzpopmin" | "bzpopmax" | "bzmpop" => Some(Sign::Pop),
-            "set" => Some(Sign::Set),
-            "setnx" => Some(Sign::SetNx),
-            "eval" | "evalsha" | "fcall" => Some(Sign::Script),
+            "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" | "xreadgroup" => {
+                Some(UseSignal::Pop)
+            }
+            "blpop" | "brpop" | "blmpop" | "blmove" | "brpoplpush" => Some(UseSignal::Pop),
+            "bzpopmin" | "bzpopmax" | "bzmpop" => Some(UseSignal::Pop),
+            "set" => Some(UseSignal::Set),
+            "setnx" => Some(UseSignal::SetNx),
+            "eval" | "evalsha" | "fcall" => Some(UseSignal::Script),
             _ => None,
         }
     }
@@ -81,7 +83,7 @@ impl Sign {
 
 /// Returns true if a key has a word such as `lock`, `redlock` or `mutex`.
 fn is_named_lock(key: &[u8]) -> bool {
-    let key = &key[..key.len().min(SHORT)];
+    let key = &key[..key.len().min(MAX_INSPECTED_BYTES)];
     // Splitting the key into words takes several times as long as this search.
     let may_end_word = |byte: &u8| matches!(byte | 0x20, b'k' | b'x');
     if !key.iter().skip("loc".len()).any(may_end_word) {
@@ -104,7 +106,7 @@ fn is_named_lock(key: &[u8]) -> bool {
 /// with seconds, or with a number or an encoded object as the value.
 fn sets_lock(args: Args<'_>) -> bool {
     let is_token = |value: &[u8]| {
-        value.len() <= SHORT
+        value.len() <= MAX_INSPECTED_BYTES
             && value.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_:.@+/=".contains(byte))
             && value.iter().any(u8::is_ascii_alphabetic)
     };
@@ -113,36 +115,37 @@ fn sets_lock(args: Args<'_>) -> bool {
 }
 
 /// The uses that the clients of this node have shown.
-pub(crate) struct Uses {
+pub(crate) struct UsageDetector {
     /// The sign of each command, by its number.
-    signs: Vec<Option<Sign>>,
+    signs: Vec<Option<UseSignal>>,
     /// Seconds since the start, from 1 on. A connection reports a use once in each.
     second: AtomicU64,
     /// The topic of each use, with its latest second and its subscription.
     seen: Mutex<BTreeMap<String, (u64, Subscriber)>>,
 }
 
-impl Uses {
-    pub(crate) fn new(commands: &CommandTable) -> Uses {
-        let signs = commands.all().iter().map(|spec| Sign::of(spec.name)).collect();
-        Uses { signs, second: AtomicU64::new(1), seen: Mutex::default() }
+impl UsageDetector {
+    pub(crate) fn new(commands: &CommandTable) -> UsageDetector {
+        let signs = commands.all().iter().map(|spec| UseSignal::of(spec.name)).collect();
+        UsageDetector { signs, second: AtomicU64::new(1), seen: Mutex::default() }
     }
 
     /// Returns the use that a client's command shows. The number of its words must be right.
     #[inline]
-    pub(crate) fn shown_by(&self, spec: &Spec, args: Args<'_>) -> Option<Use> {
+    pub(crate) fn detect(&self, spec: &Spec, args: Args<'_>) -> Option<RiskyUse> {
         let is_lock = match self.signs[usize::from(spec.number)]? {
-            Sign::Pop => return Some(Use::Queues),
-            Sign::Set => args.len() > 3 && sets_lock(args),
-            Sign::SetNx => is_named_lock(args.at(1)),
-            Sign::Script => args.at(2) != b"0" && args.get(3).is_some_and(is_named_lock),
+            UseSignal::Pop => return Some(RiskyUse::Queues),
+            UseSignal::Set => args.len() > 3 && sets_lock(args),
+            UseSignal::SetNx => is_named_lock(args.at(1)),
+            UseSignal::Script => args.at(2) != b"0" && args.get(3).is_some_and(is_named_lock),
         };
-        is_lock.then_some(Use::Locks)
+        is_lock.then_some(RiskyUse::Locks)
     }
 
     /// Returns the use that a script shows by calling a command. Its arguments are not known.
-    pub(crate) fn shown_in_script(&self, spec: &Spec) -> Option<Use> {
-        matches!(self.signs[usize::from(spec.number)], Some(Sign::Pop)).then_some(Use::Queues)
+    pub(crate) fn detect_in_script(&self, spec: &Spec) -> Option<RiskyUse> {
+        matches!(self.signs[usize::from(spec.number)], Some(UseSignal::Pop))
+            .then_some(RiskyUse::Queues)
     }
 
     pub(crate) fn second(&self) -> u64 {
@@ -151,10 +154,10 @@ impl Uses {
 
     /// Tells all nodes of a use.
     #[cold]
-    pub(crate) fn report(&self, node: &Node, table: &str, shown: Use) {
-        let topic = format!("{TOPICS}{} {table}", shown.name());
+    pub(crate) fn report(&self, node: &Node, table: &str, shown: RiskyUse) {
+        let topic = format!("{USE_TOPICS}{} {table}", shown.name());
         let mut seen = lock(&self.seen);
-        if seen.len() >= MOST && !seen.contains_key(&topic) {
+        if seen.len() >= MAX_USES && !seen.contains_key(&topic) {
             return;
         }
         let (latest, subscriber) =
@@ -168,15 +171,18 @@ impl Uses {
     pub(crate) fn end_second(&self) {
         let now = self.second.fetch_add(1, Relaxed) + 1;
         let mut seen = lock(&self.seen);
-        seen.retain(|_, (latest, subscriber)| *latest + KEPT > now && !subscriber.is_cut_off());
+        seen.retain(|_, (latest, subscriber)| {
+            *latest + USE_RETENTION_SECONDS > now && !subscriber.is_cut_off()
+        });
     }
 }
 
 /// Returns the risks of the uses that this node and the linked ones have seen.
 pub(crate) fn risks(node: &Node) -> Vec<Risk> {
     let risk = |topic: &[u8]| {
-        let (name, table) = str::from_utf8(topic).ok()?.strip_prefix(TOPICS)?.split_once(' ')?;
-        let shown = [Use::Locks, Use::Queues].into_iter().find(|it| it.name() == name)?;
+        let (name, table) =
+            str::from_utf8(topic).ok()?.strip_prefix(USE_TOPICS)?.split_once(' ')?;
+        let shown = [RiskyUse::Locks, RiskyUse::Queues].into_iter().find(|it| it.name() == name)?;
         // The table may have been dropped since, or replaced with a strict one.
         node.raw_table(table).filter(|table| !table.is_strict())?;
         Some(Risk {
@@ -193,7 +199,7 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
             ),
         })
     };
-    node.topics_beginning(TOPICS).keys().filter_map(|topic| risk(topic)).collect()
+    node.topics_beginning(USE_TOPICS).keys().filter_map(|topic| risk(topic)).collect()
 }
 
 #[cfg(test)]
@@ -202,10 +208,10 @@ mod tests {
     use crate::resp::commands::{TABLE, row::with_args};
 
     #[test]
-    fn locks_and_queues_are_told_from_caches_and_rate_limiters() {
-        let uses = Uses::new(&TABLE);
+    fn locks_and_queues_are_distinguished_from_caches_and_rate_limiters() {
+        let uses = UsageDetector::new(&TABLE);
         let shown = |line: &str| {
-            with_args(line, |args| uses.shown_by(TABLE.resolve(args).unwrap().unwrap(), args))
+            with_args(line, |args| uses.detect(TABLE.resolve(args).unwrap().unwrap(), args))
         };
         for line in [
             "SET report 8f14e45f-ceea NX PX 30000",
@@ -214,10 +220,10 @@ mod tests {
             "evalsha 1234 1 myLock 30000",
             "fcall take 2 locks:7 token:7",
         ] {
-            assert_eq!(shown(line).map(Use::name), Some("locks"), "{line}");
+            assert_eq!(shown(line).map(RiskyUse::name), Some("locks"), "{line}");
         }
         for line in ["brpop jobs 0", "lpop jobs", "xreadgroup group g c streams s >"] {
-            assert_eq!(shown(line).map(Use::name), Some("queues"), "{line}");
+            assert_eq!(shown(line).map(RiskyUse::name), Some("queues"), "{line}");
         }
         for line in [
             "set lock:1 open",
@@ -240,11 +246,11 @@ mod tests {
     async fn a_use_is_named_for_an_hour_after_its_latest_sign() {
         let any_port = "127.0.0.1:0".parse().unwrap();
         let node = Node::builder().name("n1").listen(any_port).start().await.unwrap();
-        crate::resp::own_tables::own_table(&node, "jobs").await.unwrap();
-        let uses = Uses::new(&TABLE);
+        crate::resp::own_tables::internal_table(&node, "jobs").await.unwrap();
+        let uses = UsageDetector::new(&TABLE);
         for _ in 0..2 {
-            uses.report(&node, "jobs", Use::Queues);
-            (1..KEPT).for_each(|_| uses.end_second());
+            uses.report(&node, "jobs", RiskyUse::Queues);
+            (1..USE_RETENTION_SECONDS).for_each(|_| uses.end_second());
             assert_eq!(risks(&node).len(), 1);
         }
         uses.end_second();

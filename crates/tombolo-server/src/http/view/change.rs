@@ -7,8 +7,8 @@ use tombolo::WatchEvent;
 use tombolo::raw::RawTable;
 use tombolo_data::{Aspect, Member, Stream, StreamPart, Subject};
 
-use crate::collections::{fields_of, members, value_of};
-use crate::http::budget::{OverBudget, Share};
+use crate::collections::{collection_at, fields_of, value_of};
+use crate::http::budget::{MemoryShare, OverBudget};
 use crate::time::millis;
 
 /// One event of `/api/v1/watch`.
@@ -42,8 +42,8 @@ pub struct ChangedRecord {
 impl ChangeView {
     /// Describes a change to a collection's member. Returns `None` for a change of the collection's
     /// lifetime, and of a stream's groups.
-    pub(in crate::http) fn of_member(
-        share: &mut Share,
+    pub(in crate::http) fn of_element(
+        share: &mut MemoryShare,
         table: &RawTable,
         subject: Subject<'_>,
     ) -> Result<Option<ChangeView>, OverBudget> {
@@ -53,8 +53,8 @@ impl ChangeView {
         share.reserve([subject.key, name])?;
         // Report the member's current state. If it has changed since this event, another event
         // follows.
-        let found = members(table, subject.key).filter(|found| found.of() == of);
-        let view = |name, member| Some(ChangeView::with_member(subject.key, name, member));
+        let found = collection_at(table, subject.key).filter(|found| found.of() == of);
+        let view = |name, member| Some(ChangeView::with_element(subject.key, name, member));
         match subject.stream_part() {
             None => {
                 let member = found.as_ref().and_then(|found| found.get(name));
@@ -72,7 +72,7 @@ impl ChangeView {
         }
     }
 
-    fn with_member(key: &[u8], name: String, member: Option<Value>) -> ChangeView {
+    fn with_element(key: &[u8], name: String, member: Option<Value>) -> ChangeView {
         let change = if member.is_some() { "update" } else { "delete" };
         let value = match member {
             Some(Value::String(text)) => text,
@@ -92,7 +92,7 @@ impl ChangeView {
 
     /// Describes an event of a record, or of the watch itself.
     pub(in crate::http) fn new(
-        share: &mut Share,
+        share: &mut MemoryShare,
         table: &RawTable,
         event: &WatchEvent,
     ) -> Result<ChangeView, OverBudget> {

@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use tombolo::raw::Digest;
 
-use crate::http::budget::{OverBudget, Share};
+use crate::http::budget::{MemoryShare, OverBudget};
 
 /// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ impl DigestView {
             seen: seen.map(|(origin, up_to)| (format!("{origin:016x}"), *up_to)).collect(),
             // Many JSON readers round integers above 2^53, so checksums are text.
             fingerprint: format!("{:016x}", digest.fingerprint),
-            parts: digest.parts.iter().map(|sum| format!("{sum:016x}")).collect(),
+            parts: digest.parts.iter().map(|checksum| format!("{checksum:016x}")).collect(),
             at_rest: digest.at_rest,
         }
     }
@@ -41,22 +41,22 @@ impl DigestView {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DigestPartView {
     /// The keys, in ascending order.
-    pub keys: Vec<SumView>,
+    pub keys: Vec<KeyChecksumView>,
 }
 
 impl DigestPartView {
     pub(in crate::http) fn new(
-        share: &mut Share,
+        share: &mut MemoryShare,
         keys: &[(Vec<u8>, u64)],
     ) -> Result<Self, OverBudget> {
         share.reserve(keys.iter().map(|(key, _)| &key[..]))?;
-        Ok(Self { keys: keys.iter().map(|(key, sum)| SumView::new(key, *sum)).collect() })
+        Ok(Self { keys: keys.iter().map(|(key, sum)| KeyChecksumView::new(key, *sum)).collect() })
     }
 }
 
 /// A key with the checksum of its records.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct SumView {
+pub struct KeyChecksumView {
     /// The key as text. Bytes that are not UTF-8 are replaced.
     pub key: String,
     /// The exact bytes of the key.
@@ -65,7 +65,7 @@ pub struct SumView {
     pub sum: String,
 }
 
-impl SumView {
+impl KeyChecksumView {
     fn new(key: &[u8], sum: u64) -> Self {
         let text = String::from_utf8_lossy(key).into_owned();
         let key_base64 = BASE64_STANDARD.encode(key);

@@ -8,7 +8,7 @@ use tombolo::raw::RawTable;
 use tombolo_data::Members;
 
 use crate::collections::{length, to_json, type_name};
-use crate::http::budget::{OverBudget, Share};
+use crate::http::budget::{MemoryShare, OverBudget};
 use crate::time::millis;
 
 /// `/api/v1/records`: one page of a search through a table.
@@ -54,15 +54,15 @@ impl RecordView {
 
     /// Shows a record with at most `most` bytes of its value.
     pub(in crate::http) fn new(
-        share: &mut Share,
+        share: &mut MemoryShare,
         table: &RawTable,
         id: &[u8],
         key: &[u8],
         value: &[u8],
         expires: Option<SystemTime>,
-        most: usize,
+        limit: usize,
     ) -> Result<RecordView, OverBudget> {
-        let shown = &value[..value.len().min(most)];
+        let shown = &value[..value.len().min(limit)];
         share.reserve([key, shown])?;
         // The id of an object of a bag may hold all of it.
         share.reserve(id.get(key.len()..))?;
@@ -70,7 +70,7 @@ impl RecordView {
             id: BASE64_STANDARD.encode(id),
             key: table.show_key(key),
             key_base64: BASE64_STANDARD.encode(key),
-            value: table.show_value(value, most),
+            value: table.show_value(value, limit),
             value_base64: BASE64_STANDARD.encode(shown),
             bytes: value.len(),
             members: None,
@@ -81,18 +81,18 @@ impl RecordView {
 
     /// Shows a collection with about `most` bytes of members.
     pub(in crate::http) fn of_collection(
-        share: &mut Share,
+        share: &mut MemoryShare,
         table: &RawTable,
         key: &[u8],
         members: &Members,
-        most: usize,
+        limit: usize,
     ) -> Result<RecordView, OverBudget> {
-        let (json, is_whole) = to_json(members, most);
+        let (json, is_complete) = to_json(members, limit);
         let expires = members.expires();
         let view = RecordView::new(share, table, key, key, json.as_bytes(), expires, json.len())?;
         let name = type_name(members.of()).to_owned();
         // Clients recognise a part of a value by a size that exceeds it.
-        let bytes = if is_whole { view.bytes } else { members.bytes().max(view.bytes + 1) };
+        let bytes = if is_complete { view.bytes } else { members.bytes().max(view.bytes + 1) };
         Ok(RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view })
     }
 }

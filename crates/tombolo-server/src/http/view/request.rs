@@ -156,7 +156,7 @@ pub(in crate::http) struct UndoQuery {
 /// Parameters of requests that create or alter a table.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(in crate::http) struct DeclareQuery {
+pub(in crate::http) struct TableConfigQuery {
     pub(in crate::http) name: String,
     pub(in crate::http) kind: Option<String>,
     pub(in crate::http) policy: Option<String>,
@@ -214,6 +214,6 @@ tables! {
     RecordsQuery, RecordQuery, MembersQuery, WatchQuery, DigestQuery => |it| Some(&it.table);
     SetQuery, DeleteQuery, ResolveQuery, LeasesQuery, RevokeQuery => |it| Some(&it.table);
     TableQuery, ConflictsQuery, UndoQuery => |it| it.table.as_deref();
-    DeclareQuery, NameQuery => |it| Some(&it.name);
+    TableConfigQuery, NameQuery => |it| Some(&it.name);
     RecoverQuery, RehearseQuery, CutQuery => |_| None;
 }

@@ -14,7 +14,7 @@ use tombolo_redis::acl::{User, has_spaces};
 pub(crate) const DEFAULT_USER: &str = "default";
 
 /// Maximum number of users in a summary.
-pub(super) const LISTED: usize = 20;
+pub(super) const MAX_LISTED_USERS: usize = 20;
 
 /// Users, by name.
 pub(crate) type UserMap = BTreeMap<String, Arc<User>>;
@@ -78,12 +78,12 @@ impl AclFile {
         self.users.get(DEFAULT_USER).is_some_and(|user| !user.needs_no_password())
     }
 
-    /// Describes each user's rights, without passwords. Only the first `LISTED` users are
+    /// Describes each user's rights, without passwords. Only the first `MAX_LISTED_USERS` users are
     /// described.
     pub fn summary(&self) -> impl Iterator<Item = String> {
-        let more = self.users.len().saturating_sub(LISTED);
+        let more = self.users.len().saturating_sub(MAX_LISTED_USERS);
         let rest = (more > 0).then(|| format!("and {more} more users"));
-        let users = self.users.iter().take(LISTED);
+        let users = self.users.iter().take(MAX_LISTED_USERS);
         users.map(|(name, user)| format!("user {name}: {}", user.summary())).chain(rest)
     }
 

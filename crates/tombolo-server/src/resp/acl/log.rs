@@ -14,15 +14,15 @@ use crate::lock::lock;
 use crate::time::unix_millis;
 
 /// Default of the maximum number of entries in the log.
-const ENTRIES: usize = 128;
+const DEFAULT_MAX_ENTRIES: usize = 128;
 /// Number of recent entries that are searched for an equal refusal, whose count is then increased.
-const LOOKED_THROUGH: usize = 10;
+const MAX_SEARCHED_ENTRIES: usize = 10;
 /// Time after which an equal refusal is a new entry.
-const TOGETHER: Duration = Duration::from_secs(60);
+const ACL_LOG_GROUPING_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are kept of a key, a channel or a user name.
 const OBJECT_BYTES: usize = 1024;
 /// Minimum time between two warnings about wrong passwords, so that attackers cannot flood the log.
-const QUIET: Duration = Duration::from_secs(10);
+const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Context in which a command was refused. The names are Redis's, except for HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,12 +45,12 @@ impl Context {
 }
 
 /// The reasons that INFO counts, each with its name there.
-const COUNTED: [(&str, &str); 4] =
+const COUNTED_REASONS: [(&str, &str); 4] =
     [("auth", "auth"), ("command", "cmd"), ("key", "key"), ("channel", "channel")];
 
 /// Refusals of the same kind.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct AclLogEntry {
     pub(crate) id: u64,
     pub(crate) count: u64,
     /// Times of the first and the latest refusal, in Unix milliseconds.
@@ -75,20 +75,20 @@ pub(crate) struct Refusal {
 
 /// The refusals of a node, which `ACL LOG` shows.
 #[derive(Debug)]
-pub struct Log {
+pub struct AclLog {
     /// Maximum number of entries: the setting `acllog-max-len`.
-    pub(crate) most: AtomicUsize,
-    entries: Mutex<VecDeque<Entry>>,
+    pub(crate) max_entries: AtomicUsize,
+    entries: Mutex<VecDeque<AclLogEntry>>,
     next_id: AtomicU64,
-    /// Number of refusals for each reason of [`COUNTED`].
+    /// Number of refusals for each reason of [`COUNTED_REASONS`].
     totals: [AtomicU64; 4],
     wrong_passwords: Mutex<WrongPasswords>,
 }
 
-impl Default for Log {
-    fn default() -> Log {
-        Log {
-            most: ENTRIES.into(),
+impl Default for AclLog {
+    fn default() -> AclLog {
+        AclLog {
+            max_entries: DEFAULT_MAX_ENTRIES.into(),
             entries: Mutex::default(),
             next_id: AtomicU64::default(),
             totals: Default::default(),
@@ -105,13 +105,13 @@ struct WrongPasswords {
     logged: Option<Instant>,
 }
 
-impl Log {
+impl AclLog {
     /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
     pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
         // A count and a time are valid even if another thread has panicked.
         let mut wrong = lock(&self.wrong_passwords);
         wrong.count += 1;
-        if wrong.logged.is_none_or(|at| at.elapsed() >= QUIET) {
+        if wrong.logged.is_none_or(|at| at.elapsed() >= WRONG_PASSWORD_LOG_INTERVAL) {
             let count = wrong.count;
             let noun = if count == 1 { "login" } else { "logins" };
             tracing::warn!(
@@ -127,39 +127,42 @@ impl Log {
         new.object.shrink_to_fit();
         // A client that fails to authenticate can give any name.
         new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
-        if let Some(at) = COUNTED.iter().position(|(reason, _)| *reason == new.reason) {
+        if let Some(at) = COUNTED_REASONS.iter().position(|(reason, _)| *reason == new.reason) {
             self.totals[at].fetch_add(1, Relaxed);
         }
         let mut entries = lock(&self.entries);
-        let is_same = |Entry { refusal: old, .. }: &Entry| {
+        let is_same = |AclLogEntry { refusal: old, .. }: &AclLogEntry| {
             old.reason == new.reason
                 && old.context == new.context
                 && old.object == new.object
                 && old.user == new.user
-                && new.latest.duration_since(old.latest) <= TOGETHER
+                && new.latest.duration_since(old.latest) <= ACL_LOG_GROUPING_WINDOW
         };
-        let known = entries.iter().take(LOOKED_THROUGH).position(is_same);
+        let known = entries.iter().take(MAX_SEARCHED_ENTRIES).position(is_same);
         // An equal entry moves to the front, and keeps its count.
-        let old = known.and_then(|place| entries.remove(place));
+        let old = known.and_then(|index| entries.remove(index));
         let updated = unix_millis();
-        entries.push_front(Entry {
+        entries.push_front(AclLogEntry {
             id: old.as_ref().map_or_else(|| self.next_id.fetch_add(1, Relaxed), |old| old.id),
             count: old.as_ref().map_or(1, |old| old.count + 1),
             created: old.map_or(updated, |old| old.created),
             updated,
             refusal: new,
         });
-        entries.truncate(self.most.load(Relaxed));
+        entries.truncate(self.max_entries.load(Relaxed));
     }
 
     /// The latest entries, at most `most`, the newest first.
-    pub(crate) fn latest(&self, most: usize) -> Vec<Entry> {
-        lock(&self.entries).iter().take(most).cloned().collect()
+    pub(crate) fn latest(&self, max_entries: usize) -> Vec<AclLogEntry> {
+        lock(&self.entries).iter().take(max_entries).cloned().collect()
     }
 
     /// The number of refusals for each reason, by its name in INFO.
     pub(crate) fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        COUNTED.iter().zip(&self.totals).map(|((_, name), total)| (*name, total.load(Relaxed)))
+        COUNTED_REASONS
+            .iter()
+            .zip(&self.totals)
+            .map(|((_, name), total)| (*name, total.load(Relaxed)))
     }
 
     pub(crate) fn reset_totals(&self) {
@@ -176,11 +179,11 @@ mod tests {
     use std::time::Duration;
     use tokio::time::Instant;
 
-    use super::{Context, Log, Refusal};
+    use super::{AclLog, Context, Refusal};
 
     #[test]
     fn equal_refusals_are_counted_together() {
-        let log = Log::default();
+        let log = AclLog::default();
         let start = Instant::now();
         let refuse = |object: &[u8], seconds| {
             let object = object.to_vec();

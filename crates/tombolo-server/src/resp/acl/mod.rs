@@ -8,6 +8,6 @@ mod users;
 
 pub use file::{AclFile, AclFileError};
 pub(crate) use file::{DEFAULT_USER, UserMap, line};
-pub use log::Log;
+pub use log::AclLog;
 pub(crate) use numbers::user_number;
 pub(crate) use users::Users;

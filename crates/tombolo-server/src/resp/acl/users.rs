@@ -24,18 +24,18 @@ use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;
 
-use super::file::{AclFile, DEFAULT_USER, LISTED, UserMap};
+use super::file::{AclFile, DEFAULT_USER, MAX_LISTED_USERS, UserMap};
 use super::numbers::{DeletedUsers, user_number};
 use crate::databases::{DEFAULT_TABLE, USERS};
 use crate::leases;
 use crate::lock::lock;
 use crate::resp::failure;
-use crate::resp::own_tables::own_table;
+use crate::resp::own_tables::internal_table;
 
 /// Maximum number of users in a cluster.
-const MOST: usize = 4096;
+const MAX_USERS: usize = 4096;
 /// Maximum size of one user's rules, in bytes.
-const LONGEST: usize = 64 * 1024;
+const MAX_RULES_BYTES: usize = 64 * 1024;
 
 /// Key prefix of users that were copied from an ACL file. User names cannot contain a space.
 const COPIED: &str = "file ";
@@ -45,17 +45,17 @@ const IN_USE: &str = "in use";
 /// Last word in the record of a deleted user, which keeps the id.
 const DELETED: &str = " deleted";
 /// Time for which the record of a deleted user is kept: 90 days.
-const DELETED_FOR: Duration = Duration::from_secs(90 * 24 * 3_600);
+const DELETED_USER_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
 
 /// A write to the users' table.
-enum Write {
+enum UserWrite {
     Put { key: String, text: Vec<u8>, expires: Option<SystemTime> },
     Delete { key: String },
 }
 
-impl Write {
-    fn put(key: String, text: Vec<u8>) -> Write {
-        Write::Put { key, text, expires: None }
+impl UserWrite {
+    fn put(key: String, text: Vec<u8>) -> UserWrite {
+        UserWrite::Put { key, text, expires: None }
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Users {
     in_file: Mutex<UserMap>,
     /// Held while the ACL file is written, so that older users cannot replace newer ones.
     saving: tokio::sync::Mutex<()>,
-    known: Mutex<Known>,
+    cache: Mutex<UserCache>,
     /// Counter that increases with every change of the users. It is 0 until their table has a
     /// record.
     generation: AtomicU64,
@@ -80,7 +80,7 @@ pub(crate) struct Users {
 
 /// Content of the table when it was read last.
 #[derive(Default)]
-struct Known {
+struct UserCache {
     table: Option<RawTable>,
     fingerprint: u64,
     /// Each record with its parsed user. The user of a record that ends in [`DELETED`] has only
@@ -90,7 +90,7 @@ struct Known {
     deleted: Arc<DeletedUsers>,
 }
 
-impl Known {
+impl UserCache {
     /// Returns the users whose deletion the records prove.
     fn deleted_users(&self) -> DeletedUsers {
         let mut deleted = DeletedUsers::default();
@@ -122,11 +122,11 @@ impl Users {
             file,
             in_file: Mutex::default(),
             saving: tokio::sync::Mutex::default(),
-            known: Mutex::default(),
+            cache: Mutex::default(),
             generation,
             has_joined,
         };
-        lock(&users.known).users = Arc::new(users.with_default(users.initial()));
+        lock(&users.cache).users = Arc::new(users.with_default(users.initial()));
         users.note_file(users.initial());
         users.refresh();
         users
@@ -158,47 +158,47 @@ impl Users {
 
     /// Reads the users again if their table has changed. Returns the new generation.
     pub(crate) fn refresh(&self) -> u64 {
-        let known = &mut *lock(&self.known);
-        if known.table.as_ref().is_none_or(RawTable::is_withdrawn) {
-            known.table = self.node.raw_table(USERS);
+        let cache = &mut *lock(&self.cache);
+        if cache.table.as_ref().is_none_or(RawTable::is_withdrawn) {
+            cache.table = self.node.raw_table(USERS);
         }
-        let fingerprint = known.table.as_ref().map_or(0, RawTable::fingerprint);
+        let fingerprint = cache.table.as_ref().map_or(0, RawTable::fingerprint);
         let generation = self.generation.load(Ordering::Relaxed);
         // Comparing fingerprints avoids a walk over the table on every lookup of a user.
-        if fingerprint == known.fingerprint {
+        if fingerprint == cache.fingerprint {
             return generation;
         }
-        known.fingerprint = fingerprint;
+        cache.fingerprint = fingerprint;
         let mut records = BTreeMap::new();
-        if let Some(table) = &known.table {
+        if let Some(table) = &cache.table {
             table.for_each(|key, record| {
                 let Ok(name) = String::from_utf8(key.to_vec()) else { return };
                 // Rules that have not changed are not parsed again, because there can be thousands
                 // of users.
-                let old = known.records.remove(&name).filter(|(text, _)| text == record.value);
+                let old = cache.records.remove(&name).filter(|(text, _)| text == record.value);
                 let read =
                     || (record.value.to_vec(), Arc::new(User::parse(record.value, self.commands)));
                 records.insert(name, old.unwrap_or_else(read));
             });
         }
-        known.records = records;
-        known.deleted = Arc::new(known.deleted_users());
-        known.users = Arc::new(self.with_default(self.stored(known)));
+        cache.records = records;
+        cache.deleted = Arc::new(cache.deleted_users());
+        cache.users = Arc::new(self.with_default(self.stored(cache)));
         self.generation.store(generation + 1, Ordering::Relaxed);
         generation + 1
     }
 
     /// Returns the stored users, without the password that the configuration gives the default
     /// user.
-    fn stored(&self, known: &Known) -> UserMap {
-        if known.records.is_empty() {
+    fn stored(&self, cache: &UserCache) -> UserMap {
+        if cache.records.is_empty() {
             return self.initial();
         }
         // Keep the ACL file's default user, so that a change on another node does not remove its
         // protection.
         let mut users = self.initial();
         users.retain(|name, _| name == DEFAULT_USER);
-        let records = known.records.iter().map(|(key, record)| (key.as_str(), record));
+        let records = cache.records.iter().map(|(key, record)| (key.as_str(), record));
         let copied = records.clone().filter_map(|(key, it)| Some((key.strip_prefix(COPIED)?, it)));
         for (name, (text, user)) in copied.chain(records.filter(|(key, _)| !key.contains(' '))) {
             match text.is_empty() || text.ends_with(DELETED.as_bytes()) {
@@ -208,10 +208,11 @@ impl Users {
         }
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         for (name, user) in &mut users {
-            let changes = change_keys(name, user.id).map(|key| known.records.get(&key));
+            let changes = change_keys(name, user.id).map(|key| cache.records.get(&key));
             if changes.iter().any(Option::is_some) {
-                let [credentials, rights] = changes.map(|it| it.map_or(&*user, |(_, part)| part));
-                *user = Arc::new(user.with_credentials_and_rights(credentials, rights));
+                let [credentials, permissions] =
+                    changes.map(|it| it.map_or(&*user, |(_, part)| part));
+                *user = Arc::new(user.with_credentials_and_rights(credentials, permissions));
             }
         }
         users
@@ -220,7 +221,7 @@ impl Users {
     /// All users, by name.
     pub(crate) fn all(&self) -> Arc<UserMap> {
         self.refresh();
-        Arc::clone(&lock(&self.known).users)
+        Arc::clone(&lock(&self.cache).users)
     }
 
     /// Returns the names of all users, by the numbers that their leases store.
@@ -231,7 +232,7 @@ impl Users {
     /// Revokes the leases of all users that are known to be deleted. Each write waits for `ack`.
     pub(crate) async fn revoke_leases_of_deleted(&self, ack: Ack) {
         self.refresh();
-        let deleted = Arc::clone(&lock(&self.known).deleted);
+        let deleted = Arc::clone(&lock(&self.cache).deleted);
         if !deleted.is_empty() {
             leases::revoke_of_users(&self.node, |user| deleted.contains(user), ack).await;
         }
@@ -239,7 +240,7 @@ impl Users {
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<User>> {
         self.refresh();
-        lock(&self.known).users.get(name).cloned()
+        lock(&self.cache).users.get(name).cloned()
     }
 
     /// Returns the user that clients act as before they authenticate.
@@ -275,7 +276,7 @@ impl Users {
         &self,
         change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
     ) -> Result<(Option<(RawTable, Receipt)>, R), Failure> {
-        let table = own_table(&self.node, USERS).await?;
+        let table = internal_table(&self.node, USERS).await?;
         if !table.is_writable() {
             return Err(Failure::Loading);
         }
@@ -284,83 +285,85 @@ impl Users {
         self.refresh();
         // Hold the lock until the changes are written, so that a concurrent local change cannot
         // undo them.
-        let known = lock(&self.known);
-        let mut users = self.stored(&known);
+        let cache = lock(&self.cache);
+        let mut users = self.stored(&cache);
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         let before = users.clone();
         let result = change(&mut users)?;
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
-        if users.len() > MOST {
+        if users.len() > MAX_USERS {
             return Err(Failure::Other(format!(
-                "ERR a cluster can have at most {MOST} users; delete some with ACL DELUSER"
+                "ERR a cluster can have at most {MAX_USERS} users; delete some with ACL DELUSER"
             )));
         }
         if let Some(name) =
-            users.iter().find(|(_, it)| it.describe().len() > LONGEST).map(|it| it.0)
+            users.iter().find(|(_, it)| it.describe().len() > MAX_RULES_BYTES).map(|it| it.0)
         {
             return Err(Failure::Other(format!(
-                "ERR the rules of user '{name}' have more than {LONGEST} bytes; shorten them with \
+                "ERR the rules of user '{name}' have more than {MAX_RULES_BYTES} bytes; shorten them with \
                  key patterns and command categories"
             )));
         }
         // The changes are one batch, so that no node sees a part of them.
         let mut batch = table.batch();
-        for write in self.writes(&known, &before, &users) {
+        for write in self.writes(&cache, &before, &users) {
             batch = match write {
-                Write::Put { key, text, expires } => batch.insert(key.as_bytes(), &text, expires),
-                Write::Delete { key } => batch.remove(key.as_bytes()),
+                UserWrite::Put { key, text, expires } => {
+                    batch.insert(key.as_bytes(), &text, expires)
+                }
+                UserWrite::Delete { key } => batch.remove(key.as_bytes()),
             };
         }
         let receipt = batch.write().map_err(failure::of_write)?;
         // Release the lock first, because `refresh` takes it too.
-        drop(known);
+        drop(cache);
         self.refresh();
         Ok((receipt.map(|receipt| (table, receipt)), result))
     }
 
     /// Returns the writes that turn the users `before` into those `after`.
-    fn writes(&self, known: &Known, before: &UserMap, after: &UserMap) -> Vec<Write> {
-        let copies = self.users_to_copy(known, before, after);
+    fn writes(&self, cache: &UserCache, before: &UserMap, after: &UserMap) -> Vec<UserWrite> {
+        let copies = self.users_to_copy(cache, before, after);
         let mut writes = Vec::new();
         for (name, user) in &copies {
-            writes.push(Write::put(format!("{COPIED}{name}"), user.describe()));
+            writes.push(UserWrite::put(format!("{COPIED}{name}"), user.describe()));
         }
-        if known.records.is_empty() {
-            writes.push(Write::put(IN_USE.to_owned(), Vec::new()));
+        if cache.records.is_empty() {
+            writes.push(UserWrite::put(IN_USE.to_owned(), Vec::new()));
         }
         for (name, new) in after {
             let old = before.get(name);
-            let last_id = known.records.get(name).map_or(0, |(_, user)| user.id);
+            let last_id = cache.records.get(name).map_or(0, |(_, user)| user.id);
             // Two islands that create a user choose the same id, so later changes of both count.
             let id = old.map_or(last_id.saturating_add(1), |old| old.id);
             if old.is_none() {
-                writes.push(Write::put(name.clone(), format!("{ID}{id}").into()));
+                writes.push(UserWrite::put(name.clone(), format!("{ID}{id}").into()));
             }
             let parts = [User::describe_credentials, User::describe_rights];
             for (key, describe) in change_keys(name, id).into_iter().zip(parts) {
                 if old.is_none_or(|old| describe(old) != describe(new)) {
-                    writes.push(Write::put(key, describe(new)));
+                    writes.push(UserWrite::put(key, describe(new)));
                 }
             }
         }
         for (name, old) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
-            writes.extend(change_keys(name, old.id).map(|key| Write::Delete { key }));
+            writes.extend(change_keys(name, old.id).map(|key| UserWrite::Delete { key }));
             // The record masks a copy from the ACL file, for as long as there is one.
             let is_copied =
-                copies.contains_key(name) || known.records.contains_key(&format!("{COPIED}{name}"));
-            let expires = (!is_copied).then(|| cluster_time() + DELETED_FOR);
+                copies.contains_key(name) || cache.records.contains_key(&format!("{COPIED}{name}"));
+            let expires = (!is_copied).then(|| cluster_time() + DELETED_USER_TTL);
             let text = format!("{ID}{}{DELETED}", old.id).into();
-            writes.push(Write::Put { key: name.clone(), text, expires });
+            writes.push(UserWrite::Put { key: name.clone(), text, expires });
         }
         writes
     }
 
     /// Returns the users of the ACL file that a change must copy to the table: all of them with the
     /// first change, and the default user with the first change of that user.
-    fn users_to_copy(&self, known: &Known, before: &UserMap, after: &UserMap) -> UserMap {
-        let mut copies = if known.records.is_empty() { self.initial() } else { UserMap::new() };
-        let is_default_stored = known.records.contains_key(DEFAULT_USER)
-            || known.records.contains_key(&format!("{COPIED}{DEFAULT_USER}"));
+    fn users_to_copy(&self, cache: &UserCache, before: &UserMap, after: &UserMap) -> UserMap {
+        let mut copies = if cache.records.is_empty() { self.initial() } else { UserMap::new() };
+        let is_default_stored = cache.records.contains_key(DEFAULT_USER)
+            || cache.records.contains_key(&format!("{COPIED}{DEFAULT_USER}"));
         // Without a copy, each node would apply the change to the default user of its own file.
         if !is_default_stored && before[DEFAULT_USER].describe() != after[DEFAULT_USER].describe() {
             copies.insert(DEFAULT_USER.to_owned(), Arc::clone(&before[DEFAULT_USER]));
@@ -377,7 +380,7 @@ impl Users {
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
         let _saving = tombolo_platform::task::block_on(self.saving.lock());
         self.refresh();
-        let mut users = self.stored(&lock(&self.known));
+        let mut users = self.stored(&lock(&self.cache));
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         file.write(&users)?;
         self.note_file(users);
@@ -420,8 +423,8 @@ impl Users {
         let rules = |of: &UserMap, name: &str| of.get(name).map(|user| user.describe());
         let mut names: BTreeSet<&String> = users.keys().chain(in_file.keys()).collect();
         names.retain(|name| rules(&users, name) != rules(&in_file, name));
-        let first: Vec<_> = names.iter().take(LISTED).collect();
-        let more = if names.len() > LISTED { " and more" } else { "" };
+        let first: Vec<_> = names.iter().take(MAX_LISTED_USERS).collect();
+        let more = if names.len() > MAX_LISTED_USERS { " and more" } else { "" };
         (!names.is_empty()).then(|| {
             format!(
                 "the ACL file {path} is ignored, because the cluster already has users, which \

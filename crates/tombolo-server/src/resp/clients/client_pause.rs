@@ -12,29 +12,29 @@ use crate::lock::lock;
 
 #[derive(Default)]
 pub(crate) struct ClientPause {
-    ends: Mutex<Ends>,
+    ends: Mutex<PauseDeadlines>,
     /// True if a pause may be active. While false, commands skip the lock.
-    may_be: AtomicBool,
+    may_be_active: AtomicBool,
     ended: Notify,
 }
 
 /// The end of the pause of each mode, if there is one.
 #[derive(Clone, Copy, Default)]
-struct Ends {
+struct PauseDeadlines {
     all: Option<Instant>,
     writes: Option<Instant>,
 }
 
 impl ClientPause {
     /// Returns false if no pause is active. A pause that has run out counts until the next call of
-    /// [`ClientPause::holds`].
+    /// [`ClientPause::blocks`].
     #[inline]
     pub(crate) fn may_be_active(&self) -> bool {
-        self.may_be.load(Relaxed)
+        self.may_be_active.load(Relaxed)
     }
 
     /// True if a command has to wait. `writes` is asked only during a pause of writes.
-    pub(crate) fn holds(&self, writes: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn blocks(&self, writes: impl FnOnce() -> bool) -> bool {
         if !self.may_be_active() {
             return false;
         }
@@ -47,11 +47,11 @@ impl ClientPause {
         let mut ends = lock(&self.ends);
         let end = if only_writes { &mut ends.writes } else { &mut ends.all };
         *end = (*end).max(Some(Instant::now() + time));
-        self.may_be.store(true, Relaxed);
+        self.may_be_active.store(true, Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        *lock(&self.ends) = Ends::default();
+        *lock(&self.ends) = PauseDeadlines::default();
         self.ended.notify_waiters();
     }
 
@@ -59,18 +59,18 @@ impl ClientPause {
     pub(crate) async fn ended(&self, is_write: bool) {
         // Register before checking, so that a CLIENT UNPAUSE in between is not missed.
         let ended = self.ended.notified();
-        let Ends { all, writes } = self.current();
+        let PauseDeadlines { all, writes } = self.current();
         if let Some(end) = all.or(writes.filter(|_| is_write)) {
             let _ = timeout_at(end, ended).await;
         }
     }
 
-    fn current(&self) -> Ends {
+    fn current(&self) -> PauseDeadlines {
         let mut ends = lock(&self.ends);
         let now = Instant::now();
         ends.all.take_if(|end| *end <= now);
         ends.writes.take_if(|end| *end <= now);
-        self.may_be.store(ends.all.or(ends.writes).is_some(), Relaxed);
+        self.may_be_active.store(ends.all.or(ends.writes).is_some(), Relaxed);
         *ends
     }
 }

@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use tombolo_redis::protocol::Reply;
 
 use crate::lock::lock;
-use crate::resp::statistics::Words;
+use crate::resp::statistics::RedactedArgs;
 
 /// Maximum number of lines queued for one monitor. A client that falls further behind is
 /// disconnected.
-const MOST: usize = 1024;
+const MAX_QUEUED_LINES: usize = 1024;
 /// Maximum number of commands shown per script. They arrive all at once, and must not fill a
 /// monitor's queue.
-const OF_SCRIPT: usize = MOST / 4;
+const MAX_LINES_PER_SCRIPT: usize = MAX_QUEUED_LINES / 4;
 
 type Line = Arc<str>;
 
@@ -33,26 +33,31 @@ pub(crate) struct Monitors {
 
 impl Monitors {
     #[inline]
-    pub(crate) fn are_there(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.count.load(Relaxed) > 0
     }
 
-    pub(crate) fn join(&self) -> Monitoring {
-        let (client, lines) = mpsc::channel(MOST);
+    pub(crate) fn join(&self) -> MonitorReceiver {
+        let (client, lines) = mpsc::channel(MAX_QUEUED_LINES);
         let mut clients = lock(&self.clients);
         clients.push(client);
         self.count.store(clients.len(), Relaxed);
-        Monitoring(lines)
+        MonitorReceiver(lines)
     }
 
     /// Number of commands that are shown of a script that begins now.
     pub(crate) fn shown_of_script(&self) -> usize {
-        if self.count.load(Relaxed) > 0 { OF_SCRIPT } else { 0 }
+        if self.count.load(Relaxed) > 0 { MAX_LINES_PER_SCRIPT } else { 0 }
     }
 
     /// Shows a command that `client` has sent in a database.
-    pub(crate) fn show(&self, database: Option<u8>, client: &dyn Display, Words(words): &Words) {
-        let line: Line = line(database, client, words).into();
+    pub(crate) fn show(
+        &self,
+        database: Option<u8>,
+        client: &dyn Display,
+        RedactedArgs(args): &RedactedArgs,
+    ) {
+        let line: Line = line(database, client, args).into();
         let mut clients = lock(&self.clients);
         // Commands never wait for a monitor: a client whose queue is full is dropped instead.
         clients.retain(|client| client.try_send(Arc::clone(&line)).is_ok());
@@ -61,9 +66,9 @@ impl Monitors {
 }
 
 /// Queue of MONITOR lines for one client.
-pub(crate) struct Monitoring(mpsc::Receiver<Line>);
+pub(crate) struct MonitorReceiver(mpsc::Receiver<Line>);
 
-impl Monitoring {
+impl MonitorReceiver {
     /// Resolves when a line has come, and writes it.
     pub(crate) fn poll_write(
         &mut self,
@@ -87,12 +92,12 @@ impl Monitoring {
 }
 
 /// The line for a command, in the form of Redis.
-fn line(database: Option<u8>, client: &dyn Display, words: &[Vec<u8>]) -> String {
+fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String {
     let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
     let database = database.map_or(-1, i32::from);
     let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
-    words.iter().for_each(|word| {
+    args.iter().for_each(|word| {
         let _ = write!(line, " \"{}\"", word.escape_ascii());
     });
     line

@@ -10,13 +10,13 @@ use std::task::{Context, Poll, Wake, Waker};
 
 thread_local! {
     /// Number of connections that this thread has woken since it ran one, and the last of them.
-    static WOKEN: Cell<(usize, *const Noting)> = const { Cell::new((0, std::ptr::null())) };
+    static WOKEN: Cell<(usize, *const RecordingWaker)> = const { Cell::new((0, std::ptr::null())) };
 }
 
 /// The waker of a connection's task.
-struct Noting(Waker);
+struct RecordingWaker(Waker);
 
-impl Wake for Noting {
+impl Wake for RecordingWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -33,12 +33,12 @@ pub(crate) fn in_order<F: Future>(future: F) -> impl Future<Output = F::Output> 
     let mut future = Box::pin(future);
     let mut own = None;
     poll_fn(move |context| {
-        let (noting, waker) = own.get_or_insert_with(|| {
-            let noting = Arc::new(Noting(context.waker().clone()));
-            (Arc::clone(&noting), Waker::from(noting))
+        let (recording, waker) = own.get_or_insert_with(|| {
+            let recording = Arc::new(RecordingWaker(context.waker().clone()));
+            (Arc::clone(&recording), Waker::from(recording))
         });
         let (count, last) = WOKEN.replace((0, std::ptr::null()));
-        if count > 1 && last == Arc::as_ptr(noting) {
+        if count > 1 && last == Arc::as_ptr(recording) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }

@@ -13,14 +13,14 @@ use crate::lock::lock;
 
 /// Longest pause in milliseconds. A pause holds up the writers of all nodes, so a hung client must
 /// not keep it for ever.
-pub(crate) const LONGEST_PAUSE: i64 = 600_000;
+pub(crate) const MAX_PAUSE_MILLIS: i64 = 600_000;
 
 /// Longest time without a break between pauses: two pauses of the greatest length.
-const BUDGET: Duration = Duration::from_millis(2 * LONGEST_PAUSE as u64);
+const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MILLIS as u64);
 
 /// Factor by which the budget returns more slowly than pauses spend it. A pause on any node holds
 /// up the writers of all nodes, so a client must gain little by pausing the nodes in turn.
-pub(crate) const REFILL: u32 = 100;
+pub(crate) const REFILL_FACTOR: u32 = 100;
 
 /// A leaky bucket of the time for which any table of this node was paused by a client.
 #[derive(Clone, Default)]
@@ -40,14 +40,14 @@ impl Bucket {
     fn update(&mut self, now: Instant) {
         let passed = now - self.updated.replace(now).unwrap_or(now);
         self.spent = match self.pauses {
-            0 => self.spent.saturating_sub(passed / REFILL),
+            0 => self.spent.saturating_sub(passed / REFILL_FACTOR),
             _ => self.spent + passed,
         };
     }
 
     fn begin(&mut self, now: Instant, time: Duration) -> Result<(), Duration> {
         self.update(now);
-        let left = BUDGET.saturating_sub(self.spent);
+        let left = PAUSE_BUDGET.saturating_sub(self.spent);
         if time > left {
             return Err(left);
         }
@@ -62,16 +62,16 @@ impl Bucket {
 }
 
 /// Guard of one pause, which spends the budget until it is dropped.
-pub(crate) struct Charge(PauseBudget);
+pub(crate) struct PauseCharge(PauseBudget);
 
 impl PauseBudget {
     /// Begins a pause that lasts for `time` at most. The error is the time that is left.
-    pub(crate) fn charge(&self, time: Duration) -> Result<Charge, Duration> {
-        lock(&self.0).begin(Instant::now(), time).map(|()| Charge(self.clone()))
+    pub(crate) fn charge(&self, time: Duration) -> Result<PauseCharge, Duration> {
+        lock(&self.0).begin(Instant::now(), time).map(|()| PauseCharge(self.clone()))
     }
 }
 
-impl Drop for Charge {
+impl Drop for PauseCharge {
     fn drop(&mut self) {
         lock(&self.0.0).end(Instant::now());
     }
@@ -84,7 +84,7 @@ pub(crate) struct TimedPause {
 }
 
 impl TimedPause {
-    pub(crate) fn new(table: &RawTable, time: Duration, charge: Charge) -> TimedPause {
+    pub(crate) fn new(table: &RawTable, time: Duration, charge: PauseCharge) -> TimedPause {
         let guard = (table.pause(), charge);
         // The task owns the guard. So the pause ends in time while the connection is busy, and at
         // once when the connection closes, which aborts the task.
@@ -100,7 +100,7 @@ impl TimedPause {
     }
 
     /// True while the pause holds up writes to `table`.
-    pub(crate) fn holds(&self, table: &str) -> bool {
+    pub(crate) fn blocks(&self, table: &str) -> bool {
         self.table == table && !self.timer.is_finished()
     }
 }

@@ -15,14 +15,14 @@ use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Protocol;
 
-use super::stale::Stale;
+use super::stale::InvalidationQueue;
 use crate::lock::lock;
 use crate::resp::acl::DEFAULT_USER;
 use crate::time::unix_millis;
 
 /// All open connections. Locked when one opens, authenticates or closes, and by CLIENT LIST.
 #[derive(Default)]
-pub(crate) struct Registry {
+pub(crate) struct ClientRegistry {
     latest_id: AtomicU64,
     connections: Mutex<Connections>,
     /// Each connection with subscriptions holds a clone, so that INFO need not visit them all.
@@ -35,17 +35,17 @@ pub(crate) struct Registry {
 struct Connections {
     all: BTreeMap<u64, Arc<ClientInfo>>,
     /// Ids of the connections that still have to authenticate.
-    strangers: BTreeSet<u64>,
+    unauthenticated: BTreeSet<u64>,
 }
 
 impl Connections {
     fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
-        self.strangers.remove(&id);
+        self.unauthenticated.remove(&id);
         self.all.remove(&id)
     }
 }
 
-impl Registry {
+impl ClientRegistry {
     pub(crate) fn next_id(&self) -> u64 {
         self.latest_id.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -55,20 +55,20 @@ impl Registry {
         let mut connections = lock(&self.connections);
         connections.all.insert(client.id, Arc::clone(&client));
         if !authenticated {
-            connections.strangers.insert(client.id);
+            connections.unauthenticated.insert(client.id);
         }
         client
     }
 
     /// Notes that a connection has authenticated.
     pub(crate) fn authenticated(&self, id: u64) {
-        lock(&self.connections).strangers.remove(&id);
+        lock(&self.connections).unauthenticated.remove(&id);
     }
 
     /// Closes the oldest connection that has not authenticated. Returns false if there is none.
-    pub(crate) fn make_room(&self) -> bool {
+    pub(crate) fn evict_unauthenticated(&self) -> bool {
         let mut connections = lock(&self.connections);
-        let oldest = connections.strangers.first().copied();
+        let oldest = connections.unauthenticated.first().copied();
         // Remove the entry now, not when its task ends, so that the next call picks another
         // connection.
         let closed = oldest.and_then(|id| connections.remove(id));
@@ -114,26 +114,26 @@ pub(crate) struct ClientInfo {
     created: u64,
     /// Start time of the latest batch and number of its last command. Updated once per batch, which
     /// keeps the cost away from single commands.
-    seen: AtomicU64,
+    last_active: AtomicU64,
     command: AtomicU16,
-    /// The fields of [`Activity`], which are updated at the same time.
+    /// The fields of [`ClientActivity`], which are updated at the same time.
     queued: AtomicI64,
     watched: AtomicUsize,
-    held: AtomicUsize,
+    memory_bytes: AtomicUsize,
     /// True once the final reply is being sent. The entry remains until the connection is closed.
     has_ended: AtomicBool,
-    details: Mutex<Details>,
+    details: Mutex<ClientDetails>,
     /// Invalidations that are waiting to be sent to the client.
-    pub(crate) stale: Stale,
+    pub(crate) invalidations: InvalidationQueue,
     /// Ends the wait of the client's blocking command, if there is one.
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
-    pub(crate) task: Task,
+    pub(crate) task: ConnectionTask,
 }
 
 /// The state of a connection after a batch of commands.
 #[derive(Clone, Copy)]
-pub(crate) struct Activity {
+pub(crate) struct ClientActivity {
     /// Number of the last command.
     pub(crate) command: u16,
     /// Number of commands since MULTI; `None` outside a transaction.
@@ -141,14 +141,14 @@ pub(crate) struct Activity {
     /// Number of watched keys.
     pub(crate) watched: usize,
     /// Memory of the connection in bytes.
-    pub(crate) held: usize,
+    pub(crate) memory_bytes: usize,
 }
 
 /// The task of a connection, once it is spawned.
 #[derive(Clone, Default)]
-pub(crate) struct Task(Arc<OnceLock<AbortHandle>>);
+pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
 
-impl Task {
+impl ConnectionTask {
     pub(crate) fn set(&self, task: AbortHandle) {
         let _ = self.0.set(task);
     }
@@ -180,7 +180,7 @@ pub(crate) enum Unblock {
 
 /// Attributes that the client sets or selects.
 #[derive(Clone, Default)]
-pub(crate) struct Details {
+pub(crate) struct ClientDetails {
     pub(crate) name: String,
     /// Name of the user that the client has authenticated as.
     pub(crate) user: String,
@@ -197,18 +197,18 @@ pub(crate) struct Details {
     /// Numbers of subscriptions: to channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
     /// Tracking settings, if the client has turned on CLIENT TRACKING.
-    pub(crate) cache: Option<Cache>,
+    pub(crate) cache: Option<TrackingMode>,
 }
 
 /// Destination and mode of a client's invalidation messages.
 #[derive(Clone, Copy)]
-pub(crate) struct Cache {
+pub(crate) struct TrackingMode {
     /// Id of another connection that receives this connection's invalidations.
     pub(crate) redirect: Option<u64>,
     pub(crate) is_broadcast: bool,
 }
 
-impl Details {
+impl ClientDetails {
     pub(crate) fn is_subscribed(&self) -> bool {
         self.subscriptions != [0; 3]
     }
@@ -236,9 +236,9 @@ impl ClientInfo {
         node: &Node,
     ) -> io::Result<ClientInfo> {
         let now = unix_millis();
-        let details = Details { user: DEFAULT_USER.to_owned(), ..Details::default() };
+        let details = ClientDetails { user: DEFAULT_USER.to_owned(), ..ClientDetails::default() };
         let address = stream.peer_addr()?;
-        let task = Task::default();
+        let task = ConnectionTask::default();
         Ok(ClientInfo {
             id,
             address,
@@ -246,15 +246,15 @@ impl ClientInfo {
             is_sentinel,
             descriptor: stream.descriptor(),
             created: now,
-            seen: AtomicU64::new(now),
+            last_active: AtomicU64::new(now),
             // No command has this number, so CLIENT LIST shows `NULL`, as in Redis.
             command: AtomicU16::new(u16::MAX),
             queued: AtomicI64::new(-1),
             watched: AtomicUsize::new(0),
-            held: AtomicUsize::new(0),
+            memory_bytes: AtomicUsize::new(0),
             has_ended: AtomicBool::new(false),
             details: Mutex::new(details),
-            stale: Stale::new(task.open_account(node, address)),
+            invalidations: InvalidationQueue::new(task.open_account(node, address)),
             unblock: Mutex::default(),
             task,
         })
@@ -299,15 +299,18 @@ impl ClientInfo {
     }
 
     /// Records the time of a batch, and the state after it.
-    pub(crate) fn touch(&self, Activity { command, queued, watched, held }: Activity) {
+    pub(crate) fn touch(
+        &self,
+        ClientActivity { command, queued, watched, memory_bytes }: ClientActivity,
+    ) {
         self.queued.store(queued.map_or(-1, |count| count as i64), Ordering::Relaxed);
         self.watched.store(watched, Ordering::Relaxed);
-        self.held.store(held, Ordering::Relaxed);
-        self.seen.store(unix_millis(), Ordering::Relaxed);
+        self.memory_bytes.store(memory_bytes, Ordering::Relaxed);
+        self.last_active.store(unix_millis(), Ordering::Relaxed);
         self.command.store(command, Ordering::Relaxed);
     }
 
-    pub(crate) fn details(&self) -> MutexGuard<'_, Details> {
+    pub(crate) fn details(&self) -> MutexGuard<'_, ClientDetails> {
         lock(&self.details)
     }
 
@@ -323,16 +326,17 @@ impl ClientInfo {
         // As in Redis, -1 means that tracking is off, and 0 means tracking without a redirect.
         let redirect = details.cache.map_or(-1, |cache| cache.redirect.unwrap_or(0) as i64);
         let queued = self.queued.load(Ordering::Relaxed);
-        let [watched, held] = [&self.watched, &self.held].map(|it| it.load(Ordering::Relaxed));
+        let [watched, memory_bytes] =
+            [&self.watched, &self.memory_bytes].map(|it| it.load(Ordering::Relaxed));
         let _ = write!(
             line,
             " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
              ssub={shards} multi={queued} watch={watched} qbuf=0 qbuf-free=0 argv-mem=0 \
-             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={held} events=r cmd={} user={} \
+             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={memory_bytes} events=r cmd={} user={} \
              redir={redirect} resp={} lib-name={} lib-ver={} table={}",
             details.name,
             self.age(),
-            seconds_since(self.seen.load(Ordering::Relaxed)),
+            seconds_since(self.last_active.load(Ordering::Relaxed)),
             details.flags(queued >= 0, self.is_blocked()),
             commands.by_number(self.command.load(Ordering::Relaxed)).map_or("NULL", |it| it.name),
             details.user,

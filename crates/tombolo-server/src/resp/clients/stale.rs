@@ -7,7 +7,7 @@
 //!
 //! The keys of the command itself are the exception. If `price` changes just after `GET price` has
 //! read it, an invalidation before the reply would leave the old value in the cache for good.
-//! [`Stale::write_around`] therefore puts the invalidations of the command's own keys behind its
+//! [`InvalidationQueue::write_around`] therefore puts the invalidations of the command's own keys behind its
 //! reply, as Redis does, and all others before the reply.
 
 use std::collections::BTreeSet;
@@ -24,16 +24,16 @@ use crate::lock::lock;
 
 /// Maximum bytes of queued keys. Beyond this limit, the client's whole cache is invalidated
 /// instead.
-const LIMIT: usize = 1 << 20;
+const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// Estimated memory per queued key besides the key itself, in bytes.
-const OVERHEAD: usize = 64;
+const KEY_OVERHEAD: usize = 64;
 
 /// Channel on which RESP2 clients receive invalidations.
 pub(crate) const CHANNEL: &str = "__redis__:invalidate";
 
 /// The stale keys of one client.
-pub(crate) struct Stale {
-    waiting: Mutex<Waiting>,
+pub(crate) struct InvalidationQueue {
+    waiting: Mutex<QueuedInvalidations>,
     account: Account,
     /// True once another client has redirected its invalidations to this client.
     is_redirect_target: AtomicBool,
@@ -51,7 +51,7 @@ pub(crate) struct CommandKeys {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueuedInvalidations {
     /// The keys of each message.
     messages: Vec<Vec<Arc<[u8]>>>,
     bytes: usize,
@@ -62,9 +62,9 @@ struct Waiting {
     waker: Option<Waker>,
 }
 
-impl Stale {
-    pub(crate) fn new(account: Account) -> Stale {
-        Stale { waiting: Mutex::default(), account, is_redirect_target: false.into() }
+impl InvalidationQueue {
+    pub(crate) fn new(account: Account) -> InvalidationQueue {
+        InvalidationQueue { waiting: Mutex::default(), account, is_redirect_target: false.into() }
     }
 
     pub(crate) fn note_redirect(&self) {
@@ -78,9 +78,9 @@ impl Stale {
     /// Queues one invalidation message for these keys.
     pub(crate) fn add(&self, keys: Vec<Arc<[u8]>>) {
         self.change(|waiting| {
-            waiting.bytes += keys.iter().map(|key| key.len() + OVERHEAD).sum::<usize>();
+            waiting.bytes += keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
             waiting.messages.push(keys);
-            if waiting.bytes > LIMIT {
+            if waiting.bytes > MAX_QUEUED_BYTES {
                 waiting.all = true;
             }
         });
@@ -99,7 +99,7 @@ impl Stale {
         self.change(|_| {});
     }
 
-    fn change(&self, change: impl FnOnce(&mut Waiting)) {
+    fn change(&self, change: impl FnOnce(&mut QueuedInvalidations)) {
         let mut waiting = lock(&self.waiting);
         change(&mut waiting);
         if waiting.all {
@@ -107,14 +107,14 @@ impl Stale {
             waiting.messages = Vec::new();
             waiting.bytes = 0;
         }
-        self.hold(waiting.bytes);
+        self.charge_memory(waiting.bytes);
         let waker = waiting.waker.take();
         drop(waiting);
         // Wake after releasing the lock, because the connection takes that lock first.
         waker.into_iter().for_each(Waker::wake);
     }
 
-    fn hold(&self, bytes: usize) {
+    fn charge_memory(&self, bytes: usize) {
         // An account that is closed has ended its connection.
         let _ = self.account.hold(bytes);
     }
@@ -149,7 +149,10 @@ impl Stale {
     ) -> Range<usize> {
         let end = reply.len();
         let Some(mut after) = self.take_waiting() else { return start..end };
-        let mut before = Waiting { all: after.all && !command.flushes, ..Waiting::default() };
+        let mut before = QueuedInvalidations {
+            all: after.all && !command.flushes,
+            ..QueuedInvalidations::default()
+        };
         after.all &= command.flushes || command.is_cached;
         for keys in take(&mut after.messages) {
             let (own, others): (Vec<_>, Vec<_>) =
@@ -165,24 +168,25 @@ impl Stale {
     }
 
     /// Empties the queue. Returns `None` if it was empty.
-    fn take_waiting(&self) -> Option<Waiting> {
+    fn take_waiting(&self) -> Option<QueuedInvalidations> {
         let mut waiting = lock(&self.waiting);
         if waiting.is_empty() {
             return None;
         }
-        let emptied = Waiting { waker: waiting.waker.take(), ..Waiting::default() };
-        self.hold(0);
+        let emptied =
+            QueuedInvalidations { waker: waiting.waker.take(), ..QueuedInvalidations::default() };
+        self.charge_memory(0);
         Some(std::mem::replace(&mut *waiting, emptied))
     }
 }
 
-impl Waiting {
+impl QueuedInvalidations {
     fn is_empty(&self) -> bool {
         self.messages.is_empty() && !self.all && self.lost_redirect.is_none()
     }
 
     fn render(self, listens: bool, reply: &mut Reply) {
-        let Waiting { messages, all, lost_redirect, .. } = self;
+        let QueuedInvalidations { messages, all, lost_redirect, .. } = self;
         // The size limit of the last reply does not apply to push messages.
         reply.begin(usize::MAX);
         let is_resp3 = reply.protocol == Protocol::Resp3;
@@ -219,55 +223,55 @@ impl Waiting {
 
 #[cfg(test)]
 mod tests {
-    use super::{LIMIT, Protocol, Reply, Stale};
+    use super::{InvalidationQueue, MAX_QUEUED_BYTES, Protocol, Reply};
     use std::sync::Arc;
 
-    async fn stale() -> Stale {
+    async fn queue() -> InvalidationQueue {
         let node = tombolo::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
-        Stale::new(node.await.unwrap().account(|| ()))
+        InvalidationQueue::new(node.await.unwrap().account(|| ()))
     }
 
-    fn told(stale: &Stale, protocol: Protocol, listens: bool) -> String {
+    fn written(queue: &InvalidationQueue, protocol: Protocol, listens: bool) -> String {
         let mut reply = Reply::new(protocol);
-        stale.write(listens, &mut reply);
+        queue.write(listens, &mut reply);
         String::from_utf8(reply.bytes().to_vec()).unwrap().replace("\r\n", "|")
     }
 
     #[tokio::test]
-    async fn keys_are_told_in_the_form_of_the_protocol() {
-        let stale = stale().await;
+    async fn invalidations_have_the_form_of_the_protocol() {
+        let queue = queue().await;
         let [key, other] = [&b"k"[..], b"l"].map(Arc::from);
-        stale.add(vec![Arc::clone(&key), other]);
-        assert_eq!(told(&stale, Protocol::Resp3, false), ">2|$10|invalidate|*2|$1|k|$1|l|");
-        assert_eq!(told(&stale, Protocol::Resp3, false), "");
-        stale.add(vec![Arc::clone(&key)]);
+        queue.add(vec![Arc::clone(&key), other]);
+        assert_eq!(written(&queue, Protocol::Resp3, false), ">2|$10|invalidate|*2|$1|k|$1|l|");
+        assert_eq!(written(&queue, Protocol::Resp3, false), "");
+        queue.add(vec![Arc::clone(&key)]);
         let message = "*3|$7|message|$20|__redis__:invalidate|*1|$1|k|";
-        assert_eq!(told(&stale, Protocol::Resp2, true), message);
-        stale.add(vec![key]);
-        assert_eq!(told(&stale, Protocol::Resp2, false), "", "it would be taken for a reply");
-        stale.lose_redirect(7);
+        assert_eq!(written(&queue, Protocol::Resp2, true), message);
+        queue.add(vec![key]);
+        assert_eq!(written(&queue, Protocol::Resp2, false), "", "it would be taken for a reply");
+        queue.lose_redirect(7);
         let message = ">2|$21|tracking-redir-broken|:7|";
-        assert_eq!(told(&stale, Protocol::Resp3, false), message);
+        assert_eq!(written(&queue, Protocol::Resp3, false), message);
     }
 
     #[tokio::test]
-    async fn a_message_after_a_reply_over_its_limit_is_whole() {
-        let stale = stale().await;
-        stale.add(vec![Arc::from(&b"k"[..])]);
+    async fn a_message_after_an_oversized_reply_is_not_truncated() {
+        let queue = queue().await;
+        queue.add(vec![Arc::from(&b"k"[..])]);
         let mut reply = Reply::new(Protocol::Resp3);
         reply.begin(0);
         reply.bulk(b"a single value has no limit");
         let start = reply.len();
-        stale.write(false, &mut reply);
+        queue.write(false, &mut reply);
         assert_eq!(&reply.bytes()[start..], b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n");
     }
 
     #[tokio::test]
     async fn too_many_keys_become_everything() {
-        let stale = stale().await;
-        let key: Arc<[u8]> = Arc::from(vec![b'k'; LIMIT / 4]);
-        (0..100).for_each(|_| stale.add(vec![Arc::clone(&key)]));
-        let message = told(&stale, Protocol::Resp3, false);
+        let queue = queue().await;
+        let key: Arc<[u8]> = Arc::from(vec![b'k'; MAX_QUEUED_BYTES / 4]);
+        (0..100).for_each(|_| queue.add(vec![Arc::clone(&key)]));
+        let message = written(&queue, Protocol::Resp3, false);
         assert!(message.starts_with(">2|$10|invalidate|_|"), "{}", message.len());
     }
 }

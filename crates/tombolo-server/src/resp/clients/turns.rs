@@ -12,15 +12,15 @@ use tombolo_data::Allowance;
 use crate::lock::lock;
 
 /// Least number of threads on which the long reads of one user run at the same time.
-const THREADS: usize = 2;
+const MIN_THREADS_PER_USER: usize = 2;
 
 /// A 32nd of [`Allowance::SHORT`].
-const CROWDED: Allowance = Allowance::Fixed(1 << 12);
+const REDUCED_ALLOWANCE: Allowance = Allowance::Fixed(1 << 12);
 
-pub(crate) struct Turns {
+pub(crate) struct Scheduler {
     /// Held by the busy connections that wait for the next round of the scheduler: one for each of
     /// its threads.
-    line: Semaphore,
+    yield_queue: Semaphore,
     /// The threads of each user that has long work.
     of_users: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
@@ -28,12 +28,13 @@ pub(crate) struct Turns {
     long_reads: Arc<()>,
 }
 
-impl Default for Turns {
-    fn default() -> Turns {
-        let threads = (available_parallelism().map_or(1, NonZeroUsize::get) / 2).max(THREADS);
+impl Default for Scheduler {
+    fn default() -> Scheduler {
+        let threads =
+            (available_parallelism().map_or(1, NonZeroUsize::get) / 2).max(MIN_THREADS_PER_USER);
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        Turns {
-            line: Semaphore::new(workers),
+        Scheduler {
+            yield_queue: Semaphore::new(workers),
             of_users: Mutex::default(),
             threads,
             long_reads: Arc::default(),
@@ -41,11 +42,11 @@ impl Default for Turns {
     }
 }
 
-impl Turns {
+impl Scheduler {
     /// Lets other tasks run. On each thread busy connections pass one at a time, so that a quiet
     /// one waits for the turn of one of them, however many there are.
-    pub(crate) async fn give_way(&self) {
-        let _first = self.line.acquire().await;
+    pub(crate) async fn yield_turn(&self) {
+        let _first = self.yield_queue.acquire().await;
         tokio::task::yield_now().await;
     }
 
@@ -53,10 +54,10 @@ impl Turns {
     /// long reads run, so that a crowd of connections does not spend a full one each in vain.
     #[inline]
     pub(crate) fn allowance(&self) -> Allowance {
-        if Arc::strong_count(&self.long_reads) > 1 { CROWDED } else { Allowance::SHORT }
+        if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }
     }
 
-    /// Returns the [allowance](Turns::allowance) of a command that runs under the same hold of a
+    /// Returns the [allowance](Scheduler::allowance) of a command that runs under the same hold of a
     /// table's lock as earlier ones, which have `spent` so many units. Together they get no more
     /// than [`Allowance::SHORT`].
     #[inline]
@@ -67,7 +68,7 @@ impl Turns {
 
     /// Waits until `user` may occupy another thread. The long reads of one user never wait for
     /// those of another.
-    pub(crate) async fn of_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
+    pub(crate) async fn reserve_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
         let counted = Arc::clone(&self.long_reads);
         let threads = {
             let mut of_users = lock(&self.of_users);
@@ -88,12 +89,12 @@ mod tests {
 
     #[tokio::test]
     async fn commands_get_less_of_their_thread_while_a_long_read_runs() {
-        let turns = Turns::default();
-        let read = turns.of_thread("ada").await;
-        assert_eq!(turns.allowance(), CROWDED);
-        assert_eq!(turns.allowance_after(1_000), CROWDED);
+        let scheduler = Scheduler::default();
+        let read = scheduler.reserve_thread("ada").await;
+        assert_eq!(scheduler.allowance(), REDUCED_ALLOWANCE);
+        assert_eq!(scheduler.allowance_after(1_000), REDUCED_ALLOWANCE);
         drop(read);
-        assert_eq!(turns.allowance_after(1_000), Allowance::Fixed((1 << 17) - 1_000));
-        assert_eq!(turns.allowance(), Allowance::SHORT);
+        assert_eq!(scheduler.allowance_after(1_000), Allowance::Fixed((1 << 17) - 1_000));
+        assert_eq!(scheduler.allowance(), Allowance::SHORT);
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Done, Group, Spec, WHILE_JOINING};
 
-use super::row::{Row, help, now};
+use super::row::{CommandEntry, help, now};
 use super::{filters, tracking};
-use crate::resp::clients::pause_budget::LONGEST_PAUSE;
+use crate::resp::clients::pause_budget::MAX_PAUSE_MILLIS;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::session::Session;
-use crate::resp::session::wanted::Wanted;
+use crate::resp::session::wanted::ReplyMode;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::container("client", Group::Connection, "Manages client connections.")),
     now(id, Spec::server("client|id", 2, WHILE_JOINING, Group::Connection, "",
         "Returns the id of this connection.")),
@@ -42,7 +42,7 @@ pub(super) const ROWS: &[Row] = &[
     now(tracking::getredir, Spec::server("client|getredir", 2, WHILE_JOINING, Group::Connection,
         "",
         "Returns the id of the connection that receives this connection's invalidation messages.")),
-    now(tracking::info, Spec::server("client|trackinginfo", 2, WHILE_JOINING, Group::Connection,
+    now(tracking::tracking_info, Spec::server("client|trackinginfo", 2, WHILE_JOINING, Group::Connection,
         "", "Returns the options of CLIENT TRACKING.")).keeps_caching(),
     now(reply, Spec::server("client|reply", 3, WHILE_JOINING, Group::Connection, "ON|OFF|SKIP",
         "Turns the replies to this connection on or off.")).keeps_caching(),
@@ -77,7 +77,7 @@ fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     session.client.details().name =
-        check_name(args.at(2), "Client names").map(|()| own(args.at(2)))?;
+        check_name(args.at(2), "Client names").map(|()| to_text(args.at(2)))?;
     reply.ok();
     Ok(())
 }
@@ -87,10 +87,10 @@ fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let value = args.at(3);
     if attribute.eq_ignore_ascii_case(b"lib-name") {
         check_name(value, "lib-name")?;
-        session.client.details().library_name = own(value);
+        session.client.details().library_name = to_text(value);
     } else if attribute.eq_ignore_ascii_case(b"lib-ver") {
         check_name(value, "lib-ver")?;
-        session.client.details().library_version = own(value);
+        session.client.details().library_version = to_text(value);
     } else {
         let attribute = quoted(attribute, 128);
         return Err(Failure::other(format!("ERR Unrecognized option '{attribute}'")));
@@ -105,12 +105,12 @@ fn capa(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Maximum length of a client's name, which the server stores until the connection closes.
-const LONGEST_NAME: usize = 1024;
+const MAX_NAME_BYTES: usize = 1024;
 
 /// Refuses spaces and line ends, which would break the lines of CLIENT LIST.
 pub(crate) fn check_name(name: &[u8], what: &str) -> Result<(), Failure> {
-    if name.len() > LONGEST_NAME {
-        let text = format!("ERR {what} cannot have more than {LONGEST_NAME} bytes.");
+    if name.len() > MAX_NAME_BYTES {
+        let text = format!("ERR {what} cannot have more than {MAX_NAME_BYTES} bytes.");
         return Err(Failure::Other(text));
     }
     if name.iter().all(u8::is_ascii_graphic) {
@@ -120,7 +120,7 @@ pub(crate) fn check_name(name: &[u8], what: &str) -> Result<(), Failure> {
     Err(Failure::Other(text))
 }
 
-fn own(name: &[u8]) -> String {
+fn to_text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
@@ -133,12 +133,12 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Executes CLIENT REPLY.
 fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session.wanted = match args.at(2).to_ascii_lowercase().as_slice() {
-        b"on" => Wanted::All,
-        b"off" => Wanted::None,
+    session.reply_mode = match args.at(2).to_ascii_lowercase().as_slice() {
+        b"on" => ReplyMode::All,
+        b"off" => ReplyMode::None,
         // SKIP has no effect while replies are off.
-        b"skip" if session.wanted == Wanted::None => Wanted::None,
-        b"skip" => Wanted::AllButNext,
+        b"skip" if session.reply_mode == ReplyMode::None => ReplyMode::None,
+        b"skip" => ReplyMode::AllButNext,
         _ => return Err(Failure::Syntax),
     };
     reply.ok();
@@ -157,7 +157,7 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             return Err(Failure::other(text));
         }
     };
-    let client = u64::try_from(id).ok().and_then(|id| session.shared.registry.find(id));
+    let client = u64::try_from(id).ok().and_then(|id| session.server.registry.find(id));
     // If the client is not blocked, the reply is 0 and not an error.
     reply.integer(client.is_some_and(|client| client.unblock(unblock)).into());
     Ok(())
@@ -183,14 +183,14 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         b"write" if args.len() < 5 => true,
         _ => return Err(Failure::other("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
-    let time = Duration::from_millis(time.min(LONGEST_PAUSE as u64));
-    session.shared.client_pause.begin(time, only_writes);
+    let time = Duration::from_millis(time.min(MAX_PAUSE_MILLIS as u64));
+    session.server.client_pause.begin(time, only_writes);
     reply.ok();
     Ok(())
 }
 
 fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.shared.client_pause.end();
+    session.server.client_pause.end();
     reply.ok();
     Ok(())
 }

@@ -10,18 +10,18 @@ use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
 
 use super::acl::apply_rules;
-use super::row::{Row, boxed, help, later, now};
+use super::row::{CommandEntry, boxed, help, later, now};
 use crate::declare::in_any_case;
-use crate::operate::OperationError;
+use crate::operate::AdminFailure;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::eviction::POLICY;
-use crate::resp::notify::{Classes, KEYS, NOTIFY};
+use crate::resp::notify::{EventClasses, MAX_TRACKED_KEYS, NOTIFY};
 use crate::resp::own_tables;
 use crate::resp::session::Session;
-use crate::resp::tuning::Tuning;
+use crate::resp::tuning::IgnoredSettings;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::container("config", Group::Server,
         "Reads and changes settings, under their Redis names.")),
     now(get, Spec::server("config|get", -3, ADMIN | WHILE_JOINING, Group::Server,
@@ -57,44 +57,44 @@ struct Setting {
 }
 
 /// A validated change of a setting.
-enum Change {
-    Here(Box<dyn FnOnce(&Session) + Send>),
+enum SettingChange {
+    Local(Box<dyn FnOnce(&Session) + Send>),
     /// Eviction policy of the selected table and of all numbered databases, on every node. The
     /// change can still fail.
     Policy(Evict),
     /// Change of the notifications on every node.
-    Notices(Classes),
+    Notifications(EventClasses),
 }
 /// Parses a value. The error says why it is refused.
-type Parse = fn(&[u8]) -> Result<Change, String>;
+type Parse = fn(&[u8]) -> Result<SettingChange, String>;
 
 const fn fixed(name: &'static str, get: fn(&Session) -> String) -> Setting {
     Setting { name, get, parse: None }
 }
 
 const SETTINGS: &[Setting] = &[
-    fixed("maxclients", |session| session.shared.settings.max_connections.to_string()),
-    fixed("proto-max-bulk-len", |session| session.shared.settings.max_bulk.to_string()),
+    fixed("maxclients", |session| session.server.settings.max_connections.to_string()),
+    fixed("proto-max-bulk-len", |session| session.server.settings.max_bulk.to_string()),
     fixed("databases", |_| DATABASES.to_string()),
-    fixed("port", |session| session.shared.port.to_string()),
+    fixed("port", |session| session.server.port.to_string()),
     Setting {
         name: "timeout",
-        get: |session| session.shared.idle_timeout().unwrap_or_default().as_secs().to_string(),
+        get: |session| session.server.idle_timeout().unwrap_or_default().as_secs().to_string(),
         parse: Some(|value| {
             let limit = Duration::from_secs(between(value, 0..=i32::MAX as u64)?);
-            here(move |session| session.shared.set_idle_timeout(limit))
+            local_change(move |session| session.server.set_idle_timeout(limit))
         }),
     },
     fixed("save", |_| String::new()),
     fixed("appendonly", |_| "no".to_owned()),
     Setting {
         name: "maxmemory",
-        get: |session| session.shared.node.memory().limit.unwrap_or(0).to_string(),
+        get: |session| session.server.node.memory().limit.unwrap_or(0).to_string(),
         parse: Some(|value| {
             let limit = parse_memory(value).ok_or("argument must be a memory value")?;
-            here(move |session| {
+            local_change(move |session| {
                 // As in Redis, 0 stands for no limit.
-                session.shared.node.set_max_memory(Some(limit).filter(|limit| *limit > 0))
+                session.server.node.set_max_memory(Some(limit).filter(|limit| *limit > 0))
             })
         }),
     },
@@ -103,7 +103,7 @@ const SETTINGS: &[Setting] = &[
         get: |session| session.table.declaration().evict.to_string(),
         parse: Some(|value| {
             let evict = in_any_case::<Evict>(&String::from_utf8_lossy(value));
-            evict.map(Change::Policy).map_err(|error| error.to_string())
+            evict.map(SettingChange::Policy).map_err(|error| error.to_string())
         }),
     },
     fixed("locale-collate", |_| "C".to_owned()),
@@ -114,75 +114,83 @@ const SETTINGS: &[Setting] = &[
     fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".to_owned()),
     Setting {
         name: "slowlog-log-slower-than",
-        get: |session| session.shared.statistics.slow_log.threshold.load(Relaxed).to_string(),
+        get: |session| session.server.statistics.slow_log.threshold.load(Relaxed).to_string(),
         parse: Some(|value| {
             let micros = parse_i64(value).ok_or(NOT_A_NUMBER)?;
-            here(move |session| session.shared.statistics.slow_log.threshold.store(micros, Relaxed))
+            local_change(move |session| {
+                session.server.statistics.slow_log.threshold.store(micros, Relaxed)
+            })
         }),
     },
     Setting {
         name: "slowlog-max-len",
-        get: |session| session.shared.statistics.slow_log.most.load(Relaxed).to_string(),
+        get: |session| session.server.statistics.slow_log.max_entries.load(Relaxed).to_string(),
         parse: Some(|value| {
-            let entries = between(value, 0..=MOST_ENTRIES)?;
-            here(move |session| session.shared.statistics.slow_log.most.store(entries, Relaxed))
+            let entries = between(value, 0..=MAX_LOG_ENTRIES)?;
+            local_change(move |session| {
+                session.server.statistics.slow_log.max_entries.store(entries, Relaxed)
+            })
         }),
     },
     Setting {
         name: "acllog-max-len",
-        get: |session| session.shared.settings.refusals.most.load(Relaxed).to_string(),
+        get: |session| session.server.settings.refusals.max_entries.load(Relaxed).to_string(),
         parse: Some(|value| {
-            let entries = between(value, 0..=MOST_ENTRIES)? as usize;
-            here(move |session| session.shared.settings.refusals.most.store(entries, Relaxed))
+            let entries = between(value, 0..=MAX_LOG_ENTRIES)? as usize;
+            local_change(move |session| {
+                session.server.settings.refusals.max_entries.store(entries, Relaxed)
+            })
         }),
     },
     Setting {
         name: "tracking-table-max-keys",
-        get: |session| session.shared.notifier.caches.most().to_string(),
+        get: |session| session.server.notifier.caches.max_keys().to_string(),
         parse: Some(|value| {
-            let most = between(value, 1..=KEYS as u64)?;
-            here(move |session| session.shared.notifier.limit_caches(most as usize))
+            let max = between(value, 1..=MAX_TRACKED_KEYS as u64)?;
+            local_change(move |session| session.server.notifier.limit_caches(max as usize))
         }),
     },
     Setting {
         name: "latency-monitor-threshold",
-        get: |session| session.shared.statistics.monitor.threshold.load(Relaxed).to_string(),
+        get: |session| session.server.statistics.monitor.threshold.load(Relaxed).to_string(),
         parse: Some(|value| {
             let millis = between(value, 0..=i64::MAX as u64)?;
-            here(move |session| session.shared.statistics.monitor.threshold.store(millis, Relaxed))
+            local_change(move |session| {
+                session.server.statistics.monitor.threshold.store(millis, Relaxed)
+            })
         }),
     },
     Setting {
         name: NOTIFY,
         get: |session| {
-            session.shared.notifier.refresh();
-            session.shared.notifier.notices.classes().letters()
+            session.server.notifier.refresh();
+            session.server.notifier.publisher.classes().letters()
         },
         parse: Some(|value| {
-            let classes = Classes::parse(value)
+            let classes = EventClasses::parse(value)
                 .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
-            Ok(Change::Notices(classes))
+            Ok(SettingChange::Notifications(classes))
         }),
     },
 ];
 
-fn here(change: impl FnOnce(&Session) + Send + 'static) -> Result<Change, String> {
-    Ok(Change::Here(Box::new(change)))
+fn local_change(change: impl FnOnce(&Session) + Send + 'static) -> Result<SettingChange, String> {
+    Ok(SettingChange::Local(Box::new(change)))
 }
 
-/// Maximum number of bytes that are kept of a [`Tuning`] value.
-const LONGEST_TUNING: usize = 64;
+/// Maximum number of bytes that are kept of a [`IgnoredSettings`] value.
+const MAX_IGNORED_VALUE_BYTES: usize = 64;
 
 /// Maximum number of slow log entries, each of which may take several kilobytes.
-const MOST_ENTRIES: u64 = 100_000;
+const MAX_LOG_ENTRIES: u64 = 100_000;
 
 const NOT_A_NUMBER: &str = "argument couldn't be parsed into an integer";
 
 fn between(value: &[u8], range: RangeInclusive<u64>) -> Result<u64, String> {
     let number = parse_i64(value).ok_or(NOT_A_NUMBER)?;
     let number = u64::try_from(number).ok().filter(|number| range.contains(number));
-    let [least, most] = [range.start(), range.end()];
-    number.ok_or_else(|| format!("argument must be between {least} and {most} inclusive"))
+    let [least, max] = [range.start(), range.end()];
+    number.ok_or_else(|| format!("argument must be between {least} and {max} inclusive"))
 }
 
 fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -193,7 +201,7 @@ fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut found: Vec<_> =
         settings.map(|setting| (setting.name, (setting.get)(session))).collect();
     // These settings have no effect, but test suites read back what they have set.
-    found.extend(session.shared.tuning.find(is_wanted));
+    found.extend(session.server.ignored_settings.find(is_wanted));
     reply.map(found.len());
     found.iter().for_each(|(name, value)| reply.field(name).text(value));
     Ok(())
@@ -210,12 +218,14 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         reply.ok();
         return Ok(());
     }
-    let mut changes: Vec<Change> = Vec::new();
+    let mut changes: Vec<SettingChange> = Vec::new();
     let mut names: Vec<&str> = Vec::new();
     for at in (2..args.len()).step_by(2) {
-        if let Some(name) = Tuning::name(args.at(at)) {
-            let value = quoted(args.at(at + 1), LONGEST_TUNING);
-            changes.extend(here(move |session| session.shared.tuning.set(name, value)));
+        if let Some(name) = IgnoredSettings::name(args.at(at)) {
+            let value = quoted(args.at(at + 1), MAX_IGNORED_VALUE_BYTES);
+            changes.extend(local_change(move |session| {
+                session.server.ignored_settings.set(name, value)
+            }));
             continue;
         }
         let setting = find(args.at(at))?;
@@ -238,21 +248,21 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             }
         }
     }
-    let mut changes_here = Vec::new();
-    let mut notices = None;
+    let mut local_changes = Vec::new();
+    let mut notifications = None;
     for change in changes {
         match change {
-            Change::Here(change) => changes_here.push(change),
-            Change::Notices(classes) => notices = Some(classes),
-            Change::Policy(evict) => set_policy(session, evict).await?,
+            SettingChange::Local(change) => local_changes.push(change),
+            SettingChange::Notifications(classes) => notifications = Some(classes),
+            SettingChange::Policy(evict) => set_policy(session, evict).await?,
         }
     }
     // Apply the local changes last, once no value can be refused any more.
-    changes_here.into_iter().for_each(|change| change(session));
-    if let Some(classes) = notices {
-        let (table, receipt) = session.shared.notifier.set_classes(classes).await?;
+    local_changes.into_iter().for_each(|change| change(session));
+    if let Some(classes) = notifications {
+        let (table, receipt) = session.server.notifier.set_classes(classes).await?;
         session.writes.wrote(&table, receipt);
-        own_tables::save(&session.shared.node, table.name()).await?;
+        own_tables::save(&session.server.node, table.name()).await?;
     }
     reply.ok();
     Ok(())
@@ -261,11 +271,11 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 /// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
 async fn set_policy(session: &mut Session, evict: Evict) -> Done {
     if session.number.is_none() {
-        let declaration = TableConfig { evict, ..session.table.declaration() };
-        let altered = session.shared.node.admin().alter(session.table.name(), declaration);
-        altered.await.map_err(OperationError::from)?;
+        let config = TableConfig { evict, ..session.table.declaration() };
+        let altered = session.server.node.admin().alter(session.table.name(), config);
+        altered.await.map_err(AdminFailure::from)?;
     }
-    let (table, receipt) = session.shared.set_eviction_policy(evict).await?;
+    let (table, receipt) = session.server.set_eviction_policy(evict).await?;
     session.writes.wrote(&table, receipt);
     Ok(())
 }
@@ -279,7 +289,7 @@ async fn set_password(session: &mut Session, args: Args<'_>) -> Done {
     if args.len() > 4 {
         return Err(refusal(PASSWORD, "set this parameter in a separate CONFIG SET command"));
     }
-    if session.shared.settings.password.is_some() {
+    if session.server.settings.password.is_some() {
         let why = "this node was started with --password: change that setting, or add another \
                    password with ACL SETUSER";
         return Err(refusal(PASSWORD, why));
@@ -307,9 +317,9 @@ fn refusal(name: &str, why: &str) -> Failure {
 
 /// Executes CONFIG RESETSTAT.
 fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.shared.counters.reset();
-    session.shared.statistics.reset();
-    session.shared.settings.refusals.reset_totals();
+    session.server.counters.reset();
+    session.server.statistics.reset();
+    session.server.settings.refusals.reset_totals();
     reply.ok();
     Ok(())
 }

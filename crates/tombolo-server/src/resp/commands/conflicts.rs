@@ -5,16 +5,16 @@ use tombolo::status::{Conflict, KeyEvent, Unresolved};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 
-use super::row::{Row, boxed, later, now};
+use super::row::{CommandEntry, boxed, later, now};
 use crate::operate;
-use crate::operate::{LISTED, MOST_LISTED, OperationError};
+use crate::operate::{AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 use crate::time::millis;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     later(boxed!(list), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
         "[TABLE table] [LIMIT count]",
         "Lists the conflict log, with the values that merges discarded, and the unresolved \
@@ -34,7 +34,7 @@ pub(super) const ROWS: &[Row] = &[
         .needs_on_all(|_| Some(Access::BOTH))),
 ];
 
-/// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in [`Wanted::parse`], the
+/// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in [`ListOptions::parse`], the
 /// last TABLE option counts.
 fn listed_table(args: Args<'_>) -> Scope {
     // The check of an HTTP request passes the table without the keyword.
@@ -47,12 +47,12 @@ fn listed_table(args: Args<'_>) -> Scope {
 }
 
 async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = Wanted::parse(args)?;
+    let options = ListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login.is_unrestricted;
-    let name = wanted.table.as_deref();
-    let tables = operate::tables_in_conflict(&session.shared.node, name, is_unrestricted)?;
-    let listing = operate::conflicts(&tables, wanted.limit, session.record_rights()).await;
+    let name = options.table.as_deref();
+    let tables = operate::tables_in_conflict(&session.server.node, name, is_unrestricted)?;
+    let listing = operate::conflicts(&tables, options.limit, session.record_permissions()).await;
     reply.map(4);
     reply.field("conflicts").each(&listing.conflicts, conflict);
     reply.field("unresolved").each(&listing.unresolved, unresolved);
@@ -62,33 +62,33 @@ async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Wanted {
+struct ListOptions {
     table: Option<String>,
     limit: usize,
 }
 
-impl Wanted {
-    fn parse(args: Args<'_>) -> Result<Wanted, Failure> {
-        let mut wanted = Wanted { table: None, limit: LISTED };
+impl ListOptions {
+    fn parse(args: Args<'_>) -> Result<ListOptions, Failure> {
+        let mut options = ListOptions { table: None, limit: DEFAULT_LIST_LIMIT };
         let mut words = args.from(2);
         while let Some(word) = words.next() {
             let wrong = || Failure::option(word, "TABLE table or LIMIT count");
             let value = words.next().ok_or_else(wrong)?;
             match word.to_ascii_lowercase().as_slice() {
-                b"table" => wanted.table = Some(whole_name(value)),
+                b"table" => options.table = Some(whole_name(value)),
                 b"limit" => {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
-                    let limit = limit.filter(|limit| (1..=MOST_LISTED).contains(limit));
-                    wanted.limit = limit.ok_or_else(|| {
+                    let limit = limit.filter(|limit| (1..=MAX_LIST_LIMIT).contains(limit));
+                    options.limit = limit.ok_or_else(|| {
                         Failure::Other(format!(
-                            "ERR LIMIT must be a number from 1 to {MOST_LISTED}"
+                            "ERR LIMIT must be a number from 1 to {MAX_LIST_LIMIT}"
                         ))
                     })?;
                 }
                 _ => return Err(wrong()),
             }
         }
-        Ok(wanted)
+        Ok(options)
     }
 }
 
@@ -102,8 +102,8 @@ fn conflict(reply: &mut Reply, conflict: &Conflict) {
     reply.field("key_text").text(&conflict.key_text);
     reply.field("policy").text(&conflict.policy);
     reply.field("outcome").text(&conflict.outcome.to_string());
-    reply.field("kept").or_null(conflict.kept.as_ref(), event);
-    reply.field("lost").each(&conflict.lost, event);
+    reply.field("kept").or_null(conflict.kept.as_ref(), version);
+    reply.field("lost").each(&conflict.lost, version);
     reply.field("settled").or_null(conflict.settled.map(millis), Reply::unsigned);
 }
 
@@ -114,21 +114,21 @@ fn unresolved(reply: &mut Reply, unresolved: &Unresolved) {
     reply.field("key_text").text(&unresolved.key_text);
     reply.field("since").unsigned(millis(unresolved.since));
     reply.field("cause").text(&unresolved.cause);
-    reply.field("siblings").each(&unresolved.siblings, event);
+    reply.field("siblings").each(&unresolved.siblings, version);
 }
 
-fn event(reply: &mut Reply, event: &KeyEvent) {
+fn version(reply: &mut Reply, version: &KeyEvent) {
     reply.map(5);
-    reply.field("dot").text(&event.dot);
-    reply.field("written").unsigned(millis(event.written));
-    reply.field("value").bulk_or_null(event.value.as_deref());
-    reply.field("expires").or_null(event.expires.map(millis), Reply::unsigned);
-    reply.field("outcome").boolean(event.outcome);
+    reply.field("dot").text(&version.dot);
+    reply.field("written").unsigned(millis(version.written));
+    reply.field("value").bulk_or_null(version.value.as_deref());
+    reply.field("expires").or_null(version.expires.map(millis), Reply::unsigned);
+    reply.field("outcome").boolean(version.outcome);
 }
 
 fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     session.authorize_record(&session.table, args.at(2))?;
-    reply.each(&session.table.siblings(args.at(2)), event);
+    reply.each(&session.table.siblings(args.at(2)), version);
     Ok(())
 }
 
@@ -143,8 +143,9 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
             () => (is(b"delete").then_some(Choice::Delete)?, 5),
         };
         let Some(word) = args.get(end) else { return Some((choice, None)) };
-        let seen = (end + 1..args.len()).map(dot).collect::<Option<Vec<_>>>()?;
-        (word.eq_ignore_ascii_case(b"if") && !seen.is_empty()).then_some((choice, Some(seen)))
+        let expected = (end + 1..args.len()).map(dot).collect::<Option<Vec<_>>>()?;
+        (word.eq_ignore_ascii_case(b"if") && !expected.is_empty())
+            .then_some((choice, Some(expected)))
     };
     let text = "ERR choose the new content of the key with TAKE dot, VALUE value or DELETE, \
                 optionally followed by IF and the dots (write ids) of the siblings that you expect";
@@ -152,15 +153,16 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
 }
 
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (choice, seen) = parse_choice(args)?;
-    let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    let (choice, expected) = parse_choice(args)?;
+    let table = operate::table(&session.server.node, &whole_name(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }
-    let Settings { ack, ack_timeout, .. } = session.shared.settings;
-    match operate::resolve(&table, args.at(3), choice, seen.as_deref(), ack, ack_timeout).await {
-        Err(OperationError::Outdated(_)) => reply.null(),
+    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    match operate::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await
+    {
+        Err(AdminFailure::Outdated(_)) => reply.null(),
         resolved => {
             session.writes.settled(&table, resolved?);
             reply.ok();
@@ -171,8 +173,8 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 
 async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_unrestricted = session.login.is_unrestricted;
-    let tables = operate::tables_in_conflict(&session.shared.node, None, is_unrestricted)?;
-    let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    let tables = operate::tables_in_conflict(&session.server.node, None, is_unrestricted)?;
+    let Settings { ack, ack_timeout, .. } = session.server.settings;
     let id = quoted(args.at(2), 64);
     let (table, receipt) = operate::undo(&tables, &id, ack, ack_timeout).await?;
     session.writes.settled(&table, receipt);
@@ -182,15 +184,18 @@ async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 
 #[cfg(test)]
 mod tests {
-    use super::{LISTED, Wanted, parse_choice};
+    use super::{DEFAULT_LIST_LIMIT, ListOptions, parse_choice};
     use crate::resp::commands::row::with_args;
 
     #[test]
     fn options_select_conflicts() {
-        let parsed = |line| with_args(line, |args| Wanted::parse(args).unwrap());
-        assert_eq!(parsed("tombolo conflicts"), Wanted { table: None, limit: LISTED });
-        let wanted = Wanted { table: Some("t".to_owned()), limit: 5 };
-        assert_eq!(parsed("tombolo conflicts limit 5 TABLE t"), wanted);
+        let parsed = |line| with_args(line, |args| ListOptions::parse(args).unwrap());
+        assert_eq!(
+            parsed("tombolo conflicts"),
+            ListOptions { table: None, limit: DEFAULT_LIST_LIMIT }
+        );
+        let options = ListOptions { table: Some("t".to_owned()), limit: 5 };
+        assert_eq!(parsed("tombolo conflicts limit 5 TABLE t"), options);
     }
 
     #[test]
@@ -202,7 +207,7 @@ mod tests {
             ("tombolo conflicts limit 1000000", "LIMIT must be a number from 1"),
         ];
         for (line, part) in cases {
-            let refusal = with_args(line, |args| Wanted::parse(args).unwrap_err().to_string());
+            let refusal = with_args(line, |args| ListOptions::parse(args).unwrap_err().to_string());
             assert!(refusal.contains(part), "{line}: {refusal}");
         }
         for words in ["take", "value", "delete now", "keep", "take a b", "delete if"] {

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
 
-use super::row::{Row, help, now};
+use super::row::{CommandEntry, help, now};
 use crate::resp::session::Session;
-use crate::resp::statistics::Entry;
+use crate::resp::statistics::SlowLogEntry;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::container("slowlog", Group::Server, "Inspects the log of slow commands.")),
     now(slow_log, Spec::server("slowlog|get", -2, ADMIN, Group::Server, "[count]",
         "Returns the entries, the newest first.")),
@@ -38,22 +38,22 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 /// Number of entries that SLOWLOG GET returns by default.
-const ENTRIES: i64 = 10;
+const DEFAULT_SLOW_LOG_COUNT: i64 = 10;
 
 fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let count = match args.get(2) {
-        None => Some(ENTRIES),
+        None => Some(DEFAULT_SLOW_LOG_COUNT),
         Some(count) => parse_i64(count).filter(|count| *count >= -1),
     };
     let refusal = || Failure::other("ERR count should be greater than or equal to -1");
     // A count of -1 asks for all entries.
-    let most = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
-    let entries = session.shared.statistics.slow_log.latest(most);
+    let limit = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
+    let entries = session.server.statistics.slow_log.latest(limit);
     reply.array(entries.len());
-    for Entry { number, at, micros, words, address, client } in entries {
+    for SlowLogEntry { number, at, micros, args, address, client } in entries {
         reply.array(6);
         [number, at, micros].into_iter().for_each(|value| reply.unsigned(value));
-        reply.each(words.0.iter(), |reply, word| reply.bulk(word));
+        reply.each(args.0.iter(), |reply, word| reply.bulk(word));
         reply.text(&address);
         reply.text(&client);
     }
@@ -61,30 +61,30 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(session.shared.statistics.slow_log.len());
+    reply.count(session.server.statistics.slow_log.len());
     Ok(())
 }
 
 fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.shared.statistics.slow_log.clear();
+    session.server.statistics.slow_log.clear();
     reply.ok();
     Ok(())
 }
 
 fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let events = session.shared.statistics.monitor.events();
+    let events = session.server.statistics.monitor.events();
     reply.array(events.len());
     for (name, samples) in events {
         let (second, millis) = samples.seconds.back().copied().unwrap_or_default();
         reply.array(4);
         reply.text(name);
-        [second, millis, samples.most].into_iter().for_each(|value| reply.unsigned(value));
+        [second, millis, samples.max_millis].into_iter().for_each(|value| reply.unsigned(value));
     }
     Ok(())
 }
 
 fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let events = session.shared.statistics.monitor.events();
+    let events = session.server.statistics.monitor.events();
     // An unknown event gives an empty history, not an error.
     let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
     let found = events.into_iter().find(|(name, _)| is_meant(name));
@@ -100,12 +100,12 @@ fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let names: Vec<&[u8]> = args.from(2).collect();
-    reply.count(session.shared.statistics.monitor.reset(&names));
+    reply.count(session.server.statistics.monitor.reset(&names));
     Ok(())
 }
 
 fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let monitor = &session.shared.statistics.monitor;
+    let monitor = &session.server.statistics.monitor;
     let mut text = String::new();
     for (name, samples) in monitor.events() {
         // Writing to a string cannot fail.
@@ -113,7 +113,7 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
             text,
             "{name}: slow in {} seconds, {} ms at worst. SLOWLOG GET shows the commands.",
             samples.seconds.len(),
-            samples.most
+            samples.max_millis
         );
     }
     if text.is_empty() {
@@ -139,16 +139,16 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
                 [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
             })
     };
-    let used = session.shared.statistics.used();
+    let used = session.server.statistics.used();
     let found: Vec<_> = used
         .filter(|(name, _)| is_wanted(name))
-        .filter_map(|(name, figures)| Some((name, figures, figures.durations.get()?)))
+        .filter_map(|(name, stats)| Some((name, stats, stats.durations.get()?)))
         .collect();
     reply.map(found.len());
-    for (name, figures, durations) in found {
+    for (name, stats, durations) in found {
         reply.text(name);
         reply.map(2);
-        reply.field("calls").unsigned(figures.calls.load(Ordering::Relaxed));
+        reply.field("calls").unsigned(stats.calls.load(Ordering::Relaxed));
         reply.text("histogram_usec");
         let powers = durations.by_powers();
         reply.map(powers.len());
@@ -161,7 +161,7 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.monitoring = Some(Box::new(session.shared.monitors.join()));
+    session.monitoring = Some(Box::new(session.server.monitors.join()));
     reply.ok();
     Ok(())
 }

@@ -4,13 +4,13 @@ use tombolo_redis::check_flush_mode;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Scope, Spec, WRITE};
 
-use super::row::{Row, boxed, later};
+use super::row::{CommandEntry, boxed, later};
 use crate::resp::data::flush;
 use crate::resp::failure;
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const FLUSH_COMMANDS: &[CommandEntry] = &[
     later(boxed!(flushall), Spec::server("flushall", -1, WRITE, Group::Server, "[ASYNC|SYNC]",
         "Deletes every key of the selected table and of all tables with a database number.")
         .listed_in(&[Category::Keyspace, Category::Dangerous]).scope(|_| Scope::All)),
@@ -20,14 +20,14 @@ pub(super) const ROWS: &[Row] = &[
 /// tables stay, because they may belong to programs that do not use the Redis protocol.
 async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     check_flush_mode(args)?;
-    session.shared.databases_known().await?;
-    let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
-    let others = others.filter_map(|name| session.shared.node.raw_table(&name));
+    session.server.databases_known().await?;
+    let others = session.server.databases().into_iter().filter(|name| name != session.table.name());
+    let others = others.filter_map(|name| session.server.node.raw_table(&name));
     let mut tables: Vec<_> =
         others.chain([session.table.clone()]).filter(|table| !table.is_typed()).collect();
     // A node without a majority refuses the first table then, and has done nothing.
     tables.sort_by_key(|table| !table.is_strict());
-    if tables.iter().any(|table| session.holds_pause(table)) {
+    if tables.iter().any(|table| session.has_paused(table)) {
         // The deletes would wait for this very connection.
         return Err(Failure::Paused);
     }

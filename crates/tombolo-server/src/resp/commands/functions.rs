@@ -12,33 +12,33 @@ use tombolo_redis::spec::{Category, Done, Group, Spec};
 
 use super::flush::is_mode;
 use super::matching::keep_matching;
-use super::row::{Row, boxed, help, later, now};
+use super::row::{CommandEntry, boxed, help, later, now};
 use super::scripts;
 
-use crate::resp::libraries::{Libraries, Loaded};
+use crate::resp::libraries::{Libraries, LoadedLibrary};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
     help(Spec::container("function", Group::Scripting, "Manages libraries of Lua functions.")),
-    later(boxed!(load), Spec::server("function|load", -3, 0, Group::Scripting,
+    later(boxed!(function_load), Spec::server("function|load", -3, 0, Group::Scripting,
         "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING))
         .takes_mib(32),
-    later(boxed!(delete), Spec::server("function|delete", 3, 0, Group::Scripting, "library-name",
+    later(boxed!(function_delete), Spec::server("function|delete", 3, 0, Group::Scripting, "library-name",
         "Deletes a library.").listed_in(CHANGING)),
-    later(boxed!(flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
+    later(boxed!(function_flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
         "Deletes all libraries.").listed_in(CHANGING)),
-    now(list, Spec::server("function|list", -2, 0, Group::Scripting,
+    now(function_list, Spec::server("function|list", -2, 0, Group::Scripting,
         "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         "Returns the libraries and their functions.")),
-    now(dump, Spec::server("function|dump", 2, 0, Group::Scripting, "",
+    now(function_dump, Spec::server("function|dump", 2, 0, Group::Scripting, "",
         "Serializes all libraries, for FUNCTION RESTORE in Tombolo or Redis.")),
-    later(boxed!(restore), Spec::server("function|restore", -3, 0, Group::Scripting,
+    later(boxed!(function_restore), Spec::server("function|restore", -3, 0, Group::Scripting,
         "serialized-value [FLUSH|APPEND|REPLACE]", "Loads what DUMP returned.")
         .listed_in(CHANGING)).takes_mib(32),
     now(scripts::kill, Spec::server("function|kill", 2, 0, Group::Scripting, "",
         "Kills the functions and scripts that are running on any node.")),
-    now(stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
+    now(function_stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
         "Returns the numbers of libraries and functions.")),
     help(Spec::help("function|help", Group::Scripting)),
 ];
@@ -47,9 +47,9 @@ pub(super) const ROWS: &[Row] = &[
 const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
 
 /// Change of the libraries on all nodes.
-struct Change {
+struct LibraryChange {
     /// The libraries to load.
-    texts: Option<Texts>,
+    texts: Option<LibraryPayload>,
     /// Names of the libraries to delete, sorted.
     gone: Vec<String>,
     replaces: bool,
@@ -57,18 +57,18 @@ struct Change {
 }
 
 /// Libraries as a client sends them.
-enum Texts {
+enum LibraryPayload {
     Source(Vec<u8>),
     Dump(Vec<u8>),
 }
 
-impl Change {
-    fn deleting(gone: Vec<String>) -> Change {
-        Change { texts: None, gone, replaces: true, replies_with_name: false }
+impl LibraryChange {
+    fn deleting(gone: Vec<String>) -> LibraryChange {
+        LibraryChange { texts: None, gone, replaces: true, replies_with_name: false }
     }
 }
 
-async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = args.len() - 3;
     let mut replaces = false;
     for word in args.from(2).take(options) {
@@ -78,31 +78,35 @@ async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
         }
         replaces = true;
     }
-    let texts = Some(Texts::Source(args.at(args.len() - 1).to_vec()));
-    let change = Change { texts, gone: Vec::new(), replaces, replies_with_name: true };
+    let texts = Some(LibraryPayload::Source(args.at(args.len() - 1).to_vec()));
+    let change = LibraryChange { texts, gone: Vec::new(), replaces, replies_with_name: true };
     apply(session, change, reply).await
 }
 
-async fn delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.shared.libraries.all()?;
+async fn function_delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let libraries = session.server.libraries.all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
-    apply(session, Change::deleting(vec![found.library.name.clone()]), reply).await
+    apply(session, LibraryChange::deleting(vec![found.library.name.clone()]), reply).await
 }
 
-async fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.len() > 3 {
         return Err(wrong_arguments(args));
     }
     if !args.get(2).is_none_or(is_mode) {
         return Err(Failure::other("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     }
-    let libraries = session.shared.libraries.all()?.into_iter();
-    apply(session, Change::deleting(libraries.map(|it| it.library.name.clone()).collect()), reply)
-        .await
+    let libraries = session.server.libraries.all()?.into_iter();
+    apply(
+        session,
+        LibraryChange::deleting(libraries.map(|it| it.library.name.clone()).collect()),
+        reply,
+    )
+    .await
 }
 
-async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.len() > 4 {
         return Err(wrong_arguments(args));
     }
@@ -115,10 +119,10 @@ async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         b"flush" => (true, true),
         _ => return Err(Failure::other(text)),
     };
-    let texts = Some(Texts::Dump(args.at(2).to_vec()));
-    let libraries = if flushes { session.shared.libraries.all()? } else { Vec::new() };
+    let texts = Some(LibraryPayload::Dump(args.at(2).to_vec()));
+    let libraries = if flushes { session.server.libraries.all()? } else { Vec::new() };
     let gone = libraries.into_iter().map(|it| it.library.name.clone()).collect();
-    let change = Change { texts, gone, replaces, replies_with_name: false };
+    let change = LibraryChange { texts, gone, replaces, replies_with_name: false };
     apply(session, change, reply).await
 }
 
@@ -128,13 +132,17 @@ fn wrong_arguments(args: Args<'_>) -> Failure {
     Failure::Other(format!("ERR {text} '{name}'. Try FUNCTION HELP."))
 }
 
-async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Result<(), Failure> {
-    let Change { texts, gone, replaces, replies_with_name } = change;
-    let table = session.shared.libraries.table().await?;
+async fn apply(
+    session: &mut Session,
+    change: LibraryChange,
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    let LibraryChange { texts, gone, replaces, replies_with_name } = change;
+    let table = session.server.libraries.table().await?;
     let new = load_all(session, &table, texts).await?;
-    let mut kept = session.shared.libraries.all()?;
+    let mut kept = session.server.libraries.all()?;
     kept.retain(|known| gone.binary_search(&known.library.name).is_err());
-    let is_new = |known: &Loaded| new.iter().any(|it| it.library.name == known.library.name);
+    let is_new = |known: &LoadedLibrary| new.iter().any(|it| it.library.name == known.library.name);
     if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
         let name = &known.library.name;
         let name = if replies_with_name { format!("'{name}'") } else { name.clone() };
@@ -142,7 +150,7 @@ async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Resu
     }
     kept.retain(|known| !is_new(known));
     if !new.is_empty() {
-        session.shared.libraries.check(kept.iter().map(Arc::as_ref).chain(&new))?;
+        session.server.libraries.check(kept.iter().map(Arc::as_ref).chain(&new))?;
     }
     if let Some(receipt) = Libraries::replace(&table, &gone, &new)? {
         session.writes.wrote(&table, receipt);
@@ -158,38 +166,38 @@ async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Resu
 async fn load_all(
     session: &mut Session,
     table: &RawTable,
-    texts: Option<Texts>,
-) -> Result<Vec<Loaded>, Failure> {
+    texts: Option<LibraryPayload>,
+) -> Result<Vec<LoadedLibrary>, Failure> {
     let Some(texts) = texts else { return Ok(Vec::new()) };
-    let (Texts::Source(bytes) | Texts::Dump(bytes)) = &texts;
-    session.hold(bytes.len())?;
-    let shared = Arc::clone(&session.shared);
+    let (LibraryPayload::Source(bytes) | LibraryPayload::Dump(bytes)) = &texts;
+    session.charge_memory(bytes.len())?;
+    let server = Arc::clone(&session.server);
     let table = table.clone();
     let load = move |meter: Option<&Meter>| {
         meter.inspect(|meter| meter.begin(Allowance::LONG));
         let sources = match &texts {
-            Texts::Source(source) => vec![source.clone()],
-            Texts::Dump(dump) => rdb::decode_libraries(dump, meter)?,
+            LibraryPayload::Source(source) => vec![source.clone()],
+            LibraryPayload::Dump(dump) => rdb::decode_libraries(dump, meter)?,
         };
         let began = Instant::now();
         let mut new = Vec::new();
         for source in sources {
-            if began.elapsed() > shared.script_time() {
+            if began.elapsed() > server.script_time() {
                 return Err(Failure::other("ERR FUNCTION LOAD timeout"));
             }
             let library = Library::load(&source, meter.cloned()).map_err(Failure::Other)?;
-            new.push(Loaded::new(library, source));
-            shared.libraries.check(new.iter())?;
+            new.push(LoadedLibrary::new(library, source));
+            server.libraries.check(new.iter())?;
         }
         Ok(new)
     };
     session
-        .on_a_thread(move || table.look_long(|at| load(at.meter())))
+        .run_blocking(move || table.look_long(|at| load(at.meter())))
         .await?
         .ok_or(Failure::Loading)?
 }
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut pattern = None;
     let mut with_code = false;
     let mut words = args.from(2);
@@ -206,14 +214,14 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             }
         }
     }
-    let mut found = session.shared.libraries.all()?;
+    let mut found = session.server.libraries.all()?;
     // Redis compares the names of libraries without regard to case.
     let pattern = pattern.map(<[u8]>::to_ascii_lowercase);
     keep_matching(&mut found, pattern.as_deref(), |it| {
         it.library.name.to_ascii_lowercase().into_bytes()
     })?;
     reply.array(found.len());
-    for Loaded { library, source, .. } in found.iter().map(Arc::as_ref) {
+    for LoadedLibrary { library, source, .. } in found.iter().map(Arc::as_ref) {
         reply.map(if with_code { 4 } else { 3 });
         reply.field("library_name").text(&library.name);
         reply.field("engine").text("LUA");
@@ -233,15 +241,15 @@ fn describe(reply: &mut Reply, function: &LibraryFunction) {
     function.flags.iter().for_each(|flag| reply.simple(flag));
 }
 
-fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.shared.libraries.all()?;
+fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let libraries = session.server.libraries.all()?;
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }
 
-fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.shared.libraries.check_filled()?;
-    let (libraries, functions) = session.shared.libraries.counts();
+fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.server.libraries.check_synced()?;
+    let (libraries, functions) = session.server.libraries.counts();
     reply.map(2);
     // Report no running script, because functions may run on another node, the leader.
     reply.field("running_script").null();

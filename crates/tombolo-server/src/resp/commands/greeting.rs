@@ -10,17 +10,17 @@ use tombolo_redis::spec::{
 use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
 
 use super::clients::check_name;
-use super::row::{Row, boxed, later, now};
-use crate::databases::Selected;
+use super::row::{CommandEntry, boxed, later, now};
+use crate::databases::SelectedTable;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::session::Session;
-use crate::resp::session::listening::Listening;
+use crate::resp::session::listening::Subscriptions;
 use crate::resp::session::login::Login;
-use crate::resp::session::wanted::Wanted;
-use crate::resp::session::watches::Watches;
+use crate::resp::session::wanted::ReplyMode;
+use crate::resp::session::watches::WatchedKeys;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     later(boxed!(hello), Spec::server("hello", -1, FAST | NO_AUTH | WHILE_JOINING,
         Group::Connection, "[protover [AUTH username password] [SETNAME clientname]]",
         "Selects the RESP version, and optionally authenticates.")).secret_from(|_| Some(2)),
@@ -36,7 +36,7 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    if session.listening.restricts(reply.protocol) && args.len() <= 2 {
+    if session.subscriptions.restricts(reply.protocol) && args.len() <= 2 {
         // A subscribed RESP2 client expects the reply to PING in the form of a message.
         reply.array(2);
         reply.text("pong");
@@ -68,18 +68,18 @@ fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let shared = Arc::clone(&session.shared);
-    session.login = Login::new(&shared, session.client.address);
-    session.select(Selected { table: shared.default_table(), number: Some(0) });
-    session.wanted = Wanted::All;
+    let server = Arc::clone(&session.server);
+    session.login = Login::new(&server, session.client.address);
+    session.select(SelectedTable { table: server.default_table(), number: Some(0) });
+    session.reply_mode = ReplyMode::All;
     session.monitoring = None;
     // Dropping the connection's pauses ends them.
     session.pauses.clear();
-    session.listening = Listening::default();
+    session.subscriptions = Subscriptions::default();
     session.note_subscriptions();
     session.tracking = None;
     session.queue = None;
-    session.watches = Watches::default();
+    session.watches = WatchedKeys::default();
     let mut details = session.client.details();
     details.name.clear();
     details.user.clone_from(&session.login.name);
@@ -93,7 +93,7 @@ fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (user, password) = match args.len() {
-        2 if session.shared.users.default_user().needs_no_password() => {
+        2 if session.server.users.default_user().needs_no_password() => {
             return Err(Failure::other(
                 "ERR AUTH <password> called without any password configured for the default \
                  user. Are you sure your configuration is correct?",
@@ -111,41 +111,41 @@ async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 
 /// Delay after a wrong password, which limits a connection to ten guesses per second.
 // A fuzzer would spend all its time in this pause.
-const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
 
 /// Authenticates the client. A wrong password is logged, and refused after a delay.
 async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {
     let done = session.log_in(command, user, password);
     if let Err(Failure::WrongPassword) = done {
-        session.shared.settings.refusals.warn_of_wrong_password(session.client.address);
-        tokio::time::sleep(GUESS_PAUSE).await;
+        session.server.settings.refusals.warn_of_wrong_password(session.client.address);
+        tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
     }
     done
 }
 
 /// Options of HELLO after the protocol version.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Greeting<'a> {
+struct HelloOptions<'a> {
     credentials: Option<(&'a [u8], &'a [u8])>,
     name: Option<&'a [u8]>,
 }
 
-impl<'a> Greeting<'a> {
-    fn parse(args: Args<'a>) -> Result<Greeting<'a>, Failure> {
-        let mut greeting = Greeting::default();
+impl<'a> HelloOptions<'a> {
+    fn parse(args: Args<'a>) -> Result<HelloOptions<'a>, Failure> {
+        let mut options = HelloOptions::default();
         let mut words = args.from(2);
         while let Some(word) = words.next() {
             // An option that lacks its values is reported like an unknown option.
             if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
-                greeting.credentials = words.next().zip(words.next());
+                options.credentials = words.next().zip(words.next());
             } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
-                greeting.name = words.next();
+                options.name = words.next();
             } else {
                 let word = quoted(word, 128);
                 return Err(Failure::other(format!("ERR Syntax error in HELLO option '{word}'")));
             }
         }
-        Ok(greeting)
+        Ok(options)
     }
 }
 
@@ -160,13 +160,13 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
             return Err(Failure::other(text));
         }
     };
-    let greeting = Greeting::parse(args)?;
+    let options = HelloOptions::parse(args)?;
     // Every option is checked before anything changes, so that a refused HELLO has no effect.
-    greeting.name.map_or(Ok(()), |name| check_name(name, "Client names"))?;
-    if let Some((user, password)) = greeting.credentials {
+    options.name.map_or(Ok(()), |name| check_name(name, "Client names"))?;
+    if let Some((user, password)) = options.credentials {
         log_in(session, args.at(0), user, password).await?;
     }
-    if !session.login.is_done {
+    if !session.login.is_authenticated {
         return Err(Failure::other(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
              HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
@@ -174,20 +174,20 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         ));
     }
     let mut details = session.client.details();
-    if let Some(name) = greeting.name {
+    if let Some(name) = options.name {
         details.name = String::from_utf8_lossy(name).into_owned();
     }
     if let Some(protocol) = protocol {
         details.protocol = protocol;
         reply.protocol = protocol;
     }
-    welcome(session, reply);
+    write_hello_reply(session, reply);
     Ok(())
 }
 
 /// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
 /// and version.
-fn welcome(session: &Session, reply: &mut Reply) {
+fn write_hello_reply(session: &Session, reply: &mut Reply) {
     let is_sentinel = session.client.is_sentinel;
     reply.map(if is_sentinel { 6 } else { 7 });
     reply.field("server").text("redis");
@@ -205,20 +205,20 @@ fn welcome(session: &Session, reply: &mut Reply) {
 
 /// Selects a table by its name, or by its number. A numbered table is created if it is missing.
 pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let shared = &session.shared;
+    let server = &session.server;
     let number = parse_i64(args.at(1)).map(|number| {
         let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
         known.ok_or_else(|| Failure::other("ERR DB index is out of range"))
     });
     let number = number.transpose()?;
     let table = match number {
-        Some(number) => shared.select_number(number).await?,
-        None => shared.select_name(&quoted(args.at(1), 256)).await?,
+        Some(number) => server.select_number(number).await?,
+        None => server.select_name(&quoted(args.at(1), 256)).await?,
     };
     if let Some(number) = number {
         session.note_opened(&table, number);
     }
-    session.select(Selected { table, number });
+    session.select(SelectedTable { table, number });
     match session.queue {
         None => reply.ok(),
         // Inside MULTI, EXEC selects the table again and sends the real reply.
@@ -229,7 +229,7 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
 
 #[cfg(test)]
 mod tests {
-    use super::Greeting;
+    use super::HelloOptions;
     use crate::resp::commands::row::with_args;
 
     #[test]
@@ -237,10 +237,11 @@ mod tests {
         with_args("hello 3 setname n AUTH u p", |args| {
             let name = Some(b"n".as_slice());
             let credentials = Some((b"u".as_slice(), b"p".as_slice()));
-            assert_eq!(Greeting::parse(args).unwrap(), Greeting { credentials, name });
+            assert_eq!(HelloOptions::parse(args).unwrap(), HelloOptions { credentials, name });
         });
         for (line, word) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
-            let refusal = with_args(line, |args| Greeting::parse(args).unwrap_err().to_string());
+            let refusal =
+                with_args(line, |args| HelloOptions::parse(args).unwrap_err().to_string());
             assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{word}'"));
         }
     }

@@ -12,17 +12,17 @@ use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
 
-use super::census::Census;
-use super::row::{Row, now};
+use super::census::KeyspaceStats;
+use super::row::{CommandEntry, now};
 use super::sentinel;
 use crate::resp::session::Session;
-use crate::resp::session::listening::Listens;
-use crate::resp::shared::Shared;
-use crate::resp::sources::Scripts;
+use crate::resp::session::listening::SubscriptionKind;
+use crate::resp::shared::ServerState;
+use crate::resp::sources::ScriptStore;
 use crate::time::unix_millis;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     now(info, Spec::server("info", -1, WHILE_JOINING, Group::Server, "[section ...]",
         "Returns information and statistics about the server.").listed_in(&[Category::Dangerous])),
 ];
@@ -31,35 +31,35 @@ type Section = fn(&Session, &mut String) -> fmt::Result;
 
 /// The smallest group of INFO sections that includes a given section, as in Redis.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Extent {
+enum SectionGroup {
     Default,
     All,
     Everything,
 }
 
-const SECTIONS: [(&str, Extent, Section); 13] = [
-    ("Server", Extent::Default, server),
-    ("Clients", Extent::Default, clients),
-    ("Memory", Extent::Default, memory),
-    ("Persistence", Extent::Default, persistence),
-    ("Stats", Extent::Default, stats),
-    ("Replication", Extent::Default, replication),
-    ("CPU", Extent::Default, cpu),
-    ("Commandstats", Extent::All, command_stats),
-    ("Errorstats", Extent::Default, error_stats),
-    ("Latencystats", Extent::All, latency_stats),
-    ("Cluster", Extent::Default, cluster),
+const SECTIONS: [(&str, SectionGroup, Section); 13] = [
+    ("Server", SectionGroup::Default, server),
+    ("Clients", SectionGroup::Default, clients),
+    ("Memory", SectionGroup::Default, memory),
+    ("Persistence", SectionGroup::Default, persistence),
+    ("Stats", SectionGroup::Default, stats),
+    ("Replication", SectionGroup::Default, replication),
+    ("CPU", SectionGroup::Default, cpu),
+    ("Commandstats", SectionGroup::All, command_stats),
+    ("Errorstats", SectionGroup::Default, error_stats),
+    ("Latencystats", SectionGroup::All, latency_stats),
+    ("Cluster", SectionGroup::Default, cluster),
     // This section inspects every table, which is too costly for the INFO that clients send on
     // connect.
-    ("Tombolo", Extent::Everything, tombolo),
-    ("Keyspace", Extent::Default, keyspace),
+    ("Tombolo", SectionGroup::Everything, tombolo),
+    ("Keyspace", SectionGroup::Default, keyspace),
 ];
 
 fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_wanted = |name: &str, group: Extent| {
+    let is_wanted = |name: &str, group: SectionGroup| {
         let means = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
-            b"default" => group == Extent::Default,
-            b"all" => group <= Extent::All,
+            b"default" => group == SectionGroup::Default,
+            b"all" => group <= SectionGroup::All,
             b"everything" => true,
             word => name.as_bytes().eq_ignore_ascii_case(word),
         };
@@ -68,7 +68,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut sections = Vec::new();
     if let Some(sentinel) = session.sentinel() {
         let all = sentinel::info(session, sentinel).into_iter();
-        sections.extend(all.filter(|(name, _)| is_wanted(name, Extent::Default)));
+        sections.extend(all.filter(|(name, _)| is_wanted(name, SectionGroup::Default)));
     } else {
         for (name, _, write) in SECTIONS.iter().filter(|(name, group, _)| is_wanted(name, *group)) {
             let mut lines = String::new();
@@ -83,17 +83,17 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn server(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let uptime = shared.started.elapsed().as_secs();
+fn server(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let uptime = server.started.elapsed().as_secs();
     write!(text, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(text, "tombolo_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
-    write!(text, "node:{}\r\n", shared.node.name())?;
+    write!(text, "node:{}\r\n", server.node.name())?;
     write!(text, "redis_mode:standalone\r\n")?;
     write!(text, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(text, "arch_bits:{}\r\n", usize::BITS)?;
     write!(text, "process_id:{}\r\n", process::id())?;
-    write!(text, "run_id:{}\r\n", shared.run_id)?;
-    write!(text, "tcp_port:{}\r\n", shared.port)?;
+    write!(text, "run_id:{}\r\n", server.run_id)?;
+    write!(text, "tcp_port:{}\r\n", server.port)?;
     write!(text, "server_time_usec:{}\r\n", unix_millis() * 1000)?;
     write!(text, "uptime_in_seconds:{uptime}\r\n")?;
     write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)?;
@@ -101,45 +101,45 @@ fn server(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "executable:{}\r\n", executable.display())
 }
 
-fn clients(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    write!(text, "connected_clients:{}\r\n", shared.registry.len())?;
-    write!(text, "maxclients:{}\r\n", shared.settings.max_connections)?;
-    write!(text, "blocked_clients:{}\r\n", shared.blocked.count())?;
-    let [subscribed, watching] = shared.registry.subscribed_and_watching();
+fn clients(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    write!(text, "connected_clients:{}\r\n", server.registry.len())?;
+    write!(text, "maxclients:{}\r\n", server.settings.max_connections)?;
+    write!(text, "blocked_clients:{}\r\n", server.blocked.count())?;
+    let [subscribed, watching] = server.registry.subscribed_and_watching();
     write!(text, "pubsub_clients:{subscribed}\r\nwatching_clients:{watching}\r\n")?;
-    write!(text, "tracking_clients:{}\r\n", shared.notifier.caches.count())?;
+    write!(text, "tracking_clients:{}\r\n", server.notifier.caches.count())?;
     write!(text, "cluster_connections:0\r\n")
 }
 
-fn memory(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let memory = shared.node.memory();
+fn memory(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let memory = server.node.memory();
     let used = memory.used;
-    let resident = kernel_figure("/proc/self/status", "VmRSS:").unwrap_or(used);
-    let peak = shared.peak_memory().max(used);
+    let resident = read_proc_size("/proc/self/status", "VmRSS:").unwrap_or(used);
+    let peak = server.peak_memory().max(used);
     let sizes = [
         ("used_memory", Some(used)),
         ("used_memory_rss", Some(resident)),
         ("used_memory_peak", Some(peak)),
-        ("total_system_memory", kernel_figure("/proc/meminfo", "MemTotal:")),
+        ("total_system_memory", read_proc_size("/proc/meminfo", "MemTotal:")),
         ("maxmemory", Some(memory.limit.unwrap_or(0))),
     ];
     for (name, bytes) in sizes.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))) {
-        write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", for_people(bytes))?;
+        write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", human_size(bytes))?;
     }
     write!(text, "used_memory_peak_perc:{:.2}%\r\n", 100.0 * used as f64 / peak.max(1) as f64)?;
     write!(text, "mem_fragmentation_bytes:{}\r\n", resident.cast_signed() - used.cast_signed())?;
     zeros(text, "mem_clients_slaves mem_replication_backlog mem_aof_buffer active_defrag_running")?;
     write!(text, "mem_clients_normal:{}\r\n", memory.clients)?;
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
-    let policy = shared.default_table().declaration().evict;
+    let policy = server.default_table().declaration().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
-    let (libraries, functions) = shared.libraries.counts();
-    write!(text, "number_of_cached_scripts:{}\r\n", Scripts(&shared.node).count())?;
+    let (libraries, functions) = server.libraries.counts();
+    write!(text, "number_of_cached_scripts:{}\r\n", ScriptStore(&server.node).count())?;
     write!(text, "number_of_functions:{functions}\r\nnumber_of_libraries:{libraries}\r\n")
 }
 
 /// Writes a size as Redis does: `512B`, `1.50M`.
-fn for_people(bytes: u64) -> String {
+fn human_size(bytes: u64) -> String {
     let units = [('T', 1u64 << 40), ('G', 1 << 30), ('M', 1 << 20), ('K', 1 << 10)];
     match units.into_iter().find(|(_, size)| bytes >= *size) {
         Some((unit, size)) => format!("{:.2}{unit}", bytes as f64 / size as f64),
@@ -148,7 +148,7 @@ fn for_people(bytes: u64) -> String {
 }
 
 /// Returns a size in bytes from a file of the kernel. Known on Linux only.
-fn kernel_figure(file: &str, name: &str) -> Option<u64> {
+fn read_proc_size(file: &str, name: &str) -> Option<u64> {
     let status = disk::read_to_string(file).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
@@ -161,16 +161,16 @@ fn zeros(text: &mut String, names: &str) -> fmt::Result {
 }
 
 /// The numbered tables that exist, with their numbers.
-fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
-    let names = shared.databases().into_iter().enumerate();
-    names.filter_map(|(number, name)| Some((number, shared.node.raw_table(&name)?)))
+fn databases(server: &ServerState) -> impl Iterator<Item = (usize, RawTable)> {
+    let names = server.databases().into_iter().enumerate();
+    names.filter_map(|(number, name)| Some((number, server.node.raw_table(&name)?)))
 }
 
 /// Reports whether the node is loading. Clients delay their first command until loading ends. So a
 /// table that can never load, because its declarations conflict, is ignored.
-fn persistence(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let is_open = databases(shared).all(|(_, table)| table.is_writable());
-    let tables = if is_open { Vec::new() } else { shared.node.status().tables };
+fn persistence(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let is_open = databases(server).all(|(_, table)| table.is_writable());
+    let tables = if is_open { Vec::new() } else { server.node.status().tables };
     let loading = tables.iter().any(|table| !table.writable && table.config_mismatch.is_none());
     write!(text, "loading:{}\r\n", u8::from(loading))?;
     if loading {
@@ -179,14 +179,14 @@ fn persistence(Session { shared, .. }: &Session, text: &mut String) -> fmt::Resu
         // Clients retry after this time, so it must not be 0.
         write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
     }
-    write!(text, "rdb_changes_since_last_save:{}\r\n", shared.node.unsaved_writes())?;
-    let snapshots = shared.node.snapshots().unwrap_or_default();
+    write!(text, "rdb_changes_since_last_save:{}\r\n", server.node.unsaved_writes())?;
+    let snapshots = server.node.snapshots().unwrap_or_default();
     // As in Redis, the start counts as a save.
     let saved = snapshots.saved_until.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     write!(
         text,
         "rdb_last_save_time:{}\r\n",
-        saved.map_or(shared.start_time, |since| since.as_secs())
+        saved.map_or(server.start_time, |since| since.as_secs())
     )?;
     let status = if snapshots.error.is_some() { "err" } else { "ok" };
     write!(text, "rdb_last_bgsave_status:{status}\r\n")?;
@@ -195,8 +195,8 @@ fn persistence(Session { shared, .. }: &Session, text: &mut String) -> fmt::Resu
     write!(text, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\n")
 }
 
-fn stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let counters = &shared.counters;
+fn stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let counters = &server.counters;
     let counters = [
         ("total_connections_received", &counters.connections),
         ("total_commands_processed", &counters.commands),
@@ -210,40 +210,41 @@ fn stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     for (name, counter) in counters {
         write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
-    for (name, rate) in ["input", "output"].into_iter().zip(&shared.counters.bytes_per_second) {
+    for (name, rate) in ["input", "output"].into_iter().zip(&server.counters.bytes_per_second) {
         let rate = rate.load(Ordering::Relaxed) as f64 / 1024.0;
         write!(text, "instantaneous_{name}_kbps:{rate:.2}\r\n")?;
     }
     zeros(text, "sync_full sync_partial_ok sync_partial_err")?;
     zeros(text, "total_forks latest_fork_usec migrate_cached_sockets")?;
-    let expired: u64 = databases(shared).map(|(_, table)| table.expired()).sum();
-    let memory = shared.node.memory();
+    let expired: u64 = databases(server).map(|(_, table)| table.expired()).sum();
+    let memory = server.node.memory();
     write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", memory.evicted)?;
     write!(text, "evicted_clients:{}\r\n", memory.evicted_clients)?;
-    let topics = shared.node.topics();
-    let count = |kind: Listens| topics.keys().filter_map(|topic| kind.channel(topic)).count();
-    write!(text, "pubsub_channels:{}\r\n", count(Listens::Channel))?;
-    write!(text, "pubsub_patterns:{}\r\n", shared.node.topic_patterns().len())?;
-    write!(text, "pubsubshard_channels:{}\r\n", count(Listens::Shard))?;
-    let [keys, copies] = shared.notifier.cached();
+    let topics = server.node.topics();
+    let count =
+        |kind: SubscriptionKind| topics.keys().filter_map(|topic| kind.channel(topic)).count();
+    write!(text, "pubsub_channels:{}\r\n", count(SubscriptionKind::Channel))?;
+    write!(text, "pubsub_patterns:{}\r\n", server.node.topic_patterns().len())?;
+    write!(text, "pubsubshard_channels:{}\r\n", count(SubscriptionKind::Shard))?;
+    let [keys, copies] = server.notifier.cached();
     write!(text, "tracking_total_keys:{keys}\r\ntracking_total_items:{copies}\r\n")?;
-    write!(text, "tracking_total_prefixes:{}\r\n", shared.notifier.caches.prefixes())?;
-    for (name, total) in shared.settings.refusals.totals() {
+    write!(text, "tracking_total_prefixes:{}\r\n", server.notifier.caches.prefixes())?;
+    for (name, total) in server.settings.refusals.totals() {
         write!(text, "acl_access_denied_{name}:{total}\r\n")?;
     }
-    let errors: u64 = shared.statistics.errors().values().sum();
+    let errors: u64 = server.statistics.errors().values().sum();
     write!(text, "total_error_replies:{errors}\r\n")
 }
 
-fn command_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    for (name, figures) in shared.statistics.used() {
+fn command_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    for (name, stats) in server.statistics.used() {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let calls = load(&figures.calls);
+        let calls = load(&stats.calls);
         // Measured in nanoseconds, because most commands take less than a microsecond.
-        let micros = load(&figures.nanos) as f64 / 1e3;
+        let micros = load(&stats.nanos) as f64 / 1e3;
         let each = if calls == 0 { 0.0 } else { micros / calls as f64 };
-        let rejected = load(&figures.rejected);
-        let failed = load(&figures.failed);
+        let rejected = load(&stats.rejected);
+        let failed = load(&stats.failed);
         write!(
             text,
             "cmdstat_{name}:calls={calls},usec={micros:.0},usec_per_call={each:.2},\
@@ -253,14 +254,14 @@ fn command_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Re
     Ok(())
 }
 
-fn error_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let errors = shared.statistics.errors();
+fn error_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let errors = server.statistics.errors();
     errors.iter().try_for_each(|(code, count)| write!(text, "errorstat_{code}:count={count}\r\n"))
 }
 
-fn latency_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    for (name, figures) in shared.statistics.used() {
-        let Some(durations) = figures.durations.get() else { continue };
+fn latency_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    for (name, stats) in server.statistics.used() {
+        let Some(durations) = stats.durations.get() else { continue };
         let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
         write!(
             text,
@@ -295,19 +296,19 @@ fn cluster(_: &Session, text: &mut String) -> fmt::Result {
 }
 
 fn replication(session: &Session, text: &mut String) -> fmt::Result {
-    let shared = &session.shared;
+    let server = &session.server;
     match session.role() {
         "master" => write!(text, "role:master\r\n")?,
         role => write!(text, "role:{role}\r\nmaster_link_status:up\r\nslave_read_only:0\r\n")?,
     }
     zeros(text, "connected_slaves master_repl_offset repl_backlog_active repl_backlog_histlen")?;
-    write!(text, "master_failover_state:no-failover\r\nmaster_replid:{}\r\n", shared.run_id)?;
-    write!(text, "catching_up:{}\r\n", u8::from(!shared.node.catching_up().is_empty()))?;
-    write!(text, "tombolo_links:{}\r\n", shared.node.other_nodes().len())
+    write!(text, "master_failover_state:no-failover\r\nmaster_replid:{}\r\n", server.run_id)?;
+    write!(text, "catching_up:{}\r\n", u8::from(!server.node.catching_up().is_empty()))?;
+    write!(text, "tombolo_links:{}\r\n", server.node.other_nodes().len())
 }
 
-fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    let status = shared.node.status();
+fn tombolo(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    let status = server.node.status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "cluster_state:{}\r\n", status.cluster_state)?;
@@ -315,9 +316,9 @@ fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "nodes:{}\r\n", status.nodes.len())?;
     for (at, site) in status.sites.iter().enumerate() {
         let name = &site.name;
-        let members = site.nodes.len();
+        let nodes = site.nodes.len();
         let lag = site.lag.as_millis();
-        write!(text, "site{at}:name={name},nodes={members},lag_ms={lag}\r\n")?;
+        write!(text, "site{at}:name={name},nodes={nodes},lag_ms={lag}\r\n")?;
     }
     status.strict.iter().try_for_each(|group| strict(group, text))?;
     // Write one line per table, so that tools which parse Redis's INFO can show the tables.
@@ -335,19 +336,19 @@ fn strict(group: &StrictStatus, text: &mut String) -> fmt::Result {
     write!(text, "strict_available:{}\r\n", u8::from(group.unavailable.is_none()))?;
     write!(text, "strict_alarms:{}\r\n", group.alarms.len())?;
     write!(text, "strict_leader:{}\r\n", group.leader.as_deref().unwrap_or_default())?;
-    for (at, member) in group.nodes.iter().enumerate() {
-        let name = &member.name;
-        let lag = member.lag.map_or("-1".to_owned(), |lag| lag.to_string());
-        let [votes, up] = [member.votes, member.up].map(u8::from);
+    for (at, node) in group.nodes.iter().enumerate() {
+        let name = &node.name;
+        let lag = node.lag.map_or("-1".to_owned(), |lag| lag.to_string());
+        let [votes, up] = [node.votes, node.up].map(u8::from);
         write!(text, "strict_node{at}:name={name},votes={votes},up={up},lag={lag}\r\n")?;
     }
     Ok(())
 }
 
 /// Lists the numbered tables that are not empty, as Redis does.
-fn keyspace(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
-    for (database, table) in databases(shared) {
-        let Census { keys, expires, average_ttl } = Census::of(&table);
+fn keyspace(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+    for (database, table) in databases(server) {
+        let KeyspaceStats { keys, expires, average_ttl } = KeyspaceStats::of(&table);
         if keys > 0 {
             write!(text, "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl}\r\n")?;
         }

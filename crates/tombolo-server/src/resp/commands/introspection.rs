@@ -7,11 +7,11 @@ use tombolo_redis::spec::{
 };
 
 use super::matching::keep_matching;
-use super::row::{Row, help, now};
+use super::row::{CommandEntry, help, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     now(command, Spec::server("command", -1, WHILE_JOINING, Group::Server, "",
         "Describes the commands.").listed_in(&[Category::Connection])),
     now(count, Spec::server("command|count", 2, WHILE_JOINING, Group::Server, "",
@@ -32,20 +32,20 @@ pub(super) const ROWS: &[Row] = &[
 const SINCE: &str = "0.1.0";
 
 fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     reply.array(table.commands().count());
     table.commands().for_each(|spec| describe(table, spec, reply));
     Ok(())
 }
 
 fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     reply.count(table.commands().count());
     Ok(())
 }
 
 fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     if args.len() == 2 {
         return command(session, args, reply);
     }
@@ -62,7 +62,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     let found: Vec<_> = match args.len() {
         2 => table.commands().collect(),
         _ => args.from(2).filter_map(|name| table.named(name)).collect(),
@@ -77,7 +77,7 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     let mut names: Vec<&Spec> = table.all().iter().collect();
     match (args.get(2), args.get(3), args.len()) {
         (None, ..) => {}
@@ -102,7 +102,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Executes COMMAND GETKEYS.
 fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.shared.commands;
+    let table = session.server.commands;
     let command: Command = args.from(2).collect();
     let args = command.args();
     // The three errors use Redis's exact wording, because client libraries match on it.
@@ -130,7 +130,7 @@ fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
     reply.integer(spec.arity);
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.simple(flag));
-    [first, last, step].iter().for_each(|place| reply.integer(*place));
+    [first, last, step].iter().for_each(|position| reply.integer(*position));
     reply.set(categories.len());
     categories.iter().for_each(|category| reply.simple(&format!("@{}", category.name())));
     // Command tips and key specifications. Left empty: the key positions above say the same.

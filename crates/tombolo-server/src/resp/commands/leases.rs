@@ -6,26 +6,26 @@
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, whole_name};
 use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
 
-use super::row::{Row, boxed, later};
+use super::row::{CommandEntry, boxed, later};
 use crate::leases::{self, LeaseView, ListOptions};
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
-    later(boxed!(list), Spec::server("tombolo|leases", -3, ADMIN, Group::Server,
+pub(super) const LEASE_COMMANDS: &[CommandEntry] = &[
+    later(boxed!(list_leases), Spec::server("tombolo|leases", -3, ADMIN, Group::Server,
         "table [USER name] [AFTER id] [LIMIT count]", "Lists the leases of a table, in pages.")
         .scope(|_| Scope::Named(2))),
-    later(boxed!(revoke), Spec::server("tombolo|revoke", -4, ADMIN, Group::Server,
+    later(boxed!(revoke_leases), Spec::server("tombolo|revoke", -4, ADMIN, Group::Server,
         "table id [id ...]",
         "Revokes leases of any user, and deletes the records that were written with them.")
         .scope(|_| Scope::Named(2))).takes_mib(2),
 ];
 
-async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = parse_options(args)?;
-    let table = leases::table(&session.shared.node, &whole_name(args.at(2)))?;
-    let user_names = session.shared.users.names_by_number();
+    let table = leases::table(&session.server.node, &whole_name(args.at(2)))?;
+    let user_names = session.server.users.names_by_number();
     let page = leases::list(&table, options, &user_names).await?;
     reply.map(2);
     reply.field("leases").each(&page.leases, lease);
@@ -62,10 +62,10 @@ fn lease(reply: &mut Reply, lease: &LeaseView) {
     reply.field("records").count(lease.records);
 }
 
-async fn revoke(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let ids = args.from(3).map(leases::parse_id).collect::<Result<Vec<_>, _>>()?;
-    let table = leases::table(&session.shared.node, &whole_name(args.at(2)))?;
-    let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    let table = leases::table(&session.server.node, &whole_name(args.at(2)))?;
+    let Settings { ack, ack_timeout, .. } = session.server.settings;
     let (revoked, receipt) = leases::revoke(&table, &ids, ack, ack_timeout).await?;
     session.writes.settled(&table, receipt);
     reply.count(revoked);

@@ -33,62 +33,62 @@ use std::sync::LazyLock;
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{CommandTable, spec};
 
-use self::row::{Row, Run, boxed, help_text};
+use self::row::{CommandEntry, Handler, boxed, help_text};
 
 pub(super) use greeting::select;
 pub(super) use sentinel::check_on_sentinel;
 
 /// The rows of all files. Subcommands must follow their command.
-static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
-    let files = [
-        greeting::ROWS,
-        clients::ROWS,
-        multi::ROWS,
-        scripts::ROWS,
-        functions::ROWS,
-        pubsub::ROWS,
-        wait::ROWS,
-        flush::ROWS,
-        sync::ROWS,
-        info::ROWS,
-        introspection::ROWS,
-        config::ROWS,
-        acl::ROWS,
-        diagnostics::ROWS,
-        tables::ROWS,
-        pause::ROWS,
-        conflicts::ROWS,
-        leases::ROWS,
-        receipts::ROWS,
-        ordered::ROWS,
-        sentinel::ROWS,
+static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
+    let groups = [
+        greeting::COMMANDS,
+        clients::COMMANDS,
+        multi::COMMANDS,
+        scripts::SCRIPT_COMMANDS,
+        functions::FUNCTION_COMMANDS,
+        pubsub::COMMANDS,
+        wait::COMMANDS,
+        flush::FLUSH_COMMANDS,
+        sync::SYNC_COMMANDS,
+        info::COMMANDS,
+        introspection::COMMANDS,
+        config::COMMANDS,
+        acl::COMMANDS,
+        diagnostics::COMMANDS,
+        tables::COMMANDS,
+        pause::PAUSE_COMMANDS,
+        conflicts::COMMANDS,
+        leases::LEASE_COMMANDS,
+        receipts::RECEIPT_COMMANDS,
+        ordered::COMMANDS,
+        sentinel::COMMANDS,
     ];
-    files.into_iter().flatten().collect()
+    groups.into_iter().flatten().collect()
 });
 
 /// Every command that the server knows.
 pub(crate) static TABLE: LazyLock<CommandTable> =
-    LazyLock::new(|| CommandTable::new(ROWS.iter().map(|row| row.spec)));
+    LazyLock::new(|| CommandTable::new(COMMANDS.iter().map(|entry| entry.spec)));
 
 /// Returns the row of one of the server's own commands.
-pub(super) fn row_of(spec: &Spec) -> Option<&'static Row> {
+pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
     match spec.run {
-        spec::Run::Server(position) => Some(ROWS[position]),
+        spec::Run::Server(position) => Some(COMMANDS[position]),
         _ => None,
     }
 }
 
 /// Returns the way in which a client's command runs.
 #[inline]
-pub(super) fn run_of(spec: &Spec) -> Run {
+pub(super) fn handler_of(spec: &Spec) -> Handler {
     match spec.run {
         spec::Run::Data(_) | spec::Run::OfUser(_) | spec::Run::Pop(_) | spec::Run::Script(_) => {
-            Run::OnData
+            Handler::Data
         }
-        spec::Run::Server(position) => ROWS[position].run,
-        spec::Run::Help => Run::Now(help_text),
-        spec::Run::Ping => Run::Now(greeting::ping),
-        spec::Run::Select => Run::Later(boxed!(greeting::select)),
-        spec::Run::Publish { .. } => Run::Now(pubsub::publish),
+        spec::Run::Server(position) => COMMANDS[position].run,
+        spec::Run::Help => Handler::Now(help_text),
+        spec::Run::Ping => Handler::Now(greeting::ping),
+        spec::Run::Select => Handler::Later(boxed!(greeting::select)),
+        spec::Run::Publish { .. } => Handler::Now(pubsub::publish),
     }
 }

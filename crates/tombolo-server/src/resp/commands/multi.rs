@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
-use super::row::{Row, exec, multi, now};
+use super::row::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;
-use crate::resp::session::watches::Watches;
+use crate::resp::session::watches::WatchedKeys;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     multi(Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Starts a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
@@ -37,13 +37,13 @@ fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     }
     session.check_not_typed()?;
     session.watches.add(&session.table, args.from(1))?;
-    session.watches.counted = Some(Arc::clone(&session.shared.registry.watching));
+    session.watches.counted = Some(Arc::clone(&session.server.registry.watching));
     reply.ok();
     Ok(())
 }
 
 fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.watches = Watches::default();
+    session.watches = WatchedKeys::default();
     reply.ok();
     Ok(())
 }

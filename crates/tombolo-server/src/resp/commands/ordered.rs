@@ -7,11 +7,11 @@ use tombolo::raw::RawRecord;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Access, Done, Group, READ, Spec};
 
-use super::row::{Row, boxed, later, now};
+use super::row::{CommandEntry, boxed, later, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     later(boxed!(range), Spec::server("tombolo|range", -4, READ, Group::Server,
         "from to [REV] [LIMIT count]",
         "Returns a range of keys with their values, from a table of the kind ordered_set.")
@@ -35,10 +35,10 @@ pub(super) const ROWS: &[Row] = &[
 /// Default limit of records in a range.
 const DEFAULT_LIMIT: usize = 1_000;
 /// Records read before other connections are served.
-const STEP: usize = 512;
+const RECORDS_PER_STEP: usize = 512;
 
 /// Arguments of TOMBOLO RANGE.
-struct Range {
+struct RangeOptions {
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     /// Descending order.
@@ -46,7 +46,7 @@ struct Range {
     limit: usize,
 }
 
-fn parse(args: Args<'_>) -> Result<Range, Failure> {
+fn parse(args: Args<'_>) -> Result<RangeOptions, Failure> {
     let from = args.at(2);
     let to = args.at(3);
     if from == b"+" || to == b"-" {
@@ -56,7 +56,7 @@ fn parse(args: Args<'_>) -> Result<Range, Failure> {
     }
     let from = parse_end(from)?;
     let to = parse_end(to)?;
-    let mut range = Range { from, to, back: false, limit: DEFAULT_LIMIT };
+    let mut range = RangeOptions { from, to, back: false, limit: DEFAULT_LIMIT };
     let mut words = args.from(4);
     while let Some(word) = words.next() {
         match word.to_ascii_lowercase().as_slice() {
@@ -100,13 +100,13 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     let mut count = 0;
     // An overflowed reply is replaced by an error, so there is no use in reading on.
     while count < range.limit && !is_empty(&range) && !reply.has_overflowed() {
-        let most = STEP.min(range.limit - count);
+        let step_limit = RECORDS_PER_STEP.min(range.limit - count);
         let mut last: Option<Vec<u8>> = None;
         let mut step = 0;
-        let see = |key: &[u8], record: RawRecord<'_>| {
+        let visit = |key: &[u8], record: RawRecord<'_>| {
             pair(key, record, reply);
             step += 1;
-            if step < most {
+            if step < step_limit {
                 return ControlFlow::Continue(());
             }
             last = Some(key.to_vec());
@@ -115,9 +115,9 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         let from = slice(&range.from);
         let to = slice(&range.to);
         if range.back {
-            session.table.range_back(from, to, see).map_err(not_ordered)?;
+            session.table.range_back(from, to, visit).map_err(not_ordered)?;
         } else {
-            session.table.range(from, to, see).map_err(not_ordered)?;
+            session.table.range(from, to, visit).map_err(not_ordered)?;
         }
         count += step;
         // Fewer records than requested means that the range is exhausted.
@@ -126,8 +126,8 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         // position.
         let end = if range.back { &mut range.to } else { &mut range.from };
         *end = Bound::Excluded(last);
-        session.hold(reply.held())?;
-        session.shared.turns.give_way().await;
+        session.charge_memory(reply.held())?;
+        session.server.scheduler.yield_turn().await;
     }
     reply.put_before(start, |reply| reply.array(count));
     Ok(())
@@ -139,7 +139,7 @@ fn slice(bound: &Bound<Vec<u8>>) -> Bound<&[u8]> {
 
 /// True if no key can lie between the ends. Such a range is answered without asking the index,
 /// which expects its ends in order.
-fn is_empty(range: &Range) -> bool {
+fn is_empty(range: &RangeOptions) -> bool {
     match (&range.from, &range.to) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(from), Bound::Included(to)) => from > to,
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_without_room_for_a_key_are_empty() {
+    fn ranges_that_cannot_contain_a_key_are_empty() {
         let empty = |line| with_args(line, |args| is_empty(&parse(args).unwrap()));
         for line in ["tombolo range [b [a", "tombolo range (a (a", "tombolo range [a (a"] {
             assert!(empty(line), "{line}");

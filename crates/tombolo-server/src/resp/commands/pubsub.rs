@@ -8,54 +8,54 @@ use tombolo_redis::spec;
 use tombolo_redis::spec::{Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
 
 use super::matching::keep_matching;
-use super::row::{Row, help, now};
+use super::row::{CommandEntry, help, now};
 use crate::resp::session::Session;
-use crate::resp::session::listening::{Listens, check_channel};
+use crate::resp::session::listening::{SubscriptionKind, check_channel};
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
-    now(|session, args, reply| listen(Listens::Channel, session, args, reply),
+pub(super) const COMMANDS: &[CommandEntry] = &[
+    now(|session, args, reply| listen(SubscriptionKind::Channel, session, args, reply),
         Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
             "channel [channel ...]", "Subscribes to channels.").channels(Channels::All))
         .takes_mib(16),
-    now(|session, args, reply| listen(Listens::Pattern, session, args, reply),
+    now(|session, args, reply| listen(SubscriptionKind::Pattern, session, args, reply),
         Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
             "pattern [pattern ...]", "Subscribes to all channels that match patterns.")
             .channels(Channels::Patterns))
         .takes_mib(16),
-    now(|session, args, reply| listen(Listens::Shard, session, args, reply),
+    now(|session, args, reply| listen(SubscriptionKind::Shard, session, args, reply),
         Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
             "shardchannel [shardchannel ...]", "Subscribes to shard channels.").keys(Keys(1, -1, 1))
             .channels(Channels::All))
         .takes_mib(16),
-    now(|session, args, reply| stop_listening(Listens::Channel, session, args, reply),
+    now(|session, args, reply| stop_listening(SubscriptionKind::Channel, session, args, reply),
         Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
             "[channel [channel ...]]", "Unsubscribes from channels."))
         .takes_mib(16),
-    now(|session, args, reply| stop_listening(Listens::Pattern, session, args, reply),
+    now(|session, args, reply| stop_listening(SubscriptionKind::Pattern, session, args, reply),
         Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
             "[pattern [pattern ...]]", "Unsubscribes from patterns."))
         .takes_mib(16),
-    now(|session, args, reply| stop_listening(Listens::Shard, session, args, reply),
+    now(|session, args, reply| stop_listening(SubscriptionKind::Shard, session, args, reply),
         Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
             "[shardchannel [shardchannel ...]]", "Unsubscribes from shard channels.")
             .keys(Keys(1, -1, 1)))
         .takes_mib(16),
     help(Spec::container("pubsub", Group::Pubsub,
         "Inspects the subscriptions on this node and all linked nodes.")),
-    now(|session, args, reply| list(Listens::Channel, session, args, reply),
+    now(|session, args, reply| list(SubscriptionKind::Channel, session, args, reply),
         Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
             "Returns the channels that have subscribers.")),
-    now(|session, args, reply| count_each(Listens::Channel, session, args, reply),
+    now(|session, args, reply| count_each(SubscriptionKind::Channel, session, args, reply),
         Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
             "Returns the number of subscribers of channels."))
         .takes_mib(16),
     now(numpat, Spec::server("pubsub|numpat", 2, 0, Group::Pubsub, "",
         "Returns the number of patterns that have subscribers.")),
-    now(|session, args, reply| list(Listens::Shard, session, args, reply),
+    now(|session, args, reply| list(SubscriptionKind::Shard, session, args, reply),
         Spec::server("pubsub|shardchannels", -2, 0, Group::Pubsub, "[pattern]",
             "Returns the shard channels that have subscribers.")),
-    now(|session, args, reply| count_each(Listens::Shard, session, args, reply),
+    now(|session, args, reply| count_each(SubscriptionKind::Shard, session, args, reply),
         Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
             "[shardchannel [shardchannel ...]]",
         "Returns the number of subscribers of shard channels."))
@@ -70,28 +70,33 @@ pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(())
 }
 
-fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn listen(
+    kind: SubscriptionKind,
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Done {
     // Another node may just have turned notifications on.
-    session.shared.notifier.refresh();
+    session.server.notifier.refresh();
     // The subscriber must not hear of writes that came before.
-    session.shared.notifier.catch_up_all();
+    session.server.notifier.catch_up_all();
     args.from(1).try_for_each(check_channel)?;
-    let shared = &session.shared;
-    let limit = shared.settings.max_unread;
-    let sentinel = shared.sentinel.as_ref().filter(|_| session.client.is_sentinel);
+    let server = &session.server;
+    let limit = server.settings.max_unread;
+    let sentinel = server.sentinel.as_ref().filter(|_| session.client.is_sentinel);
     let open = || {
-        sentinel.map_or_else(|| shared.node.subscriber(limit), |it| it.channels.subscriber(limit))
+        sentinel.map_or_else(|| server.node.subscriber(limit), |it| it.channels.subscriber(limit))
     };
     let start = reply.len();
     let mut added = Vec::new();
     for name in args.from(1) {
-        match session.listening.subscribe(kind, name, start, open) {
+        match session.subscriptions.subscribe(kind, name, start, open) {
             Ok(true) => added.push(name),
             Ok(false) => {}
             Err(error) => {
                 // The error replaces all confirmations, so undo the subscriptions that this command
                 // added.
-                added.iter().for_each(|name| session.listening.unsubscribe(kind, name));
+                added.iter().for_each(|name| session.subscriptions.unsubscribe(kind, name));
                 return Err(Failure::Other(format!("ERR {error}")));
             }
         }
@@ -103,9 +108,14 @@ fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn stop_listening(
+    kind: SubscriptionKind,
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Done {
     let names = match args.len() {
-        1 => session.listening.names(kind),
+        1 => session.subscriptions.names(kind),
         _ => args.from(1).map(<[u8]>::to_vec).collect(),
     };
     // Like Redis, confirms even if there was no subscription to end.
@@ -113,10 +123,10 @@ fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &
         confirm(kind, "unsubscribe", None, confirmed(kind, session), reply);
     }
     for name in &names {
-        session.listening.unsubscribe(kind, name);
+        session.subscriptions.unsubscribe(kind, name);
         // Write pending messages first: no message may follow the unsubscribe confirmation of its
         // channel.
-        session.listening.write_all(reply);
+        session.subscriptions.write_all(reply);
         confirm(kind, "unsubscribe", Some(name), confirmed(kind, session), reply);
     }
     session.note_subscriptions();
@@ -124,19 +134,27 @@ fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &
 }
 
 /// Number of subscriptions that a confirmation reports. Shard channels are counted separately.
-fn confirmed(kind: Listens, session: &Session) -> usize {
-    let count = |kind| session.listening.count(kind);
+fn confirmed(kind: SubscriptionKind, session: &Session) -> usize {
+    let count = |kind| session.subscriptions.count(kind);
     match kind {
-        Listens::Shard => count(Listens::Shard),
-        Listens::Channel | Listens::Pattern => count(Listens::Channel) + count(Listens::Pattern),
+        SubscriptionKind::Shard => count(SubscriptionKind::Shard),
+        SubscriptionKind::Channel | SubscriptionKind::Pattern => {
+            count(SubscriptionKind::Channel) + count(SubscriptionKind::Pattern)
+        }
     }
 }
 
-fn confirm(kind: Listens, what: &str, name: Option<&[u8]>, count: usize, reply: &mut Reply) {
+fn confirm(
+    kind: SubscriptionKind,
+    what: &str,
+    name: Option<&[u8]>,
+    count: usize,
+    reply: &mut Reply,
+) {
     let letter = match kind {
-        Listens::Channel => "",
-        Listens::Pattern => "p",
-        Listens::Shard => "s",
+        SubscriptionKind::Channel => "",
+        SubscriptionKind::Pattern => "p",
+        SubscriptionKind::Shard => "s",
     };
     reply.push(3);
     reply.text(&format!("{letter}{what}"));
@@ -145,11 +163,11 @@ fn confirm(kind: Listens, what: &str, name: Option<&[u8]>, count: usize, reply: 
 }
 
 /// Lists the channels that have subscribers on any linked node.
-fn list(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn list(kind: SubscriptionKind, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
-    let topics = session.shared.node.topics();
+    let topics = session.server.node.topics();
     // Skip the topics that belong to another kind of channel.
     let mut found: Vec<&[u8]> = topics.keys().filter_map(|topic| kind.channel(topic)).collect();
     keep_matching(&mut found, args.get(2), |name| *name)?;
@@ -157,16 +175,21 @@ fn list(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-fn count_each(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn count_each(
+    kind: SubscriptionKind,
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Done {
     reply.array(2 * (args.len() - 2));
     for name in args.from(2) {
         reply.bulk(name);
-        reply.count(session.shared.node.subscribers(kind.topic(name)));
+        reply.count(session.server.node.subscribers(kind.topic(name)));
     }
     Ok(())
 }
 
 fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(BTreeMap::len(&session.shared.node.topic_patterns()));
+    reply.count(BTreeMap::len(&session.server.node.topic_patterns()));
     Ok(())
 }

@@ -6,13 +6,13 @@ use tombolo::Ack;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Done, Group, Spec};
 
-use super::row::{Row, boxed, now, waits};
+use super::row::{CommandEntry, boxed, now, waits};
 use super::wait::parse_timeout;
 use crate::resp::failure;
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
     now(receipt, Spec::server("tombolo|receipt", 2, 0, Group::Server, "",
         "Returns the receipt that identifies this connection's latest write.")),
     waits(boxed!(waitfor), Spec::server("tombolo|waitfor", 4, 0, Group::Server,
@@ -31,7 +31,7 @@ fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn parse(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
+fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
     let word = args.at(2);
     let ack = match word.to_ascii_lowercase().as_slice() {
         b"all" => Ack::All,
@@ -53,7 +53,7 @@ fn parse(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
 
 /// Waits for the latest write of this connection, and replies with the linked peers that have it.
 async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (ack, timeout) = parse(args)?;
+    let (ack, timeout) = parse_waitfor(args)?;
     let Some((table, receipt)) = session.writes.latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));
     };
@@ -62,8 +62,8 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
                     disks of a majority when its reply is sent";
         return Err(Failure::other(text));
     }
-    let asked = table.acknowledged(receipt, ack, timeout).await;
-    let acked = asked.map_err(|lacking| failure::unacknowledged(&lacking, timeout))?;
+    let acknowledged = table.acknowledged(receipt, ack, timeout).await;
+    let acked = acknowledged.map_err(|lacking| failure::unacknowledged(&lacking, timeout))?;
     reply.each(acked.by.iter(), |reply, peer| reply.text(peer));
     Ok(())
 }
@@ -74,12 +74,12 @@ mod tests {
 
     use tombolo::Ack;
 
-    use super::parse;
+    use super::parse_waitfor;
     use crate::resp::commands::row::with_args;
 
     #[test]
     fn targets_are_parsed() {
-        let parsed = |line| with_args(line, |args| parse(args).unwrap());
+        let parsed = |line| with_args(line, |args| parse_waitfor(args).unwrap());
         assert_eq!(parsed("tombolo waitfor all 5"), (Ack::All, Duration::from_millis(5)));
         assert_eq!(parsed("tombolo waitfor STABLE 5").0, Ack::Stable);
         assert_eq!(parsed("tombolo waitfor 3 5").0, Ack::Count(3));
@@ -95,7 +95,7 @@ mod tests {
             ("tombolo waitfor all -5", "timeout is negative"),
         ];
         for (line, part) in cases {
-            let refusal = with_args(line, |args| parse(args).unwrap_err().to_string());
+            let refusal = with_args(line, |args| parse_waitfor(args).unwrap_err().to_string());
             assert!(refusal.contains(part), "{line}: {refusal}");
         }
     }

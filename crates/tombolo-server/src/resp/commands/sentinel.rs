@@ -6,12 +6,12 @@ use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::spec::{Done, Group, Spec, WHILE_JOINING};
 
-use super::row::{Row, help, now};
-use crate::resp::sentinel::{Address, Offer, Sentinel};
+use super::row::{CommandEntry, help, now};
+use crate::resp::sentinel::{Address, Sentinel, SentinelCandidate};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::container("sentinel", Group::Server,
         "Tells Sentinel clients which node is the master. Available only on the Sentinel port.")),
     now(address, Spec::server("sentinel|get-master-addr-by-name", 3, WHILE_JOINING, Group::Server,
@@ -32,7 +32,7 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 /// The other commands of the Sentinel port. Every user may send them there, whatever its rules.
-const OTHERS: &[&str] = &[
+const OTHER_SENTINEL_COMMANDS: &[&str] = &[
     "auth",
     "client|getname",
     "client|id",
@@ -52,7 +52,7 @@ const OTHERS: &[&str] = &[
 
 /// Refuses a command that the Sentinel port does not have.
 pub(crate) fn check_on_sentinel(spec: &Spec) -> Done {
-    if spec.name.starts_with("sentinel") || OTHERS.contains(&spec.name) {
+    if spec.name.starts_with("sentinel") || OTHER_SENTINEL_COMMANDS.contains(&spec.name) {
         return Ok(());
     }
     Err(Failure::Other(format!(
@@ -86,7 +86,9 @@ fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     sentinel_of(session)?;
     // Some clients try the next Sentinel after a null, but not after an error.
     match named(session, args).ok().and_then(|(sentinel, _)| sentinel.master().ok()) {
-        Some(Offer { data, .. }) => reply.strings([data.host, data.port.to_string()].into_iter()),
+        Some(SentinelCandidate { data, .. }) => {
+            reply.strings([data.host, data.port.to_string()].into_iter())
+        }
         None => reply.null_array(),
     }
     Ok(())
@@ -111,15 +113,15 @@ fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn describe_master(session: &Session, name: &str, master: &Offer, reply: &mut Reply) {
-    let members = session.shared.node.nodes().len();
+fn describe_master(session: &Session, name: &str, master: &SentinelCandidate, reply: &mut Reply) {
+    let nodes = session.server.node.nodes().len();
     let more = [
         ("role-reported", "master".to_owned()),
         ("config-epoch", "0".to_owned()),
         ("num-slaves", "0".to_owned()),
         // Redis also counts the Sentinels that are down, and redis-py may ask for a minimum.
-        ("num-other-sentinels", (members - 1).to_string()),
-        ("quorum", (members / 2 + 1).to_string()),
+        ("num-other-sentinels", (nodes - 1).to_string()),
+        ("quorum", (nodes / 2 + 1).to_string()),
     ];
     describe(name, &master.data, &master.node, "master", &more, reply);
 }
@@ -146,7 +148,7 @@ fn describe(
 
 fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (sentinel, _) = named(session, args)?;
-    let mut others = sentinel.offers();
+    let mut others = sentinel.sentinel_candidates();
     others.retain(|other| other.node != sentinel.own.node);
     reply.each(others.iter(), |reply, other| {
         describe(&other.node, &other.sentinel, &other.node, "sentinel", &[], reply);
@@ -162,7 +164,7 @@ fn replicas(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     named(session, args)?;
-    if let Some(why) = session.shared.node.lacks_majority() {
+    if let Some(why) = session.server.node.lacks_majority() {
         return Err(Failure::Other(format!("NOQUORUM {why}")));
     }
     reply.simple("OK this node is linked with a majority");
@@ -173,19 +175,19 @@ fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
 pub(super) fn info(session: &Session, sentinel: &Sentinel) -> [(&'static str, String); 2] {
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\nrun_id:{}\r\ntcp_port:{}\r\n",
-        session.shared.run_id,
+        session.server.run_id,
         session.client.local_address.port()
     );
     let master = sentinel.master().ok();
     let names = if master.is_some() { &sentinel.names[..] } else { &[] };
     let mut masters = format!("sentinel_masters:{}\r\nsentinel_tilt:0\r\n", names.len());
-    let members = session.shared.node.nodes().len();
+    let nodes = session.server.node.nodes().len();
     for ((at, name), master) in names.iter().enumerate().zip(master.iter().cycle()) {
         let Address { host, port } = &master.data;
         let _ = write!(
             masters,
             "master{at}:name={name},status=ok,address={host}:{port},slaves=0,\
-             sentinels={members}\r\n"
+             sentinels={nodes}\r\n"
         );
     }
     [("Server", server), ("Sentinel", masters)]

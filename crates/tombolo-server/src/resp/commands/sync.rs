@@ -3,12 +3,12 @@
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::spec::{ADMIN, AT_ONCE, Access, Done, Group, Scope, Spec};
 
-use super::row::{Row, boxed, later, now};
+use super::row::{CommandEntry, boxed, later, now};
 use crate::resp::export;
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const SYNC_COMMANDS: &[CommandEntry] = &[
     now(replconf, Spec::server("replconf", -1, ADMIN, Group::Server, "[option value ...]",
         "Sets the options of SYNC.")),
     later(boxed!(sync), Spec::server("sync", 1, ADMIN | AT_ONCE, Group::Server, "",
@@ -53,8 +53,8 @@ async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
              rdb-only 1; use `tombolo export`, or `redis-cli --rdb` of Redis 6.2 or later",
         ));
     }
-    let export::Request { wants_only_functions, dialect, .. } = session.export;
-    let pieces = export::begin(&session.shared, wants_only_functions, dialect).await?;
-    session.export.pieces = Some(pieces);
+    let export::ExportRequest { wants_only_functions, dialect, .. } = session.export;
+    let chunks = export::begin(&session.server, wants_only_functions, dialect).await?;
+    session.export.chunks = Some(chunks);
     Ok(())
 }

@@ -9,16 +9,16 @@ use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINI
 use tombolo_redis::{DATABASES, LEASE_ROWS};
 
 use super::config::parse_memory;
-use super::row::{Row, boxed, help, later, now, on_data};
-use crate::declare::{DeclarationChanges, Field, TableSpec};
-use crate::operate::OperationError;
+use super::row::{CommandEntry, boxed, data_command, help, later, now};
+use crate::declare::{ConfigChanges, ConfigField, TableSpec};
+use crate::operate::AdminFailure;
 use crate::resp::session::Session;
 use crate::resp::{failure, policies};
 use crate::time::millis;
 use crate::{databases, declare, operate};
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::container("tombolo", Group::Server, "Manages tables, nodes, conflicts and leases.")
         .listed_in(&[Category::Operate])),
     now(status, Spec::server("tombolo|status", 2, WHILE_JOINING, Group::Server, "",
@@ -58,14 +58,14 @@ pub(super) const ROWS: &[Row] = &[
         "Returns a checksum of a table, which is equal on nodes with equal content.")
         .listed_in(&[Category::Read])
         .scope(|args| if args.len() > 2 { Scope::Named(2) } else { Scope::Selected })),
-    on_data(LEASE_ROWS[0]),
-    on_data(LEASE_ROWS[1]),
+    data_command(LEASE_ROWS[0]),
+    data_command(LEASE_ROWS[1]),
     help(Spec::help("tombolo|help", Group::Server)),
 ];
 
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut status = databases::status(&session.shared.node);
-    session.record_rights().hide_in(&mut status.tables);
+    let mut status = databases::status(&session.server.node);
+    session.record_permissions().redact_previews(&mut status.tables);
     reply.map(12);
     reply.field("name").text(&status.name);
     reply.field("cluster").text(&status.cluster);
@@ -74,7 +74,7 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.field("summary").text(&status.summary);
     reply.field("leader").text(&status.leader);
     reply.field("rehearsing").boolean(status.rehearsing);
-    reply.field("nodes").each(&status.nodes, member);
+    reply.field("nodes").each(&status.nodes, node);
     reply.field("links").each(&status.links, link);
     reply.field("tables").each(&status.tables, table);
     reply.field("strict").or_null(status.strict.as_ref(), strict);
@@ -98,30 +98,30 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
     reply.field("survives").or_null(group.survives.map(u64::from), Reply::unsigned);
     reply.field("clock_offset_ms").integer(group.clock_offset_ms);
     reply.field("applied").unsigned(group.applied);
-    reply.field("nodes").each(&group.nodes, |reply, member| {
+    reply.field("nodes").each(&group.nodes, |reply, node| {
         reply.map(5);
-        reply.field("name").text(&member.name);
-        reply.field("zone").or_null(member.zone.as_deref(), Reply::text);
-        reply.field("votes").boolean(member.votes);
-        reply.field("up").boolean(member.up);
-        reply.field("lag").or_null(member.lag, Reply::unsigned);
+        reply.field("name").text(&node.name);
+        reply.field("zone").or_null(node.zone.as_deref(), Reply::text);
+        reply.field("votes").boolean(node.votes);
+        reply.field("up").boolean(node.up);
+        reply.field("lag").or_null(node.lag, Reply::unsigned);
     });
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut tables = databases::status(&session.shared.node).tables;
-    session.record_rights().hide_in(&mut tables);
+    let mut tables = databases::status(&session.server.node).tables;
+    session.record_permissions().redact_previews(&mut tables);
     reply.each(&tables, table);
     Ok(())
 }
 
-fn member(reply: &mut Reply, member: &NodeStatus) {
+fn node(reply: &mut Reply, node: &NodeStatus) {
     reply.map(5);
-    reply.field("name").text(&member.name);
-    reply.field("address").text(&member.address);
-    reply.field("state").text(&member.state.to_string());
-    reply.field("since").unsigned(millis(member.since));
-    reply.field("self").boolean(member.is_self);
+    reply.field("name").text(&node.name);
+    reply.field("address").text(&node.address);
+    reply.field("state").text(&node.state.to_string());
+    reply.field("since").unsigned(millis(node.since));
+    reply.field("self").boolean(node.is_self);
 }
 
 fn link(reply: &mut Reply, link: &LinkStatus) {
@@ -148,21 +148,24 @@ fn table(reply: &mut Reply, table: &TableStatus) {
     reply.field("fingerprint").text(&format!("{:016x}", table.fingerprint));
     reply.field("writable").boolean(table.writable);
     reply.field("complete").boolean(table.complete);
-    reply.field("pending_merges").each(&table.pending_merges, held);
+    reply.field("pending_merges").each(&table.pending_merges, pending_merge);
     reply.field("guards").unsigned(table.paused.as_ref().map_or(0, |it| it.guards as u64));
 }
 
-fn held(reply: &mut Reply, held: &PendingMerge) {
+fn pending_merge(reply: &mut Reply, pending_merge: &PendingMerge) {
     reply.map(5);
-    reply.field("peer").text(&held.peer);
-    reply.field("since").unsigned(millis(held.since));
-    reply.field("blocked").boolean(held.blocked);
-    reply.field("preview").or_null(held.preview.as_ref(), preview);
-    reply.field("missing_memory").or_null(held.missing_memory.as_ref(), |reply, shortage| {
-        reply.map(2);
-        reply.field("node").text(&shortage.node);
-        reply.field("bytes").unsigned(shortage.bytes);
-    });
+    reply.field("peer").text(&pending_merge.peer);
+    reply.field("since").unsigned(millis(pending_merge.since));
+    reply.field("blocked").boolean(pending_merge.blocked);
+    reply.field("preview").or_null(pending_merge.preview.as_ref(), preview);
+    reply.field("missing_memory").or_null(
+        pending_merge.missing_memory.as_ref(),
+        |reply, missing| {
+            reply.map(2);
+            reply.field("node").text(&missing.node);
+            reply.field("bytes").unsigned(missing.bytes);
+        },
+    );
 }
 
 fn preview(reply: &mut Reply, preview: &PreviewStatus) {
@@ -179,7 +182,7 @@ fn preview(reply: &mut Reply, preview: &PreviewStatus) {
 }
 
 fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let tables = session.shared.node.status().tables;
+    let tables = session.server.node.status().tables;
     let open: Vec<_> =
         // A table can be incomplete without progress: it then waits for a peer to sync with.
         tables.iter().filter(|table| table.progress.is_some() || !table.complete).collect();
@@ -201,7 +204,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = args.get(2).map(whole_name);
-    let tables = operate::tables(&session.shared.node, name.as_deref())?;
+    let tables = operate::tables(&session.server.node, name.as_deref())?;
     reply.map(tables.len());
     for table in tables {
         let found = table.converged();
@@ -209,13 +212,13 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         reply.map(2);
         reply.field("converged").boolean(found.converged);
         reply.field("nodes").array(found.nodes.len());
-        for member in found.nodes {
+        for node in found.nodes {
             reply.map(5);
-            reply.field("node").text(&member.node);
-            reply.field("known").boolean(member.known);
-            reply.field("lacks").unsigned(member.lacks);
-            reply.field("ahead").unsigned(member.ahead);
-            reply.field("differs").boolean(member.differs);
+            reply.field("node").text(&node.node);
+            reply.field("known").boolean(node.known);
+            reply.field("lacks").unsigned(node.lacks);
+            reply.field("ahead").unsigned(node.ahead);
+            reply.field("differs").boolean(node.differs);
         }
     }
     Ok(())
@@ -223,27 +226,27 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.shared.node.admin().approve(&name).map_err(OperationError::from)?;
+    session.server.node.admin().approve(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
 fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.shared.node.admin().forget(&name).map_err(OperationError::from)?;
+    session.server.node.admin().forget(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
 async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    operate::remove(&session.shared.node, &whole_name(args.at(2))).await?;
+    operate::remove(&session.server.node, &whole_name(args.at(2))).await?;
     reply.integer(1);
     Ok(())
 }
 
 fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.shared.node.admin().choose_side(&name).map_err(OperationError::from)?;
+    session.server.node.admin().choose_side(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
@@ -251,7 +254,7 @@ fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = match args.get(2) {
         None => session.table.clone(),
-        Some(name) => operate::table(&session.shared.node, &whole_name(name))?,
+        Some(name) => operate::table(&session.server.node, &whole_name(name))?,
     };
     reply.text(&format!("{:016x}", table.fingerprint()));
     Ok(())
@@ -259,11 +262,11 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 
 async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let spec = parse_create(args)?;
-    check_may_choose(session, spec.name(), &spec.declaration().policy)?;
-    let shared = &session.shared;
-    shared.pending_tables.wait_for(spec.name(), spec.number()).await?;
-    declare::check_room(&shared.node, spec.name()).map_err(failure::of_write)?;
-    crate::resp::create::create(&shared.node, &shared.settings, &spec).await?;
+    check_may_choose(session, spec.name(), &spec.config().policy)?;
+    let server = &session.server;
+    server.pending_tables.wait_for(spec.name(), spec.number()).await?;
+    declare::check_free_memory(&server.node, spec.name()).map_err(failure::of_write)?;
+    crate::resp::create::create(&server.node, &server.settings, &spec).await?;
     reply.ok();
     Ok(())
 }
@@ -272,7 +275,7 @@ fn parse_create(args: Args<'_>) -> Result<TableSpec, Failure> {
     // Invalid UTF-8 becomes replacement characters, which no name may have.
     let name = String::from_utf8_lossy(args.at(2));
     let (changes, index) = parse_changes(args)?;
-    let spec = TableSpec::new(&name, changes.declaration(), index);
+    let spec = TableSpec::new(&name, changes.into_config(), index);
     spec.map_err(|text| Failure::Other(format!("ERR {text}")))
 }
 
@@ -283,24 +286,24 @@ async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     }
     let name = whole_name(args.at(2));
     if let Some(policy) = &mut changes.policy {
-        operate::table(&session.shared.node, &name)?;
+        operate::table(&session.server.node, &name)?;
         check_may_choose(session, &name, policy)?;
-        policies::prepare(&session.shared.node, &name, policy).await?;
+        policies::prepare(&session.server.node, &name, policy).await?;
     }
-    operate::alter(&session.shared.node, &name, changes).await?;
+    operate::alter(&session.server.node, &name, changes).await?;
     reply.ok();
     Ok(())
 }
 
 fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> Done {
-    if !policies::may_choose(session.record_rights(), table, policy) {
-        return Err(Failure::NoPermission(policies::NEEDED.to_owned()));
+    if !policies::may_choose(session.record_permissions(), table, policy) {
+        return Err(Failure::NoPermission(policies::LUA_PERMISSIONS_NEEDED.to_owned()));
     }
     Ok(())
 }
 
 async fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    operate::drop(&session.shared.node, &whole_name(args.at(2))).await?;
+    operate::drop(&session.server.node, &whole_name(args.at(2))).await?;
     reply.ok();
     Ok(())
 }
@@ -311,8 +314,8 @@ const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY, MAX_ME
 
 /// Parses the options of CREATE and ALTER. The database number is returned separately, because it
 /// is not part of a declaration.
-fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Failure> {
-    let mut changes = DeclarationChanges::default();
+fn parse_changes(args: Args<'_>) -> Result<(ConfigChanges, Option<u8>), Failure> {
+    let mut changes = ConfigChanges::default();
     let mut index = None;
     let mut words = args.from(3);
     while let Some(word) = words.next() {
@@ -323,13 +326,13 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
             set.map_err(|error| Failure::Other(format!("ERR {error}")))
         };
         match word.to_ascii_lowercase().as_slice() {
-            b"kind" => set(Field::Kind)?,
-            b"policy" => set(Field::Policy)?,
-            b"owner_down" => set(Field::OwnerDown)?,
-            b"merge" => set(Field::Merge)?,
-            b"consistency" => set(Field::Consistency)?,
-            b"evict" => set(Field::Evict)?,
-            b"encoding" => set(Field::Encoding)?,
+            b"kind" => set(ConfigField::Kind)?,
+            b"policy" => set(ConfigField::Policy)?,
+            b"owner_down" => set(ConfigField::OwnerDown)?,
+            b"merge" => set(ConfigField::Merge)?,
+            b"consistency" => set(ConfigField::Consistency)?,
+            b"evict" => set(ConfigField::Evict)?,
+            b"encoding" => set(ConfigField::Encoding)?,
             b"ttl" => changes.ttl = Some(parse_ttl(value)?),
             b"fragments" => {
                 return Err(Failure::Other(format!("ERR {}", crate::FRAGMENTS_REMOVED)));
@@ -379,7 +382,7 @@ mod tests {
         assert_eq!((spec.name(), spec.number()), ("a.b", Some(7)));
         let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=manual \
              ttl=60000ms";
-        assert_eq!(spec.declaration().to_string(), text);
+        assert_eq!(spec.config().to_string(), text);
     }
 
     #[test]

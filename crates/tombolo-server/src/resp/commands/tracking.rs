@@ -3,9 +3,9 @@
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::Done;
 
-use crate::resp::clients::registry::Cache;
+use crate::resp::clients::registry::TrackingMode;
 use crate::resp::session::Session;
-use crate::resp::session::tracking::{Options, Tracking};
+use crate::resp::session::tracking::{Tracking, TrackingOptions};
 
 pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.at(2).eq_ignore_ascii_case(b"off") {
@@ -17,11 +17,11 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     if !args.at(2).eq_ignore_ascii_case(b"on") {
         return Err(Failure::Syntax);
     }
-    let mut options = Options::parse(args)?;
+    let mut options = TrackingOptions::parse(args)?;
     let asks_for_all = options.broadcast && options.prefixes.is_empty();
     if let Some(id) = options.redirect {
         let missing = || Failure::other("ERR The client ID you want redirect to does not exist");
-        session.shared.registry.find(id).ok_or_else(missing)?.stale.note_redirect();
+        session.server.registry.find(id).ok_or_else(missing)?.invalidations.note_redirect();
     }
     if let Some(old) = &session.tracking {
         // A client may call this several times, each time for more prefixes.
@@ -32,9 +32,9 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         options.prefixes.push(Vec::new());
     }
     session.client.details().cache =
-        Some(Cache { redirect: options.redirect, is_broadcast: options.broadcast });
-    let Session { tracking, shared, client, table, .. } = session;
-    Tracking::replace(tracking, &shared.notifier, client.id, table, options);
+        Some(TrackingMode { redirect: options.redirect, is_broadcast: options.broadcast });
+    let Session { tracking, server, client, table, .. } = session;
+    Tracking::replace(tracking, &server.notifier, client.id, table, options);
     reply.ok();
     Ok(())
 }
@@ -78,14 +78,14 @@ pub(super) fn getredir(session: &mut Session, _: Args<'_>, reply: &mut Reply) ->
     Ok(())
 }
 
-pub(super) fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let mut flags = Vec::new();
     let mut prefixes: &[Vec<u8>] = &[];
     match &session.tracking {
         None => flags.push("off"),
         Some(tracking) => {
             let Tracking { options, caching, .. } = &**tracking;
-            let lost = |id| session.shared.registry.find(id).is_none();
+            let lost = |id| session.server.registry.find(id).is_none();
             // Clients may depend on the order of the flags, which is that of Redis.
             flags.push("on");
             let all = [
@@ -94,7 +94,7 @@ pub(super) fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Don
                 (*caching == Some(true), "caching-yes"),
                 (options.opt_out, "optout"),
                 (*caching == Some(false), "caching-no"),
-                (options.skips_own, "noloop"),
+                (options.no_loop, "noloop"),
                 (options.redirect.is_some_and(lost), "broken_redirect"),
             ];
             flags.extend(all.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| *name));

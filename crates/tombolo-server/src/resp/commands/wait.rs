@@ -7,11 +7,11 @@ use tombolo::{Ack, Node};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Category, Done, Group, Spec};
 
-use super::row::{Row, boxed, waits};
+use super::row::{CommandEntry, boxed, waits};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     waits(boxed!(wait), Spec::server("wait", 3, 0, Group::Generic, "numreplicas timeout",
         "Waits until peers have acknowledged this connection's writes.")
         .listed_in(&[Category::Connection]).in_script(wait_in_script)),
@@ -22,7 +22,7 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 /// Maximum duration of a wait, even if the client asks for no timeout.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
     let peers = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
@@ -30,14 +30,14 @@ fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
     Ok((usize::try_from(peers).unwrap_or(0), parse_timeout(args.at(2))?))
 }
 
-/// Parses a timeout in milliseconds. 0 stands for [`LONGEST`].
+/// Parses a timeout in milliseconds. 0 stands for [`MAX_WAIT_TIMEOUT`].
 pub(crate) fn parse_timeout(word: &[u8]) -> Result<Duration, Failure> {
     let not_integer = || Failure::other("ERR timeout is not an integer or out of range");
     let millis = parse_i64(word).ok_or_else(not_integer)?;
     let millis = u64::try_from(millis).map_err(|_| Failure::other("ERR timeout is negative"))?;
     Ok(match Duration::from_millis(millis) {
-        Duration::ZERO => LONGEST,
-        given => given.min(LONGEST),
+        Duration::ZERO => MAX_WAIT_TIMEOUT,
+        given => given.min(MAX_WAIT_TIMEOUT),
     })
 }
 
@@ -54,13 +54,13 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
         let by = match table.is_strict() {
-            true => rest_of_majority(&session.shared.node),
+            true => rest_of_majority(&session.server.node),
             false => table.acknowledged_by(receipt).len(),
         };
         // With writes to several tables, report the lowest number of acknowledging peers.
         fewest = Some(fewest.map_or(by, |fewest: usize| fewest.min(by)));
     }
-    reply.count(fewest.unwrap_or_else(|| session.shared.node.status().links.len()));
+    reply.count(fewest.unwrap_or_else(|| session.server.node.status().links.len()));
     Ok(())
 }
 
@@ -99,7 +99,7 @@ async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply
     if peers > 0 && !is_on_disk {
         tokio::time::sleep(timeout).await;
     }
-    let others = if is_on_disk { rest_of_majority(&session.shared.node) } else { 0 };
+    let others = if is_on_disk { rest_of_majority(&session.server.node) } else { 0 };
     reply.each([is_on_disk.into(), others], Reply::count);
     Ok(())
 }
@@ -110,22 +110,22 @@ fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Returns the number of peers that are sure to have each answered write to a strict table.
 fn rest_of_majority(node: &Node) -> usize {
-    let members = node.status().strict.unwrap_or_default().nodes;
-    members.iter().filter(|member| member.votes).count() / 2
+    let nodes = node.status().strict.unwrap_or_default().nodes;
+    nodes.iter().filter(|node| node.votes).count() / 2
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::{LONGEST, parse};
+    use super::{MAX_WAIT_TIMEOUT, parse};
     use crate::resp::commands::row::with_args;
 
     #[test]
     fn numbers_are_parsed() {
         let parsed = |line| with_args(line, |args| parse(args).unwrap());
         assert_eq!(parsed("wait 2 100"), (2, Duration::from_millis(100)));
-        assert_eq!(parsed("wait 2 0"), (2, LONGEST));
+        assert_eq!(parsed("wait 2 0"), (2, MAX_WAIT_TIMEOUT));
         assert_eq!(parsed("wait -1 1"), (0, Duration::from_millis(1)));
     }
 

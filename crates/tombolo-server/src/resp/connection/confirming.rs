@@ -21,32 +21,32 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tombolo_redis::protocol::{Protocol, Reply};
 
-use super::{Connection, REPLY_LIMIT};
+use super::{Connection, MAX_UNSENT_BYTES};
 use crate::resp::session::Session;
-use crate::resp::session::listening::{Unconfirmed, missed};
+use crate::resp::session::listening::{PendingConfirmations, missed};
 
 /// Time after which messages begin to overtake a confirmation. Healthy nodes answer sooner, so that
 /// the messages of one publisher keep their order even across old and new channels.
-const OVERTAKE_AFTER: Duration = Duration::from_millis(20);
+const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(20);
 
 impl Connection {
     /// Waits until the confirmations in the reply buffer may be sent.
     pub(super) async fn await_confirmation(
         &mut self,
-        mut unconfirmed: Box<Unconfirmed>,
+        mut unconfirmed: Box<PendingConfirmations>,
     ) -> io::Result<()> {
         let ahead = std::mem::take(&mut unconfirmed.ahead);
-        self.reply.insert(unconfirmed.held_from, &ahead);
-        let held_from = unconfirmed.held_from + ahead.len();
+        self.reply.insert(unconfirmed.withheld_from, &ahead);
+        let withheld_from = unconfirmed.withheld_from + ahead.len();
         drop(ahead);
-        let Some(settled) = self.session.listening.settled() else { return Ok(()) };
+        let Some(settled) = self.session.subscriptions.settled() else { return Ok(()) };
         let mut settled = pin!(settled);
-        if timeout(OVERTAKE_AFTER, &mut settled).await.is_err() {
-            let mut held = Reply::new(self.reply.protocol);
-            held.raw(&self.reply.bytes()[held_from..]);
-            self.reply.truncate(held_from);
-            self.deliver_until(settled, &unconfirmed, &mut held).await?;
-            self.reply.raw(held.bytes());
+        if timeout(CONFIRMATION_OVERTAKE_DELAY, &mut settled).await.is_err() {
+            let mut withheld = Reply::new(self.reply.protocol);
+            withheld.raw(&self.reply.bytes()[withheld_from..]);
+            self.reply.truncate(withheld_from);
+            self.deliver_until(settled, &unconfirmed, &mut withheld).await?;
+            self.reply.raw(withheld.bytes());
             self.session.release_command();
         }
         // The wait is not the run time of the next command.
@@ -58,31 +58,34 @@ impl Connection {
     async fn deliver_until(
         &mut self,
         mut settled: Pin<&mut impl Future<Output = ()>>,
-        unconfirmed: &Unconfirmed,
-        held: &mut Reply,
+        unconfirmed: &PendingConfirmations,
+        withheld: &mut Reply,
     ) -> io::Result<()> {
-        let most_held = held.len().saturating_add(self.session.shared.settings.max_unread);
+        let max_withheld = withheld.len().saturating_add(self.session.server.settings.max_unread);
         // A RESP2 client expects no message before its first confirmation, and an invalidation must
         // not overtake the value that it concerns.
         let expects_pushes = unconfirmed.was_subscribed || self.reply.protocol == Protocol::Resp3;
         let sends_invalidations = expects_pushes && !unconfirmed.has_transaction;
         loop {
-            if held.len() > most_held || !self.session.follows_user() {
+            if withheld.len() > max_withheld || !self.session.refresh_user() {
                 return Err(missed());
             }
-            self.session.hold(held.held()).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            self.session.charge_memory(withheld.held()).map_err(|_| io::ErrorKind::OutOfMemory)?;
             self.reply.begin(usize::MAX);
             if sends_invalidations {
-                self.session.client.stale.write(true, &mut self.reply);
+                self.session.client.invalidations.write(true, &mut self.reply);
             }
             self.write_reply().await?;
             // A flood of messages would otherwise keep the thread.
             tokio::task::yield_now().await;
-            let Connection { session: Session { client, listening, .. }, reply, .. } = self;
+            let Connection { session: Session { client, subscriptions, .. }, reply, .. } = self;
             let pushed = poll_fn(|context| {
-                let buffers = [&mut *reply, &mut *held];
-                match listening.poll_sort(context, unconfirmed, buffers, REPLY_LIMIT) {
-                    Poll::Pending if sends_invalidations => client.stale.poll_any(context).map(Ok),
+                let buffers = [&mut *reply, &mut *withheld];
+                match subscriptions.poll_partition(context, unconfirmed, buffers, MAX_UNSENT_BYTES)
+                {
+                    Poll::Pending if sends_invalidations => {
+                        client.invalidations.poll_any(context).map(Ok)
+                    }
                     sorted => sorted,
                 }
             });

@@ -12,31 +12,31 @@ use tokio::time::sleep;
 
 use super::read_buffer::ReadBuffer;
 use crate::resp::clients::registry::ClientInfo;
-use crate::resp::shared::{Counters, Shared};
+use crate::resp::shared::{ServerCounters, ServerState};
 use crate::socket::Socket;
 
 /// Bytes of waiting commands at which a client is disconnected, as in Redis.
-pub(super) const MOST_AHEAD: usize = 1 << 30;
+pub(super) const MAX_READ_AHEAD: usize = 1 << 30;
 
 /// Bytes of waiting commands that every budget has room for.
-const LITTLE: usize = 1 << 20;
+const MIN_READ_AHEAD: usize = 1 << 20;
 
 /// Interval at which a blocked connection that reads no further looks for the end of its input.
-const LOOK: Duration = Duration::from_millis(10);
+const HANG_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the bytes of further commands that a connection takes in while it waits. A client that
 /// sends more is held back.
-pub(super) fn read_ahead(shared: &Shared) -> usize {
-    let reserved = shared.node.memory().reserved_for_clients.unwrap_or(u64::MAX);
-    MOST_AHEAD.min(reserved as usize) / 8
+pub(super) fn read_ahead(server: &ServerState) -> usize {
+    let reserved = server.node.memory().reserved_for_clients.unwrap_or(u64::MAX);
+    MAX_READ_AHEAD.min(reserved as usize) / 8
 }
 
 /// Returns true if a blocked connection may take in more. Many of them, as in a pause, must be held
 /// back before the budget closes one.
-fn has_room(buffer: &ReadBuffer, shared: &Shared) -> bool {
-    let memory = shared.node.memory();
+fn may_read_ahead(buffer: &ReadBuffer, server: &ServerState) -> bool {
+    let memory = server.node.memory();
     let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
-    is_calm && buffer.unread().len() < read_ahead(shared)
+    is_calm && buffer.unread().len() < read_ahead(server)
 }
 
 /// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
@@ -44,25 +44,25 @@ pub(super) async fn hung_up(
     stream: &mut Socket,
     buffer: &mut ReadBuffer,
     client: &ClientInfo,
-    shared: &Shared,
+    server: &ServerState,
 ) -> io::Error {
-    let before = buffer.held();
+    let before = buffer.memory_bytes();
     let mut account = None;
-    while buffer.unread().len() < LITTLE || has_room(buffer, shared) {
-        match poll_fn(|context| poll_receive(stream, buffer, &shared.counters, context)).await {
+    while buffer.unread().len() < MIN_READ_AHEAD || may_read_ahead(buffer, server) {
+        match poll_fn(|context| poll_receive(stream, buffer, &server.counters, context)).await {
             Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
             Err(error) => return error,
             Ok(_) => {}
         }
         // The connection's own account is out of reach while its command waits.
-        let account = account.get_or_insert_with(|| client.open_account(&shared.node));
-        if let Err(error) = account.hold(buffer.held().saturating_sub(before)) {
+        let account = account.get_or_insert_with(|| client.open_account(&server.node));
+        if let Err(error) = account.hold(buffer.memory_bytes().saturating_sub(before)) {
             return error;
         }
     }
     while !stream.tcp().has_input_ended() {
         // Unread input keeps the socket ready, so sleep to avoid a busy loop.
-        sleep(LOOK).await;
+        sleep(HANG_UP_POLL_INTERVAL).await;
     }
     io::ErrorKind::ConnectionAborted.into()
 }
@@ -71,14 +71,14 @@ pub(super) async fn hung_up(
 pub(super) fn poll_receive(
     stream: &mut Socket,
     buffer: &mut ReadBuffer,
-    counters: &Counters,
+    counters: &ServerCounters,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
     // An idle connection holds no buffer: it is only taken once the socket is readable.
     let mut received = stream.poll_read_ready(context).map_ok(|()| 0);
     if let Poll::Ready(Ok(_)) = received {
         // A new future for each poll loses nothing, because reading keeps its state in the socket.
-        received = pin!(stream.read_buf(buffer.make_room())).poll(context);
+        received = pin!(stream.read_buf(buffer.prepare_read())).poll(context);
         buffer.received();
     }
     match received {

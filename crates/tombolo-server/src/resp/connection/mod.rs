@@ -34,31 +34,31 @@ use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, 
 
 use self::input::poll_receive;
 use self::read_buffer::ReadBuffer;
-use self::stall::Stall;
+use self::stall::StallTimer;
 use super::clients::registry::ClientInfo;
 use super::dispatch;
 use super::dispatch::Step;
 use super::session::Session;
-use super::shared::Shared;
+use super::shared::ServerState;
 use crate::socket::Socket;
 
 /// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
 /// run. So a client that does not read cannot fill the server's memory.
-const REPLY_LIMIT: usize = 256 * 1024;
+const MAX_UNSENT_BYTES: usize = 256 * 1024;
 /// Maximum number of write replies that await acknowledgement, which bounds a connection's memory.
-const PENDING_LIMIT: usize = 8 * 1024;
+const MAX_PENDING_WRITES: usize = 8 * 1024;
 /// Size of a command, in bytes, from which other connections are served by another thread while
 /// it is checked and copied.
-const LARGE: usize = 256 * 1024;
+const LARGE_COMMAND_BYTES: usize = 256 * 1024;
 /// Bytes that a command may have beyond its longest value, for keys and further values.
-const COMMAND_ROOM: usize = 192 << 20;
+const MAX_COMMAND_EXTRA_BYTES: usize = 192 << 20;
 
 /// Last words to a client whose requests are over the budget of clients.
 const OVER_BUDGET: &[u8] =
     b"-OOM this client uses too much of the node's memory, and is disconnected; send smaller \
       commands and transactions\r\n";
 /// Time that a client has to read the last reply before its connection is closed.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_LINGER: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// The memory for the batches that this thread parses. No batch outlasts a wait, so connections
@@ -73,16 +73,16 @@ pub(crate) struct Connection {
     session: Session,
     reply: Reply,
     /// Deadline for the rest of a partly received request.
-    unfinished: Stall,
+    unfinished: StallTimer,
     /// True if input has arrived during a write, and no command was executed since.
     has_read_ahead: bool,
     /// The steady time at which the input that has not run yet was first seen.
-    found: Option<Duration>,
+    input_seen_at: Option<Duration>,
     /// Deadline for the authentication.
-    login: Option<Instant>,
+    login_deadline: Option<Instant>,
     /// Number of further commands that travel to the leader alone, because it has refused them
     /// together.
-    singly: usize,
+    forward_singly: usize,
     /// True if the last command was forwarded to the leader. The next one probably is too, and its
     /// [pipeline](dispatch::Pipeline) parses those behind it, so a batch would be parsed in vain.
     has_forwarded: bool,
@@ -91,7 +91,7 @@ pub(crate) struct Connection {
 }
 
 /// Event that wakes a waiting connection.
-enum Event {
+enum ConnectionEvent {
     /// Input has arrived.
     Input,
     /// A push message has arrived, such as a published message or an invalidation.
@@ -118,27 +118,27 @@ impl Connection {
     /// Creates a connection that was `found` in the backlog of its port at that steady time.
     pub(crate) fn new(
         stream: Socket,
-        found: Duration,
-        shared: Arc<Shared>,
+        input_seen_at: Duration,
+        server: Arc<ServerState>,
         client: Arc<ClientInfo>,
     ) -> Connection {
-        let settings = &shared.settings;
+        let settings = &server.settings;
         let limits = Limits {
             bulk: settings.max_bulk,
             argument: settings.max_value,
-            command: settings.max_value + COMMAND_ROOM,
+            command: settings.max_value + MAX_COMMAND_EXTRA_BYTES,
         };
         Connection {
             stream,
             read_buffer: ReadBuffer::default(),
             parser: Parser::new(limits),
-            session: Session::new(shared, client),
+            session: Session::new(server, client),
             reply: Reply::default(),
-            unfinished: Stall::default(),
+            unfinished: StallTimer::default(),
             has_read_ahead: false,
-            found: Some(found),
-            login: None,
-            singly: 0,
+            input_seen_at: Some(input_seen_at),
+            login_deadline: None,
+            forward_singly: 0,
             has_forwarded: false,
             pinned: None,
         }
@@ -156,47 +156,56 @@ impl Connection {
                 () = &mut stopped => return Ok(()),
             };
             match event {
-                Event::End => return Ok(()),
-                Event::Message => self.send().await?,
-                Event::Input if !self.answer().await? => return self.hang_up().await,
-                Event::Input => {}
+                ConnectionEvent::End => return Ok(()),
+                ConnectionEvent::Message => self.send().await?,
+                ConnectionEvent::Input if !self.execute_and_reply().await? => {
+                    return self.hang_up().await;
+                }
+                ConnectionEvent::Input => {}
             }
         }
     }
 
     /// Waits for input and reads it, or for a message.
-    async fn event(&mut self) -> io::Result<Event> {
+    async fn event(&mut self) -> io::Result<ConnectionEvent> {
         match self.deadline() {
             None => poll_fn(|context| self.poll_event(context)).await,
             Some(deadline) => {
                 let event = poll_fn(|context| self.poll_event(context));
-                timeout_at(deadline, event).await.unwrap_or(Ok(Event::End))
+                timeout_at(deadline, event).await.unwrap_or(Ok(ConnectionEvent::End))
             }
         }
     }
 
-    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ConnectionEvent>> {
         if self.has_read_ahead {
-            return Poll::Ready(Ok(Event::Input));
+            return Poll::Ready(Ok(ConnectionEvent::Input));
         }
         if let Poll::Ready(received) = self.poll_receive(context) {
             let received = received?;
             self.note_input(received);
-            return Poll::Ready(Ok(if received == 0 { Event::End } else { Event::Input }));
+            return Poll::Ready(Ok(if received == 0 {
+                ConnectionEvent::End
+            } else {
+                ConnectionEvent::Input
+            }));
         }
         // A change of the user's rights also wakes the connection, without any input.
-        if !self.session.follows_user() {
-            return Poll::Ready(Ok(Event::End));
+        if !self.session.refresh_user() {
+            return Poll::Ready(Ok(ConnectionEvent::End));
         }
-        if self.session.client.stale.poll_any(context).is_ready() {
-            return Poll::Ready(Ok(Event::Message));
+        if self.session.client.invalidations.poll_any(context).is_ready() {
+            return Poll::Ready(Ok(ConnectionEvent::Message));
         }
         if let Some(monitoring) = &mut self.session.monitoring
             && let Poll::Ready(arrived) = monitoring.poll_write(context, &mut self.reply)
         {
-            return Poll::Ready(arrived.map(|()| Event::Message));
+            return Poll::Ready(arrived.map(|()| ConnectionEvent::Message));
         }
-        self.session.listening.poll_write(context, &mut self.reply).map_ok(|()| Event::Message)
+        self.session
+            .subscriptions
+            .poll_write(context, &mut self.reply)
+            .map_ok(|()| ConnectionEvent::Message)
     }
 
     fn note_input(&mut self, bytes: usize) {
@@ -207,26 +216,27 @@ impl Connection {
 
     /// The time at which the connection is closed unless input arrives.
     fn deadline(&mut self) -> Option<Instant> {
-        let settings = &self.session.shared.settings;
-        if !self.session.login.is_done {
+        let settings = &self.session.server.settings;
+        if !self.session.login.is_authenticated {
             let begins = || Instant::now() + settings.login_timeout;
-            return Some(*self.login.get_or_insert_with(begins));
+            return Some(*self.login_deadline.get_or_insert_with(begins));
         }
         // Clear the deadline: if RESET logs the client out, it gets the full login timeout again.
-        self.login = None;
+        self.login_deadline = None;
         // All complete commands have been executed, so the rest is the beginning of a request.
         if !self.read_buffer.is_empty() {
             return Some(self.unfinished.deadline(settings.stall_timeout));
         }
-        self.unfinished = Stall::default();
+        self.unfinished = StallTimer::default();
         // Subscribers and monitors are exempt from the idle timeout.
-        let listens = self.session.listening.is_subscribed() || self.session.monitoring.is_some();
-        let limit = self.session.shared.idle_timeout().filter(|_| !listens);
+        let listens =
+            self.session.subscriptions.is_subscribed() || self.session.monitoring.is_some();
+        let limit = self.session.server.idle_timeout().filter(|_| !listens);
         limit.map(|limit| Instant::now() + limit)
     }
 
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let counters = &self.session.shared.counters;
+        let counters = &self.session.server.counters;
         let received = poll_receive(&mut self.stream, &mut self.read_buffer, counters, context);
         if received.is_pending() {
             if !self.session.meter.is_turn_over() {
@@ -237,36 +247,38 @@ impl Connection {
                 self.parser.release();
                 self.session.writes.release();
             }
-            self.hold()?;
+            self.charge_memory()?;
         }
         received
     }
 
     /// Executes every complete command that has arrived, and sends the replies. Returns false if
     /// the connection has to close.
-    async fn answer(&mut self) -> io::Result<bool> {
+    async fn execute_and_reply(&mut self) -> io::Result<bool> {
         // Even the reply to a PING follows the invalidations of all earlier writes.
         self.session.write_invalidations(&mut self.reply);
         // A connection whose last command was slow waits for its turn, too.
-        self.session.give_way().await;
+        self.session.yield_turn().await;
         loop {
-            if !self.read_buffer.is_empty() && self.is_delayed() {
+            if !self.read_buffer.is_empty() && self.may_be_stale() {
                 // Boxed, so that idle connections have no room for it.
-                Box::pin(self.outlast_pause()).await?;
+                Box::pin(self.wait_out_process_pause()).await?;
             }
             let end = match self.execute() {
                 BatchEnd::Yield => {
-                    self.hold()?;
-                    self.session.give_way().await;
+                    self.charge_memory()?;
+                    self.session.yield_turn().await;
                     continue;
                 }
                 BatchEnd::Waiting(step, size) => {
-                    self.hold()?;
+                    self.charge_memory()?;
                     let queued = self.session.queue.as_ref().map_or(0, |queue| queue.bytes);
                     // Boxed, because this future is large and many connections never need it.
                     let mut rest = Box::pin(self.finish(step, size));
-                    poll_fn(|context| by_size(size + queued, || rest.as_mut().poll(context)))
-                        .await?;
+                    poll_fn(|context| {
+                        block_in_place_if_large(size + queued, || rest.as_mut().poll(context))
+                    })
+                    .await?;
                     drop(rest);
                     self.session.release_command();
                     continue;
@@ -283,13 +295,13 @@ impl Connection {
                 && !self.reply.bytes().is_empty()
                 && has_stayed_busy()
             {
-                self.hold()?;
+                self.charge_memory()?;
                 after_ready_tasks().await;
             }
             self.send().await?;
             match end {
                 BatchEnd::Drained => {
-                    self.found.take_if(|_| self.read_buffer.is_empty());
+                    self.input_seen_at.take_if(|_| self.read_buffer.is_empty());
                     return Ok(true);
                 }
                 BatchEnd::Close => return Ok(false),
@@ -303,9 +315,9 @@ impl Connection {
     /// # Errors
     ///
     /// If the node's clients are over their budget, and this one holds the most.
-    fn hold(&mut self) -> io::Result<()> {
-        let buffers = self.read_buffer.held() + self.parser.held() + self.reply.held();
-        self.session.hold_buffers(buffers).map_err(|_| {
+    fn charge_memory(&mut self) -> io::Result<()> {
+        let buffers = self.read_buffer.memory_bytes() + self.parser.held() + self.reply.held();
+        self.session.charge_buffers(buffers).map_err(|_| {
             // After unsent replies, the error would pass for the reply to a command that has run.
             if self.reply.bytes().is_empty() {
                 let _ = self.stream.try_write(OVER_BUDGET).and_then(|_| self.stream.try_flush());
@@ -319,7 +331,7 @@ impl Connection {
     // Out of line, because `bench/commands` counts the instructions of this function.
     #[inline(never)]
     fn execute(&mut self) -> BatchEnd {
-        if self.session.closes || !self.session.follows_user() {
+        if self.session.closes || !self.session.refresh_user() {
             return BatchEnd::Close;
         }
         self.session.meter.restart();
@@ -344,7 +356,7 @@ impl Connection {
         SPARE_BATCH.set(Some(batch));
         if has_executed || !matches!(end, BatchEnd::Drained) {
             self.session.touch();
-            self.session.meter.report(&self.session.shared.counters);
+            self.session.meter.report(&self.session.server.counters);
         }
         end
     }
@@ -355,7 +367,7 @@ impl Connection {
     fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         // The parser has lower limits for a client that has not authenticated.
-        if !session.login.is_done || self.has_forwarded {
+        if !session.login.is_authenticated || self.has_forwarded {
             return self.execute_one();
         }
         let mut requests = parser.parse_batch(read_buffer.unread(), batch);
@@ -371,7 +383,7 @@ impl Connection {
         };
         let step = loop {
             let step = dispatch::run_batch(session, &mut requests, reply, may_continue);
-            let is_open = !session.closes && session.login.is_done;
+            let is_open = !session.closes && session.login.is_authenticated;
             let has_next = matches!(step, Step::Done) && requests.len() > 0;
             if !(has_next && is_open && may_continue(session, reply)) {
                 break step;
@@ -391,7 +403,7 @@ impl Connection {
     fn execute_one(&mut self) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         let input = read_buffer.unread();
-        let advance = match parser.advance(input, session.login.is_done) {
+        let advance = match parser.advance(input, session.login.is_authenticated) {
             Ok(advance) => advance,
             Err(error) => {
                 // After a protocol error the next command cannot be located, so the connection must
@@ -408,10 +420,11 @@ impl Connection {
                 None
             }
             Outcome::Command => {
-                match by_size(advance.used, || dispatch::begin(session, parser.args(input), reply))
-                {
+                match block_in_place_if_large(advance.used, || {
+                    dispatch::begin(session, parser.args(input), reply)
+                }) {
                     Step::Done => {
-                        dispatch::count(
+                        dispatch::record_command(
                             session,
                             || parser.args(input),
                             advance.used == input.len(),
@@ -430,36 +443,36 @@ impl Connection {
     /// Sends all replies and pending push messages. Replies to writes first wait for their
     /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
-        self.hold()?;
-        let Session { writes, shared, table, outbox, listening, .. } = &mut self.session;
+        self.charge_memory()?;
+        let Session { writes, server, table, outbox, subscriptions, .. } = &mut self.session;
         if writes.pending() > 0 {
-            let held_from = listening.held_from();
-            outbox.drop_of(&writes.settle(&shared.settings, &mut self.reply, held_from).await);
+            let withheld_from = subscriptions.withheld_from();
+            outbox.drop_of(&writes.settle(&server.settings, &mut self.reply, withheld_from).await);
         }
         // As in Redis, a write's notifications are on their way before its client gets the reply.
-        if writes.take_untold() {
-            shared.notifier.catch_up(table);
+        if writes.take_has_written() {
+            server.notifier.catch_up(table);
         }
         if self.session.provisional != 0 {
             self.session.confirm_numbers()?;
         }
-        if self.session.outbox.held() > 0 {
+        if self.session.outbox.memory_bytes() > 0 {
             // Boxed, so that idle connections have no room for it.
-            Box::pin(self.session.empty_outbox()).await;
+            Box::pin(self.session.flush_outbox()).await;
         }
-        if let Some(unconfirmed) = self.session.listening.take_unconfirmed() {
+        if let Some(unconfirmed) = self.session.subscriptions.take_unconfirmed() {
             // Boxed, so that idle connections have no room for it.
             Box::pin(self.await_confirmation(unconfirmed)).await?;
         }
-        let listens = self.session.listening.is_subscribed();
+        let listens = self.session.subscriptions.is_subscribed();
         // The size limit of the last reply does not apply to push messages.
         self.reply.begin(usize::MAX);
         // Invalidations must follow the replies. Otherwise a client could cache an old value after
         // its invalidation.
-        self.session.client.stale.write(listens, &mut self.reply);
-        self.session.listening.write(&mut self.reply, REPLY_LIMIT);
+        self.session.client.invalidations.write(listens, &mut self.reply);
+        self.session.subscriptions.write(&mut self.reply, MAX_UNSENT_BYTES);
         if let Some(monitoring) = &mut self.session.monitoring {
-            monitoring.write(&mut self.reply, REPLY_LIMIT);
+            monitoring.write(&mut self.reply, MAX_UNSENT_BYTES);
         }
         self.write_reply().await
     }
@@ -473,7 +486,7 @@ impl Connection {
         let drain =
             async { while !matches!(self.stream.read(&mut dropped).await, Ok(0) | Err(_)) {} };
         // A client that keeps sending is cut off at the timeout.
-        let _ = timeout(FAREWELL, drain).await;
+        let _ = timeout(CLOSE_LINGER, drain).await;
         Ok(())
     }
 }
@@ -481,7 +494,8 @@ impl Connection {
 /// Returns true if the replies have to be sent before another command runs.
 #[inline]
 fn are_replies_full(session: &Session, reply: &Reply) -> bool {
-    reply.len() + session.outbox.held() > REPLY_LIMIT || session.writes.pending() > PENDING_LIMIT
+    reply.len() + session.outbox.memory_bytes() > MAX_UNSENT_BYTES
+        || session.writes.pending() > MAX_PENDING_WRITES
 }
 
 /// Lets the tasks of this thread run that are ready now. Unlike tokio's `yield_now`, this does not
@@ -501,6 +515,6 @@ async fn after_ready_tasks() {
 
 /// Runs a step of a command that has `size` bytes.
 #[inline]
-fn by_size<R>(size: usize, step: impl FnOnce() -> R) -> R {
-    if size > LARGE { aside(step) } else { step() }
+fn block_in_place_if_large<R>(size: usize, step: impl FnOnce() -> R) -> R {
+    if size > LARGE_COMMAND_BYTES { aside(step) } else { step() }
 }

@@ -37,7 +37,7 @@ impl ReadBuffer {
     }
 
     /// Bytes of memory that the buffer holds.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes.capacity()
     }
 
@@ -46,7 +46,7 @@ impl ReadBuffer {
     }
 
     /// Returns the buffer with free capacity for the next read.
-    pub(crate) fn make_room(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn prepare_read(&mut self) -> &mut Vec<u8> {
         if self.bytes.capacity() < FIRST_READ {
             self.move_to(SPARE.take());
         }
@@ -55,14 +55,14 @@ impl ReadBuffer {
             self.bytes.drain(..self.start);
             self.start = 0;
         }
-        let room = if self.filled { LARGE_READ } else { FIRST_READ };
-        let needed = self.bytes.len() + room;
+        let read_size = if self.filled { LARGE_READ } else { FIRST_READ };
+        let needed = self.bytes.len() + read_size;
         // After a burst the buffer is much too large for the rest, so it shrinks.
         if self.bytes.capacity() > 4 * needed.max(LARGE_READ) {
             self.bytes.shrink_to(needed);
         }
         if self.bytes.capacity() < needed {
-            self.bytes.reserve(room);
+            self.bytes.reserve(read_size);
         }
         &mut self.bytes
     }
@@ -103,11 +103,11 @@ mod tests {
     fn memory_of_a_burst_is_released() {
         let mut read_buffer = ReadBuffer::default();
         for _ in 0..1000 {
-            read_buffer.make_room().extend_from_slice(&[7; FIRST_READ]);
+            read_buffer.prepare_read().extend_from_slice(&[7; FIRST_READ]);
         }
         assert!(read_buffer.bytes.capacity() < 2 * 1000 * FIRST_READ + FIRST_READ);
         read_buffer.consume(read_buffer.unread().len() - 1);
-        assert_eq!(read_buffer.make_room().len(), 1);
+        assert_eq!(read_buffer.prepare_read().len(), 1);
         assert!(read_buffer.bytes.capacity() <= 4 * FIRST_READ, "{}", read_buffer.bytes.capacity());
         read_buffer.consume(1);
         read_buffer.release();
@@ -117,11 +117,11 @@ mod tests {
     #[test]
     fn a_waiting_command_keeps_only_its_own_bytes() {
         let mut read_buffer = ReadBuffer::default();
-        read_buffer.make_room().extend_from_slice(b"PING\r\nBRPOP jobs 0\r\n");
+        read_buffer.prepare_read().extend_from_slice(b"PING\r\nBRPOP jobs 0\r\n");
         read_buffer.consume(6);
         read_buffer.release();
-        assert_eq!(read_buffer.held(), "BRPOP jobs 0\r\n".len());
-        read_buffer.make_room().extend_from_slice(b"QUIT\r\n");
+        assert_eq!(read_buffer.memory_bytes(), "BRPOP jobs 0\r\n".len());
+        read_buffer.prepare_read().extend_from_slice(b"QUIT\r\n");
         assert_eq!(read_buffer.unread(), b"BRPOP jobs 0\r\nQUIT\r\n");
     }
 
@@ -129,14 +129,14 @@ mod tests {
     fn a_released_buffer_is_reused() {
         let mut one = ReadBuffer::default();
         let mut other = ReadBuffer::default();
-        one.make_room().extend_from_slice(b"PING\r\n");
+        one.prepare_read().extend_from_slice(b"PING\r\n");
         let buffer = one.bytes.as_ptr();
         one.release();
         assert_eq!(one.unread(), b"PING\r\n", "input that was not executed must stay");
         one.consume(6);
         one.release();
         assert!(one.is_empty());
-        assert!(other.make_room().is_empty());
+        assert!(other.prepare_read().is_empty());
         assert_eq!(other.bytes.as_ptr(), buffer);
     }
 }

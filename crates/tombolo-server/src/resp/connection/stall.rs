@@ -6,21 +6,21 @@ use tokio::time::Instant;
 
 /// Minimum number of bytes to transfer within the time limit. Otherwise a client could hold a large
 /// buffer for ever by trickling single bytes.
-const PROGRESS: usize = 64 * 1024;
+const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
-/// Deadline of a transfer. It restarts whenever [`PROGRESS`] bytes have been transferred.
+/// Deadline of a transfer. It restarts whenever [`MIN_PROGRESS_BYTES`] bytes have been transferred.
 #[derive(Default)]
-pub(crate) struct Stall {
+pub(crate) struct StallTimer {
     moved: usize,
     deadline: Option<Instant>,
 }
 
-impl Stall {
+impl StallTimer {
     pub(crate) fn moved(&mut self, bytes: usize) {
         self.moved += bytes;
-        if self.moved >= PROGRESS {
+        if self.moved >= MIN_PROGRESS_BYTES {
             // Enough progress was made, so restart the time limit.
-            *self = Stall::default();
+            *self = StallTimer::default();
         }
     }
 
@@ -32,15 +32,15 @@ impl Stall {
 
 #[cfg(test)]
 mod tests {
-    use super::{PROGRESS, Stall};
+    use super::{MIN_PROGRESS_BYTES, StallTimer};
     use std::time::Duration;
 
     #[test]
     fn only_progress_puts_the_deadline_off() {
         let limit = Duration::from_secs(60);
-        let mut stall = Stall::default();
+        let mut stall = StallTimer::default();
         let first = stall.deadline(limit);
-        stall.moved(PROGRESS - 1);
+        stall.moved(MIN_PROGRESS_BYTES - 1);
         assert_eq!(stall.deadline(2 * limit), first);
         stall.moved(1);
         assert!(stall.deadline(2 * limit) > first);

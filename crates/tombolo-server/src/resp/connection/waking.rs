@@ -11,22 +11,22 @@ use super::Connection;
 use super::input::hung_up;
 
 impl Connection {
-    /// Returns true if [`Connection::outlast_pause`] must come before the next command runs.
+    /// Returns true if [`Connection::wait_out_process_pause`] must come before the next command runs.
     #[inline]
-    pub(super) fn is_delayed(&mut self) -> bool {
+    pub(super) fn may_be_stale(&mut self) -> bool {
         let now = current().steady();
-        self.session.shared.node.may_have_delayed(*self.found.get_or_insert(now), now)
+        self.session.server.node.may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
     }
 
     /// Waits until the node has caught up. Fails if the client has left.
-    pub(super) async fn outlast_pause(&mut self) -> io::Result<()> {
+    pub(super) async fn wait_out_process_pause(&mut self) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
         session.barrier.expire();
         tokio::select! {
             biased;
-            () = session.shared.node.wait_while_behind() => {}
+            () = session.server.node.wait_while_behind() => {}
             // Reading on also finds an end that waits behind a long pipeline.
-            error = hung_up(stream, read_buffer, &session.client, &session.shared) => {
+            error = hung_up(stream, read_buffer, &session.client, &session.server) => {
                 return Err(error);
             }
         }
@@ -34,7 +34,7 @@ impl Connection {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         session.meter.restart();
-        self.found = Some(current().steady());
-        self.hold()
+        self.input_seen_at = Some(current().steady());
+        self.charge_memory()
     }
 }

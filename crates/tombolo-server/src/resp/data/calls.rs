@@ -13,19 +13,19 @@ use tombolo_redis::{
     serve,
 };
 
-use crate::resp::kill::Kill;
+use crate::resp::kill::KillSignal;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
-use crate::resp::shared::Shared;
+use crate::resp::shared::ServerState;
 use crate::resp::sources::text_of;
-use crate::resp::statistics::Words;
+use crate::resp::statistics::RedactedArgs;
 
 /// Number of copies of a call on its way to the leader: the call, its request, and their frame.
-const COPIES: usize = 3;
+const CALL_COPIES: usize = 3;
 
 /// The time that a call may take.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum RunLength {
     /// Some milliseconds, on a thread that serves others too. Beyond that the call is undone.
     Short,
     /// As long as its data take, on a thread of its own.
@@ -39,7 +39,7 @@ pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
         protocol,
         here: session.number,
         selected: session.number,
-        max_reply: session.shared.settings.max_reply,
+        max_reply: session.server.settings.max_reply,
         ..Header::default()
     }
 }
@@ -55,8 +55,8 @@ pub(crate) fn script_header<'a>(
         rights,
         user: if rights.is_empty() { String::new() } else { session.login.name.clone() },
         notes_reads: session.tracking.as_ref().is_some_and(|tracking| tracking.caches()),
-        shown: session.shared.monitors.shown_of_script(),
-        time_limit: Some(session.shared.script_time()),
+        shown: session.server.monitors.shown_of_script(),
+        time_limit: Some(session.server.script_time()),
         sources: sources.collect(),
         ..header(session, protocol)
     }
@@ -77,47 +77,47 @@ pub(crate) fn procedure(
         meter.begin(Allowance::SHORT);
         transaction.set_meter(meter);
     }
-    let kill = Kill::default();
-    let is_killed = &|| node.upgrade().is_some_and(|node| kill.has_come(&node));
+    let kill = KillSignal::default();
+    let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
     serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
 /// and the nodes that the server's settings ask for.
-pub(crate) async fn ask_leader(
+pub(crate) async fn forward_call(
     session: &mut Session,
     table: &RawTable,
     call: &Call,
-    pace: Pace,
+    length: RunLength,
     unless_changed: &[&KeyWatch],
 ) -> Result<Arc<[u8]>, WriteError> {
     let argument = call.bytes();
-    let long = pace == Pace::Long;
+    let long = length == RunLength::Long;
     let call = raw::Call { procedure: PROCEDURE, argument, long, unless_changed };
     call_leader(session, table, call).await
 }
 
-/// Does the same as [`ask_leader`], for any procedure.
+/// Does the same as [`forward_call`], for any procedure.
 pub(super) async fn call_leader(
     session: &mut Session,
     table: &RawTable,
     call: raw::Call<'_>,
 ) -> Result<Arc<[u8]>, WriteError> {
-    let Settings { ack, ack_timeout, .. } = session.shared.settings;
-    session.hold(COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
-    let answer = table.call(call, ack, ack_timeout).await;
-    let receipt = match &answer {
+    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    session.charge_memory(CALL_COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
+    let result = table.call(call, ack, ack_timeout).await;
+    let receipt = match &result {
         Ok((acked, _)) => acked.receipt,
         Err(WriteError::Timeout(lacking)) => lacking.receipt,
         Err(_) => None,
     };
     session.writes.settled(table, receipt);
-    let (_, answer) = answer?;
+    let (_, result) = result?;
     if receipt.is_some() {
-        session.borrow_for_answer(answer.len());
+        session.borrow_for_reply(result.len());
     }
-    Ok(answer)
+    Ok(result)
 }
 
 /// Executes a call that only reads, on this node's copy of `table`. It passes the barrier of a
@@ -126,22 +126,22 @@ pub(crate) async fn read(
     session: &mut Session,
     table: &RawTable,
     call: Call,
-    pace: Pace,
+    length: RunLength,
 ) -> Result<Arc<[u8]>, Failure> {
-    session.hold(call.len())?;
+    session.charge_memory(call.len())?;
     session.pass_barrier(table).await?;
-    if pace == Pace::Long {
+    if length == RunLength::Long {
         return read_long(session, table, call).await;
     }
-    let answer = table.look(|at| {
-        session.meter.allow(at, session.shared.turns.allowance());
-        let text_of = &|reference: &[u8]| text_of(&session.shared.node, reference);
-        let host = Host { text_of, ..Host::new(session.shared.commands) };
-        let answer = serve(at, &host, call.bytes());
+    let result = table.look(|at| {
+        session.meter.allow(at, session.server.scheduler.allowance());
+        let text_of = &|reference: &[u8]| text_of(&session.server.node, reference);
+        let host = Host { text_of, ..Host::new(session.server.commands) };
+        let result = serve(at, &host, call.bytes());
         session.meter.count_work(at);
-        answer
+        result
     });
-    Ok(answer.into())
+    Ok(result.into())
 }
 
 /// Runs a long read on a thread, or on the leader if writers keep disturbing it here.
@@ -150,58 +150,58 @@ async fn read_long(
     table: &RawTable,
     call: Call,
 ) -> Result<Arc<[u8]>, Failure> {
-    let shared = Arc::clone(&session.shared);
+    let server = Arc::clone(&session.server);
     let here = table.clone();
     let read = move || {
-        let kill = Kill::default();
-        let mut given_up = None;
-        let answer = here.look_long(|at| {
-            if let Some(answer) = given_up.take() {
-                return answer;
+        let kill = KillSignal::default();
+        let mut final_result = None;
+        let result = here.look_long(|at| {
+            if let Some(result) = final_result.take() {
+                return result;
             }
             let began = Instant::now();
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
-            let is_killed = &|| kill.has_come(&shared.node);
-            let answer = serve(at, &Host { is_killed, ..Host::new(shared.commands) }, call.bytes());
+            let is_killed = &|| kill.poll_killed(&server.node);
+            let result = serve(at, &Host { is_killed, ..Host::new(server.commands) }, call.bytes());
             // A run that has hit a limit is not repeated, whatever it has read.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
-            let is_late = kill.came() || began.elapsed() >= shared.script_time();
-            if has_halted || is_late && has_failed(&answer) {
-                given_up = Some(answer.clone());
+            let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
+            if has_halted || is_late && has_failed(&result) {
+                final_result = Some(result.clone());
             }
-            answer
+            result
         });
-        answer.or(given_up).map(Arc::from).ok_or(call)
+        result.or(final_result).map(Arc::from).ok_or(call)
     };
-    match session.on_a_thread(read).await? {
-        Ok(answer) => Ok(answer),
+    match session.run_blocking(read).await? {
+        Ok(result) => Ok(result),
         Err(call) => {
-            let answer = ask_leader(session, table, &call, Pace::Long, &[]).await;
-            answer.map_err(|error| session.shared.failure_of(error))
+            let result = forward_call(session, table, &call, RunLength::Long, &[]).await;
+            result.map_err(|error| session.server.failure_of(error))
         }
     }
 }
 
-fn has_failed(answer: &[u8]) -> bool {
+fn has_failed(result: &[u8]) -> bool {
     let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
-    Answer::parse(answer).map_or(true, |mut answer| answer.replies.any(is_error))
+    Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
 /// Parses an answer, and does what its commands have left to the client's node.
-pub(crate) fn read_answer<'a>(
+pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
 ) -> Result<Answer<'a>, Failure> {
     // The replies are about to be copied.
-    session.hold(2 * bytes.len())?;
-    let mut answer = Answer::parse(bytes)?;
-    take_notes(session, &mut answer.notes);
-    Ok(answer)
+    session.charge_memory(2 * bytes.len())?;
+    let mut result = Answer::parse(bytes)?;
+    apply_notes(session, &mut result.notes);
+    Ok(result)
 }
 
 /// Counts and logs what commands have noted, and takes their messages.
 #[inline]
-pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
+pub(super) fn apply_notes(session: &mut Session, notes: &mut Notes) {
     session.meter.looked_up(notes);
     if let Some(rank) = notes.rank
         && let Some(ticket) = &mut session.ticket
@@ -209,16 +209,16 @@ pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
         ticket.rank = Some(rank);
     }
     if notes.has_more() {
-        take_further_notes(session, notes);
+        apply_rare_notes(session, notes);
     }
 }
 
-/// Returns true if [`take_notes`] may take a lock, so that the caller must not hold a table's. It
+/// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
 /// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
 pub(super) fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
-    let Shared { commands, uses, .. } = &*session.shared;
+    let ServerState { commands, uses, .. } = &*session.server;
     let is_news = |name: &str| {
-        let found = commands.named(name.as_bytes()).and_then(|spec| uses.shown_in_script(spec));
+        let found = commands.named(name.as_bytes()).and_then(|spec| uses.detect_in_script(spec));
         found.is_some_and(|found| !session.has_reported(found))
     };
     !notes.refused.is_empty()
@@ -228,33 +228,33 @@ pub(super) fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
 }
 
 #[inline(never)]
-fn take_further_notes(session: &mut Session, notes: &mut Notes) {
-    let shared = &session.shared;
+fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
+    let server = &session.server;
     for refusal in &notes.refused {
         session.was_refused(refusal);
     }
     for called in &notes.called {
-        let words = Words::of(called.words.iter().map(Vec::as_slice), None);
-        shared.monitors.show(called.database, &"lua", &words);
+        let words = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
+        server.monitors.show(called.database, &"lua", &words);
     }
     let mut found = None;
     for (name, calls) in &notes.ran {
         // A leader of another version may know more commands.
-        if let Some(spec) = shared.commands.named(name.as_bytes()) {
-            shared.statistics.ran_in_script(spec.number, *calls);
-            found = found.or(shared.uses.shown_in_script(spec));
+        if let Some(spec) = server.commands.named(name.as_bytes()) {
+            server.statistics.ran_in_script(spec.number, *calls);
+            found = found.or(server.uses.detect_in_script(spec));
         }
     }
     if let Some(found) = found {
         session.report_use(found);
     }
-    session.outbox.extend(notes.messages.drain(..), session.writes.place_of_current());
+    session.outbox.extend(notes.messages.drain(..), session.writes.index_of_current());
 }
 
 /// Writes the reply that a command got in a call, and counts it if it is an error.
-pub(crate) fn pass_on(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
+pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
     if let Some(error) = replied.strip_prefix(b"-") {
-        let statistics = &session.shared.statistics;
+        let statistics = &session.server.statistics;
         session.meter.failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
     }
     reply.raw(replied);
@@ -268,10 +268,10 @@ pub(crate) async fn catch_up(
     unless_changed: &[&KeyWatch],
 ) -> Result<bool, Failure> {
     let nothing = Call::new(&Header::default());
-    match ask_leader(session, table, &nothing, Pace::Short, unless_changed).await {
+    match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
-        Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
+        Err(error) if error.is_undone() => Err(session.server.failure_of(error)),
         // The usual texts would say that the client's command was executed, or may have been.
         Err(_) => Err(Failure::other(
             "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
@@ -281,7 +281,7 @@ pub(crate) async fn catch_up(
 
 /// Lets the leader of any table execute one command, which may take long. It waits for no other
 /// client.
-pub(crate) async fn write_to(
+pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
     words: &[&[u8]],
@@ -290,13 +290,13 @@ pub(crate) async fn write_to(
 ) -> Result<Done, WriteError> {
     // The caller has the words, and they are copied twice here.
     session
-        .hold(3 * words.iter().map(|word| word.len()).sum::<usize>())
+        .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
         Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
     call.push(words.iter().copied().collect::<Command>().args());
-    let answer = ask_leader(session, table, &call, Pace::Long, unless_changed).await?;
-    Ok(Answer::parse(&answer).and_then(|mut answer| match answer.replies.next() {
+    let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
+    Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
         Some(Ended::Replied([b'-', error @ ..])) => {
             Err(Failure::other(String::from_utf8_lossy(error).trim_end()))
         }

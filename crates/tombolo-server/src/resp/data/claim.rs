@@ -25,14 +25,14 @@ use tombolo_redis::spec::ClaimWait;
 use crate::time::unix_millis;
 
 /// Longest sleep before the cluster time is read again, because that may jump.
-const MAX_SLEEP: Duration = Duration::from_secs(1);
+const MAX_CLAIM_SLEEP: Duration = Duration::from_secs(1);
 
 /// The pause after a look at the pending entries, as a multiple of the time that the look took. It
 /// bounds the cost of a busy group with very many pending entries.
 const PAUSE_FACTOR: u32 = 10;
 
 /// The shortest time between two looks of a consumer that is not the first in the queue.
-const MIN_STANDBY_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_CLAIM_STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time between those looks, as a multiple of the time that a look takes.
 const STANDBY_FACTOR: u32 = 10_000;
@@ -51,7 +51,7 @@ impl ClaimTimer {
     /// Creates the timer of a consumer of `group`. `watch` must watch the streams of the command.
     pub(super) fn new(claim: ClaimWait, group: &[u8], watch: KeyWatch) -> ClaimTimer {
         let watch = watch.in_idle_line(group, claim.min_idle);
-        ClaimTimer { claim, watch, has_tried: false, standby_interval: MIN_STANDBY_INTERVAL }
+        ClaimTimer { claim, watch, has_tried: false, standby_interval: MIN_CLAIM_STANDBY_INTERVAL }
     }
 
     /// Waits until the command `args` should try to claim an entry. A dropped call misses nothing.
@@ -69,7 +69,7 @@ impl ClaimTimer {
             }
             let began = Instant::now();
             let idle_at = table.look(|at| (self.claim.next_idle)(at, args)).unwrap_or(u64::MAX);
-            let pause = (PAUSE_FACTOR * began.elapsed()).min(MAX_SLEEP);
+            let pause = (PAUSE_FACTOR * began.elapsed()).min(MAX_CLAIM_SLEEP);
             if idle_at > unix_millis() {
                 self.has_tried = false;
                 tokio::select! {
@@ -92,14 +92,14 @@ impl ClaimTimer {
     fn is_overdue(&mut self, table: &RawTable, args: Args<'_>) -> bool {
         let began = Instant::now();
         let idle_at = table.look(|at| (self.claim.next_idle)(at, args));
-        self.standby_interval = (STANDBY_FACTOR * began.elapsed()).max(MIN_STANDBY_INTERVAL);
-        let grace = MAX_SLEEP.as_millis() as u64;
+        self.standby_interval = (STANDBY_FACTOR * began.elapsed()).max(MIN_CLAIM_STANDBY_INTERVAL);
+        let grace = MAX_CLAIM_SLEEP.as_millis() as u64;
         idle_at.is_some_and(|at| at.saturating_add(grace) < unix_millis())
     }
 }
 
 async fn sleep_until_cluster_time(millis: u64) {
     while let left @ 1.. = millis.saturating_sub(unix_millis()) {
-        sleep(Duration::from_millis(left).min(MAX_SLEEP)).await;
+        sleep(Duration::from_millis(left).min(MAX_CLAIM_SLEEP)).await;
     }
 }

@@ -8,18 +8,18 @@ use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Done, Run, Spec};
 
 use crate::resp::session::Session;
-use crate::resp::session::watches::WATCH;
+use crate::resp::session::watches::KEY_WATCH_OVERHEAD;
 
 /// The keys that scripts name. Only the end of a script reveals which keys it has read, so these
 /// are watched meanwhile.
 #[derive(Default)]
-pub(crate) struct Declared {
+pub(crate) struct ScriptKeyWatches {
     watches: HashMap<Vec<u8>, KeyWatch>,
     /// Memory of the watches, in bytes.
     held: usize,
 }
 
-impl Declared {
+impl ScriptKeyWatches {
     /// Watches the keys of a command that is about to run, if it is a script whose result the
     /// client caches.
     pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> Done {
@@ -27,8 +27,9 @@ impl Declared {
         if !caches || !matches!(spec.run, Run::Script(_)) {
             return Ok(());
         }
-        self.held += spec.keys_of(args).map(|key| 3 * key.len() + WATCH).sum::<usize>();
-        session.hold(args.size() + self.held)?;
+        self.held +=
+            spec.keys_of(args).map(|key| 3 * key.len() + KEY_WATCH_OVERHEAD).sum::<usize>();
+        session.charge_memory(args.size() + self.held)?;
         for key in spec.keys_of(args) {
             self.watches.entry(key.to_vec()).or_insert_with(|| session.table.watch_keys([key]));
         }

@@ -17,7 +17,7 @@ use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{Executed, Executor, Header, Host};
 
-use super::calls::{header, needs_other_locks, take_notes};
+use super::calls::{apply_notes, header, needs_other_locks};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::sources::text_of;
@@ -31,22 +31,22 @@ const MAX_WORK_UNDER_LOCK: u64 = {
 
 /// Reason why a transaction has written nothing. The errors are boxed, because the result of every
 /// command is moved through several layers.
-enum Stop {
+enum TransactionFailure {
     Refused(Box<WriteError>),
     Failed(Box<Failure>),
 }
 
-impl From<WriteError> for Stop {
+impl From<WriteError> for TransactionFailure {
     #[cold]
-    fn from(error: WriteError) -> Stop {
-        Stop::Refused(Box::new(error))
+    fn from(error: WriteError) -> TransactionFailure {
+        TransactionFailure::Refused(Box::new(error))
     }
 }
 
-impl From<Failure> for Stop {
+impl From<Failure> for TransactionFailure {
     #[cold]
-    fn from(failure: Failure) -> Stop {
-        Stop::Failed(Box::new(failure))
+    fn from(failure: Failure) -> TransactionFailure {
+        TransactionFailure::Failed(Box::new(failure))
     }
 }
 
@@ -74,9 +74,9 @@ pub(crate) fn with_batch<R>(
     run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
 ) -> R {
     let handles = Arc::clone(&session.handles);
-    let shared = &*handles.shared;
-    let text_of = &|reference: &[u8]| text_of(&shared.node, reference);
-    let host = Host { text_of, waiters: Some(&shared.waiters), ..Host::new(shared.commands) };
+    let server = &*handles.server;
+    let text_of = &|reference: &[u8]| text_of(&server.node, reference);
+    let host = Host { text_of, waiters: Some(&server.waiters), ..Host::new(server.commands) };
     let header = Header { manners: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
@@ -150,12 +150,12 @@ struct MeteredCommand<'c, 'e> {
 impl MeteredCommand<'_, '_> {
     // Out of line, because reads, direct transactions and staged ones each call it.
     #[inline(never)]
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, Stop> {
-        let Session { shared, meter, .. } = &mut *self.session;
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
+        let Session { server, meter, .. } = &mut *self.session;
         self.reply.truncate(self.reply_start);
-        meter.allow(transaction, shared.turns.allowance_after(self.earlier_work));
+        meter.allow(transaction, server.scheduler.allowance_after(self.earlier_work));
         let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
-        let executed = executed.map_err(Stop::from);
+        let executed = executed.map_err(TransactionFailure::from);
         self.work += meter.count_work(transaction);
         executed
     }
@@ -203,7 +203,7 @@ impl MeteredTransactions<'_> {
                     session.writes.wrote_to_selected(&session.table, receipt);
                 }
                 match executor.has_rare_state() {
-                    true => self.take_notes(session, executor),
+                    true => self.apply_notes(session, executor),
                     false => session.meter.looked_up(executor.notes()),
                 }
                 Ok(Some(executed))
@@ -219,13 +219,18 @@ impl MeteredTransactions<'_> {
 
     /// Returns the error of a command whose transaction has stopped.
     #[cold]
-    fn fail(&mut self, session: &mut Session, executor: &mut Executor<'_>, stop: Stop) -> Failure {
+    fn fail(
+        &mut self,
+        session: &mut Session,
+        executor: &mut Executor<'_>,
+        stop: TransactionFailure,
+    ) -> Failure {
         match stop {
-            Stop::Refused(error) => failure::of_write(*error),
-            Stop::Failed(failure) => {
+            TransactionFailure::Refused(error) => failure::of_write(*error),
+            TransactionFailure::Failed(failure) => {
                 let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
                 if !runs_again {
-                    self.take_notes(session, executor);
+                    self.apply_notes(session, executor);
                 }
                 *failure
             }
@@ -233,11 +238,11 @@ impl MeteredTransactions<'_> {
     }
 
     #[inline(never)]
-    fn take_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
+    fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
         if needs_other_locks(session, executor.notes()) {
             self.batch.unlock();
         }
-        take_notes(session, executor.notes());
+        apply_notes(session, executor.notes());
     }
 
     #[inline]

@@ -21,13 +21,14 @@ mod place;
 mod pop;
 mod transfer;
 
-pub(super) use behind::Behind;
+pub(super) use behind::WaiterBackoff;
 pub(super) use calls::{
-    Pace, ask_leader, catch_up, header, pass_on, procedure, read, read_answer, script_header,
+    RunLength, catch_up, forward_call, header, parse_call_result, procedure, read, relay_reply,
+    script_header,
 };
-pub(super) use declared::Declared;
+pub(super) use declared::ScriptKeyWatches;
 pub(super) use flush::flush;
 pub(super) use here::{LocalBatch, with_batch};
 pub(super) use long::execute_long;
-pub(super) use pop::Pop;
+pub(super) use pop::BlockedCommand;
 pub(super) use transfer::transfer;

@@ -14,16 +14,16 @@ use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;
 
 use super::claim::ClaimTimer;
-use super::place::Place;
+use super::place::TicketGuard;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::failure::{dropped, of_call};
 use crate::resp::session::Session;
 
 /// Memory of the place in the line for one key, beside three copies of the key, in bytes.
-const PLACE: usize = 768;
+const WAIT_QUEUE_ENTRY_BYTES: usize = 768;
 
 /// A client's place in the line for some keys.
-pub(crate) struct Pop {
+pub(crate) struct BlockedCommand {
     table: RawTable,
     /// The words of the command, as they are in every further attempt.
     command: Arc<Command>,
@@ -35,21 +35,23 @@ pub(crate) struct Pop {
     /// The name of the line at each key, if the command competes with others.
     line: Option<Vec<u8>>,
     /// The place in the leader's lines, between two attempts.
-    place: Option<Place>,
+    ticket_guard: Option<TicketGuard>,
     deadline: Option<Instant>,
     unblocked: oneshot::Receiver<Unblock>,
 }
 
-impl Pop {
+impl BlockedCommand {
     /// Joins the line. An attempt must follow: an element that came before is not announced.
     /// Fails if the client has no room for its places.
     pub(crate) fn join(
         session: &mut Session,
         wait: Wait<'_>,
         args: Args<'_>,
-    ) -> Result<Pop, Failure> {
+    ) -> Result<BlockedCommand, Failure> {
         let watches = 1 + usize::from(wait.claim.is_some());
-        session.hold(watches * (3 * args.size() + PLACE * wait.keys.len()))?;
+        session.charge_memory(
+            watches * (3 * args.size() + WAIT_QUEUE_ENTRY_BYTES * wait.keys.len()),
+        )?;
         session.ticket = wait.line.map(|_| session.new_ticket());
         let table = session.table.clone();
         let watch_keys = || table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
@@ -60,7 +62,7 @@ impl Pop {
             Some(pin) => table.look(|at| pin(at, args)),
             None => args.from(0).collect(),
         };
-        Ok(Pop {
+        Ok(BlockedCommand {
             table,
             command: Arc::new(command),
             keys: wait.keys,
@@ -68,7 +70,7 @@ impl Pop {
             watch,
             claim,
             line: wait.line.map(<[u8]>::to_vec),
-            place: None,
+            ticket_guard: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client.expect_unblock(),
         })
@@ -80,16 +82,16 @@ impl Pop {
     }
 
     /// Takes the ticket of an attempt that has found nothing.
-    pub(crate) fn take_place(&mut self, ticket: Option<Ticket>) {
+    pub(crate) fn keep_ticket(&mut self, ticket: Option<Ticket>) {
         if let Some(ticket @ Ticket { rank: Some(rank), .. }) = ticket {
             self.watch.set_rank(rank);
-            self.place = Some(Place::new(self.table.clone(), ticket));
+            self.ticket_guard = Some(TicketGuard::new(self.table.clone(), ticket));
         }
     }
 
     /// Notes that another attempt follows.
-    pub(crate) fn attempts(&mut self) {
-        self.place.take().into_iter().for_each(Place::hand_over);
+    pub(crate) fn begin_attempt(&mut self) {
+        self.ticket_guard.take().into_iter().for_each(TicketGuard::hand_over);
     }
 
     /// Waits until another attempt may succeed. Returns false if the command's time is over.
@@ -101,12 +103,22 @@ impl Pop {
                 None => pending().await,
             }
         };
-        let Pop { table, command, keys, may_succeed, watch, claim, line, place, .. } = self;
+        let BlockedCommand {
+            table,
+            command,
+            keys,
+            may_succeed,
+            watch,
+            claim,
+            line,
+            ticket_guard,
+            ..
+        } = self;
         let kept = async {
-            let Some((place, line)) = place.as_ref().zip(line.as_ref()) else {
+            let Some((ticket_guard, line)) = ticket_guard.as_ref().zip(line.as_ref()) else {
                 return pending().await;
             };
-            place
+            ticket_guard
                 .keep(|| keys.clone().map(|at| command.args().at(at).to_vec()).collect(), line)
                 .await
         };

@@ -16,12 +16,12 @@ use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
 use tombolo_redis::{Announces, Call, Ended, Header};
 
-use super::calls::{Pace, catch_up, read, read_answer, write_to};
-use super::place::Place;
+use super::calls::{RunLength, catch_up, execute_at_leader, parse_call_result, read};
+use super::place::TicketGuard;
 use crate::resp::session::Session;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
-const ATTEMPTS: usize = 64;
+const MAX_MOVE_ATTEMPTS: usize = 64;
 
 /// A value in the form of DUMP, with its expiry in milliseconds since the Unix epoch or 0.
 #[derive(PartialEq)]
@@ -40,8 +40,8 @@ impl Dump {
         for name in [&b"pexpiretime"[..], b"dump"] {
             call.push([name, key].into_iter().collect::<Command>().args());
         }
-        let answer = read(session, table, call, Pace::Long).await?;
-        let replies: Vec<_> = read_answer(session, &answer)?.replies.collect();
+        let result = read(session, table, call, RunLength::Long).await?;
+        let replies: Vec<_> = parse_call_result(session, &result)?.replies.collect();
         let [Ended::Replied([b':', expires @ .., _, _]), Ended::Replied([b'$', dump @ .., _, _])] =
             replies[..]
         else {
@@ -61,14 +61,14 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     };
     let from = args.at(1);
     let to = args.at(transfer.to);
-    if from == to && session.shared.table_name(transfer.database) == session.table.name() {
+    if from == to && session.server.table_name(transfer.database) == session.table.name() {
         return Err(Failure::other("ERR source and destination objects are the same"));
     }
     session.authorize_database(transfer.database)?;
-    let there = session.shared.open_database(transfer.database).await?;
-    session.note_opened(&there, transfer.database);
-    if there.is_typed() || there.kind() == Kind::Bag {
-        let text = match there.is_typed() {
+    let target = session.server.open_database(transfer.database).await?;
+    session.note_opened(&target, transfer.database);
+    if target.is_typed() || target.kind() == Kind::Bag {
+        let text = match target.is_typed() {
             true => {
                 "is a typed table, which stores the values of a Rust application; use a table with \
                  ENCODING bytes"
@@ -80,18 +80,18 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
         };
         return Err(Failure::Other(format!("WRONGTYPE the other database {text}")));
     }
-    let held = if transfer.moves { Some(hold(session, from).await?) } else { None };
-    let mut holding = pin!(async {
-        match &held {
-            Some(place) => place.keep_holding(from).await,
+    let locked = if transfer.moves { Some(lock_key(session, from).await?) } else { None };
+    let mut locking = pin!(async {
+        match &locked {
+            Some(ticket_guard) => ticket_guard.keep_key_locked(from).await,
             None => pending().await,
         }
     });
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_MOVE_ATTEMPTS {
         let ended = tokio::select! {
             biased;
-            ended = attempt(session, &there, [from, to], &transfer) => ended?,
-            never = &mut holding => match never {},
+            ended = attempt(session, &target, [from, to], &transfer) => ended?,
+            never = &mut locking => match never {},
         };
         if let Some(is_done) = ended {
             reply.integer(is_done.into());
@@ -102,18 +102,18 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
 }
 
 /// Makes the other writers of a key wait, once no other move does so.
-async fn hold(session: &Session, key: &[u8]) -> Result<Place, Failure> {
+async fn lock_key(session: &Session, key: &[u8]) -> Result<TicketGuard, Failure> {
     loop {
-        let held = Place::hold(session.table.clone(), session.new_ticket(), key).await;
+        let locked = TicketGuard::lock_key(session.table.clone(), session.new_ticket(), key).await;
         let refusal = |_| {
             Failure::other(
                 "TRYAGAIN no reply from the cluster in time; the key was not moved, so it is safe \
                  to retry",
             )
         };
-        match held.map_err(refusal)? {
+        match locked.map_err(refusal)? {
             None => sleep(Duration::from_millis(2)).await,
-            Some(place) => return Ok(place),
+            Some(ticket_guard) => return Ok(ticket_guard),
         }
     }
 }
@@ -121,22 +121,22 @@ async fn hold(session: &Session, key: &[u8]) -> Result<Place, Failure> {
 /// Returns true if the key was transferred, and `None` if it has changed meanwhile.
 async fn attempt(
     session: &mut Session,
-    there: &RawTable,
+    target: &RawTable,
     [from, to]: [&[u8]; 2],
     transfer: &Transfer,
 ) -> Result<Option<bool>, Failure> {
-    let here = session.table.clone();
-    catch_up(session, &here, &[]).await?;
-    let original = here.watch_keys([from]);
-    original.check_decided().map_err(|error| session.shared.failure_of(error))?;
-    let Some(value) = Dump::read(session, &here, from).await? else { return Ok(Some(false)) };
+    let source = session.table.clone();
+    catch_up(session, &source, &[]).await?;
+    let original = source.watch_keys([from]);
+    original.check_decided().map_err(|error| session.server.failure_of(error))?;
+    let Some(value) = Dump::read(session, &source, from).await? else { return Ok(Some(false)) };
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
     restore.extend(transfer.replaces.then_some(&b"replace"[..]));
     let announces = if transfer.moves { Announces::Move } else { Announces::Copy };
-    match write_to(session, there, &restore, announces, &[])
+    match execute_at_leader(session, target, &restore, announces, &[])
         .await
-        .map_err(|it| session.shared.failure_of(it))?
+        .map_err(|it| session.server.failure_of(it))?
     {
         Err(taken) if taken.to_string().starts_with("BUSYKEY") => return Ok(Some(false)),
         copied => copied?,
@@ -144,26 +144,29 @@ async fn attempt(
     if !transfer.moves {
         return Ok(Some(true));
     }
-    let stopped = match write_to(session, &here, &[b"del", from], announces, &[&original]).await {
-        Ok(Ok(())) => return Ok(Some(true)),
-        Err(WriteError::Refused(Refused::Changed)) => Ok(None),
-        Ok(Err(failure)) => Err(failure),
-        Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
-        // The original may be gone, so the copy must stay.
-        Err(error) => return Err(session.shared.failure_of(error)),
-    };
-    take_back(session, there, to, &value).await?;
+    let stopped =
+        match execute_at_leader(session, &source, &[b"del", from], announces, &[&original]).await {
+            Ok(Ok(())) => return Ok(Some(true)),
+            Err(WriteError::Refused(Refused::Changed)) => Ok(None),
+            Ok(Err(failure)) => Err(failure),
+            Err(error) if error.is_undone() => Err(session.server.failure_of(error)),
+            // The original may be gone, so the copy must stay.
+            Err(error) => return Err(session.server.failure_of(error)),
+        };
+    delete_copy(session, target, to, &value).await?;
     stopped
 }
 
 /// Deletes a copy, unless another client has written its key since.
-async fn take_back(session: &mut Session, there: &RawTable, key: &[u8], copy: &Dump) -> Done {
-    let unchanged = there.watch_keys([key]);
-    if Dump::read(session, there, key).await?.as_ref() != Some(copy) {
+async fn delete_copy(session: &mut Session, target: &RawTable, key: &[u8], copy: &Dump) -> Done {
+    let unchanged = target.watch_keys([key]);
+    if Dump::read(session, target, key).await?.as_ref() != Some(copy) {
         return Ok(());
     }
-    match write_to(session, there, &[b"del", key], Announces::Commands, &[&unchanged]).await {
+    match execute_at_leader(session, target, &[b"del", key], Announces::Commands, &[&unchanged])
+        .await
+    {
         Err(WriteError::Refused(Refused::Changed)) => Ok(()),
-        deleted => deleted.map_err(|error| session.shared.failure_of(error))?,
+        deleted => deleted.map_err(|error| session.server.failure_of(error))?,
     }
 }

@@ -27,8 +27,8 @@
 use tombolo_redis::protocol::{Args, Reply, Requests};
 use tombolo_redis::spec::{Run, ScriptKind, Spec};
 
-use super::ending::{Step, conclude, count, log_slow, received};
-use super::steps::{begin, on_data};
+use super::ending::{Step, finish_attempt, log_slow, record_command, set_current_command};
+use super::steps::{begin, run_data_command};
 use crate::resp::data::{LocalBatch, with_batch};
 use crate::resp::session::Session;
 
@@ -66,7 +66,7 @@ pub(crate) fn run_batch(
             }
             requests.advance();
             let is_last = requests.is_input_drained();
-            if let Some(time) = session.meter.ended(&session.shared.statistics, spec, is_last) {
+            if let Some(time) = session.meter.ended(&session.server.statistics, spec, is_last) {
                 batch.unlock();
                 log_slow(session, spec, args, time);
             }
@@ -97,7 +97,7 @@ fn run_checked(
     let step = begin(session, args, reply);
     if let Step::Done = step {
         requests.advance();
-        count(session, || args, requests.is_input_drained());
+        record_command(session, || args, requests.is_input_drained());
     }
     step
 }
@@ -108,22 +108,22 @@ fn run_checked(
 /// restricted user, whose permissions take long to encode, or that of a client with a cache.
 #[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
-    let Session { shared, table, .. } = session;
-    let spec = shared.commands.resolve(args).ok()??;
+    let Session { server, table, .. } = session;
+    let spec = server.commands.resolve(args).ok()??;
     // Other threads change these states, and each takes effect from the next command on.
-    let is_rare = shared.client_pause.may_be_active()
-        | shared.monitors.are_there()
+    let is_rare = server.client_pause.may_be_active()
+        | server.monitors.is_active()
         | table.is_paused()
         | table.is_congested()
         | !table.is_writable();
-    let is_on_data = match spec.run {
+    let is_data_command = match spec.run {
         Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => true,
         Run::Script(ScriptKind::Text | ScriptKind::Sha1) => {
             session.login.is_unrestricted && session.tracking.is_none()
         }
         _ => false,
     };
-    (is_on_data && !is_rare && spec.takes(args.len())).then_some(spec)
+    (is_data_command && !is_rare && spec.takes(args.len())).then_some(spec)
 }
 
 /// Returns the number of commands before the first one that the client's user may not send.
@@ -147,20 +147,20 @@ fn run_admitted(
     reply: &mut Reply,
 ) -> Step {
     let start = reply.len();
-    received(session, Some(spec));
-    if let Some(found) = session.shared.uses.shown_by(spec, args)
+    set_current_command(session, Some(spec));
+    if let Some(found) = session.server.uses.detect(spec, args)
         && !session.has_reported(found)
     {
         batch.unlock();
         session.report_use(found);
     }
-    session.meter.starts(&session.shared.statistics, spec);
-    let attempted = on_data(session, batch, spec, args, reply);
+    session.meter.starts(&session.server.statistics, spec);
+    let attempted = run_data_command(session, batch, spec, args, reply);
     // The invalidations around the reply come from the table's feed, which needs the lock.
     if session.tracking.is_some() {
         batch.unlock();
     }
-    conclude(session, attempted, start, reply)
+    finish_attempt(session, attempted, start, reply)
 }
 
 /// Does the same as [`run_admitted`] for a client that has a cache.
@@ -179,7 +179,7 @@ fn run_tracked(
     deferred: &mut Option<usize>,
     reply: &mut Reply,
 ) -> Step {
-    session.tracking.iter_mut().for_each(|tracking| tracking.take_choice());
+    session.tracking.iter_mut().for_each(|tracking| tracking.take_caching_choice());
     if let Some(tracking) = session.tracking.take_if(|it| it.is_unaffected_by(spec, args)) {
         deferred.get_or_insert(reply.len());
         let step = run_admitted(session, batch, spec, args, reply);

@@ -8,15 +8,15 @@ use tombolo_redis::spec::{
     ADMIN, AT_ONCE, Done, FLUSHES, LISTENING, NO_AUTH, READ, READS_TIME, Spec, WRITE,
 };
 
-use crate::resp::commands::row::Run;
-use crate::resp::commands::{check_on_sentinel, row_of, run_of};
+use crate::resp::commands::row::Handler;
+use crate::resp::commands::{check_on_sentinel, entry_of, handler_of};
 use crate::resp::session::Session;
-use crate::resp::session::queue::Queue;
-use crate::resp::shared::Shared;
-use crate::resp::sources::{Stored, check_arrived, is_long_script, writes};
+use crate::resp::session::queue::MultiQueue;
+use crate::resp::shared::ServerState;
+use crate::resp::sources::{StoredScript, check_function_synced, is_long_script, writes};
 
 /// Size of a transaction's commands on data, in bytes, above which no short run is tried.
-const LONG_FROM: usize = 256 << 10;
+const LONG_TRANSACTION_BYTES: usize = 256 << 10;
 
 /// Checks that this connection may send a command.
 #[inline]
@@ -35,19 +35,21 @@ pub(super) fn check(
     if !session.login.is_unrestricted && !spec.has(NO_AUTH) {
         session.authorize(spec, args)?;
     }
-    if let Some(limit) = row_of(spec).map(|row| row.largest).filter(|limit| args.size() > *limit) {
+    if let Some(limit) =
+        entry_of(spec).map(|entry| entry.max_bytes).filter(|limit| args.size() > *limit)
+    {
         let name = spec.name;
         return Err(Failure::Other(format!(
             "ERR the arguments of '{name}' can have at most {limit} bytes; send less at a time"
         )));
     }
-    if !spec.has(LISTENING) && session.listening.restricts(protocol) {
+    if !spec.has(LISTENING) && session.subscriptions.restricts(protocol) {
         return Err(Failure::Listening(spec.name));
     }
     if spec.has(READ | WRITE) {
         session.check_open()?;
         session.check_not_typed()?;
-        check_arrived(&session.shared, spec, args)?;
+        check_function_synced(&session.server, spec, args)?;
     }
     Ok(())
 }
@@ -59,7 +61,7 @@ pub(super) fn check(
 pub(super) fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let never_waits =
         || session.client.is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE);
-    session.shared.client_pause.holds(|| counts_as_write(session, spec, args)) && !never_waits()
+    session.server.client_pause.blocks(|| counts_as_write(session, spec, args)) && !never_waits()
 }
 
 fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
@@ -83,7 +85,7 @@ pub(super) fn is_table_paused(
     if !table.is_paused() || table.is_withdrawn() || !may_write(session, spec, args) {
         return Ok(false);
     }
-    if session.holds_pause(table) {
+    if session.has_paused(table) {
         let text = "ERR this connection has paused the table: UNPAUSE it first, or write on \
                     another connection";
         return Err(Failure::other(text));
@@ -95,7 +97,9 @@ pub(super) fn is_table_paused(
 /// and begin again if their failure [asks for that](Failure::asks_for_long_run).
 #[inline]
 pub(super) fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    let is_large = |queue: &Queue| queue.on_data.bytes().len() + args.size() > LONG_FROM;
+    let is_large = |queue: &MultiQueue| {
+        queue.data_commands.bytes().len() + args.size() > LONG_TRANSACTION_BYTES
+    };
     // The clients that have caches are told before a flush, which no transaction can undo.
     spec.has(FLUSHES)
         || is_long_script(session, spec, args)
@@ -112,20 +116,20 @@ pub(super) fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>)
 }
 
 /// The pause that holds a command.
-pub(crate) enum Pause {
-    OfClients { shared: Arc<Shared>, is_write: bool },
-    OfTable(RawTable),
+pub(crate) enum ActivePause {
+    Clients { server: Arc<ServerState>, is_write: bool },
+    Table(RawTable),
 }
 
-impl Pause {
+impl ActivePause {
     /// Returns the pause that holds the current command.
-    pub(crate) fn holding(session: &Session, args: Args<'_>) -> Pause {
+    pub(crate) fn blocking(session: &Session, args: Args<'_>) -> ActivePause {
         match is_client_paused(session, session.spec(), args) {
-            true => Pause::OfClients {
-                shared: Arc::clone(&session.shared),
+            true => ActivePause::Clients {
+                server: Arc::clone(&session.server),
                 is_write: counts_as_write(session, session.spec(), args),
             },
-            false => Pause::OfTable(written_table(session).clone()),
+            false => ActivePause::Table(written_table(session).clone()),
         }
     }
 
@@ -133,12 +137,12 @@ impl Pause {
     /// later wait until it is dropped.
     pub(crate) async fn ended(&self) -> Option<impl Send + use<'_>> {
         match self {
-            Pause::OfClients { shared, is_write } => {
-                shared.client_pause.ended(*is_write).await;
+            ActivePause::Clients { server, is_write } => {
+                server.client_pause.ended(*is_write).await;
                 None
             }
             // A table that was dropped has no turns. The checks then word the error.
-            Pause::OfTable(table) => table.unpaused().await.ok(),
+            ActivePause::Table(table) => table.unpaused().await.ok(),
         }
     }
 }
@@ -152,9 +156,11 @@ fn written_table(session: &Session) -> &RawTable {
 
 /// True if a command may write to the selected table.
 pub(super) fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    match run_of(spec) {
-        Run::OnData => writes(spec, args, Stored::named_by(&session.shared, spec, args).as_ref()),
-        Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.may_write()),
-        Run::Now(_) | Run::Later(_) | Run::Waits(_) | Run::Multi => spec.has(WRITE),
+    match handler_of(spec) {
+        Handler::Data => {
+            writes(spec, args, StoredScript::named_by(&session.server, spec, args).as_ref())
+        }
+        Handler::Exec => session.queue.as_ref().is_some_and(|queue| queue.may_write()),
+        Handler::Now(_) | Handler::Later(_) | Handler::Waits(_) | Handler::Multi => spec.has(WRITE),
     }
 }

@@ -7,10 +7,10 @@ use tombolo_redis::Executed;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{ADMIN, Done, FAST, Spec};
 
-use crate::resp::commands::row::Later;
-use crate::resp::commands::row_of;
+use crate::resp::commands::entry_of;
+use crate::resp::commands::row::AsyncHandler;
 use crate::resp::session::Session;
-use crate::resp::statistics::Words;
+use crate::resp::statistics::RedactedArgs;
 
 /// The state of a command after an attempt to run it.
 pub(crate) enum Step {
@@ -32,27 +32,27 @@ pub(crate) enum Step {
     /// subscriptions are confirmed.
     BehindMessages,
     /// The command waits for other clients, which came first.
-    Behind,
+    BehindWaiters,
     /// A blocking command has found no element.
-    Empty,
+    NoElement,
     /// The command goes on in this function.
-    Later(Later),
+    Later(AsyncHandler),
     /// As `Later`, for as long as the client likes.
-    Waits(Later),
+    Waits(AsyncHandler),
 }
 
 impl From<Executed> for Step {
     fn from(executed: Executed) -> Step {
         match executed {
             Executed::Replied => Step::Done,
-            Executed::Nothing => Step::Empty,
+            Executed::Nothing => Step::NoElement,
         }
     }
 }
 
 /// Ends an attempt whose reply begins at `start`. An error replaces the reply.
 #[inline(always)]
-pub(crate) fn conclude(
+pub(crate) fn finish_attempt(
     session: &mut Session,
     attempted: Result<Step, Failure>,
     start: usize,
@@ -60,10 +60,10 @@ pub(crate) fn conclude(
 ) -> Step {
     let is_replied = matches!(attempted, Ok(Step::Done)) && !reply.has_overflowed();
     let position = if is_replied && session.tracking.is_none() {
-        session.wanted.end(reply, start);
+        session.reply_mode.end(reply, start);
         start..reply.len()
     } else {
-        match conclude_unusual(session, attempted, start, reply) {
+        match finish_unusual_attempt(session, attempted, start, reply) {
             ControlFlow::Continue(position) => position,
             ControlFlow::Break(step) => return step,
         }
@@ -75,7 +75,7 @@ pub(crate) fn conclude(
 /// The part of [`conclude`] for an error, a wait, or a client with a cache. Returns the position of
 /// the reply, or else the step that the command waits in.
 #[inline(never)]
-fn conclude_unusual(
+fn finish_unusual_attempt(
     session: &mut Session,
     attempted: Result<Step, Failure>,
     start: usize,
@@ -89,10 +89,10 @@ fn conclude_unusual(
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
         Ok(step) => return ControlFlow::Break(step),
-        Err(Failure::Behind) => return ControlFlow::Break(Step::Behind),
+        Err(Failure::Behind) => return ControlFlow::Break(Step::BehindWaiters),
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
-    session.wanted.end(reply, start);
+    session.reply_mode.end(reply, start);
     ControlFlow::Continue(match session.tracking {
         None => start..reply.len(),
         Some(_) => session.write_invalidations_around(start, reply),
@@ -107,35 +107,39 @@ pub(super) fn replace_if_failed(session: &Session, done: Done, start: usize, rep
         Err(failure) => failure,
     };
     let error = failure.to_string();
-    session.meter.failed(&session.shared.statistics, session.command, &error);
+    session.meter.failed(&session.server.statistics, session.command, &error);
     reply.truncate(start);
     reply.error(&error);
 }
 
 /// Refuses a command that has not begun, such as one that was too large to be read.
 pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
-    received(session, None);
+    set_current_command(session, None);
     if let Some(queue) = &mut session.queue {
-        queue.is_spoiled = true;
+        queue.has_error = true;
     }
     let start = reply.begin(usize::MAX);
-    conclude(session, Err(failure), start, reply);
+    finish_attempt(session, Err(failure), start, reply);
 }
 
 /// Makes a command the current one.
 #[inline]
-pub(super) fn received(session: &mut Session, spec: Option<&'static Spec>) {
+pub(super) fn set_current_command(session: &mut Session, spec: Option<&'static Spec>) {
     session.command = spec;
     session.meter.received();
-    session.wanted.begin();
+    session.reply_mode.begin();
 }
 
 /// Counts the command that has ended. `is_last` is true if no further command has arrived.
 /// `args` is called only if the command was slow.
 #[inline]
-pub(crate) fn count<'a>(session: &mut Session, args: impl FnOnce() -> Args<'a>, is_last: bool) {
+pub(crate) fn record_command<'a>(
+    session: &mut Session,
+    args: impl FnOnce() -> Args<'a>,
+    is_last: bool,
+) {
     let Some(spec) = session.command else { return };
-    if let Some(time) = session.meter.ended(&session.shared.statistics, spec, is_last) {
+    if let Some(time) = session.meter.ended(&session.server.statistics, spec, is_last) {
         log_slow(session, spec, args(), time);
     }
 }
@@ -143,13 +147,18 @@ pub(crate) fn count<'a>(session: &mut Session, args: impl FnOnce() -> Args<'a>, 
 /// Adds a command to the slow log and the latency monitor, if its time exceeds their thresholds.
 #[cold]
 pub(super) fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
-    let statistics = &session.shared.statistics;
+    let statistics = &session.server.statistics;
     if statistics.monitor.wants(time) {
         statistics.monitor.add(spec.has(FAST), time);
     }
     if statistics.slow_log.wants(time) {
         let name = session.client.details().name.clone();
-        statistics.slow_log.add(time, shown(spec, args), session.client.address.to_string(), name);
+        statistics.slow_log.add(
+            time,
+            redacted_args(spec, args),
+            session.client.address.to_string(),
+            name,
+        );
     }
 }
 
@@ -157,7 +166,7 @@ pub(super) fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Dur
 /// clients that monitor this node.
 #[inline]
 pub(super) fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
-    if let Some(found) = session.shared.uses.shown_by(spec, args) {
+    if let Some(found) = session.server.uses.detect(spec, args) {
         session.report_use(found);
     }
     show_to_monitors(session, spec, args);
@@ -166,21 +175,21 @@ pub(super) fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
 /// Shows a command that has passed its checks to the clients that monitor this node.
 #[inline]
 pub(super) fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
-    let monitors = &session.shared.monitors;
+    let monitors = &session.server.monitors;
     // As in Redis, administrative commands are hidden, because they may contain secrets.
-    if monitors.are_there() && !spec.has(ADMIN) {
-        monitors.show(session.number, &session.client.address, &shown(spec, args));
+    if monitors.is_active() && !spec.has(ADMIN) {
+        monitors.show(session.number, &session.client.address, &redacted_args(spec, args));
     }
 }
 
 /// Returns the words of a command as other clients may see them.
-fn shown(spec: &Spec, args: Args<'_>) -> Words {
-    Words::of(args.from(0), row_of(spec).and_then(|row| (row.secret_from)(args)))
+fn redacted_args(spec: &Spec, args: Args<'_>) -> RedactedArgs {
+    RedactedArgs::of(args.from(0), entry_of(spec).and_then(|entry| (entry.secret_from)(args)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Words, shown};
+    use super::{RedactedArgs, redacted_args};
     use crate::resp::commands::{TABLE, row::with_args};
 
     #[test]
@@ -194,8 +203,8 @@ mod tests {
             "config set masterauth secret",
         ];
         for line in secrets {
-            let Words(words) =
-                with_args(line, |args| shown(TABLE.resolve(args).unwrap().unwrap(), args));
+            let RedactedArgs(words) =
+                with_args(line, |args| redacted_args(TABLE.resolve(args).unwrap().unwrap(), args));
             assert!(words.len() >= 3 && !words.concat().ends_with(b"secret"), "{words:?}");
         }
     }

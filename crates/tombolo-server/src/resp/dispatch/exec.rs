@@ -15,42 +15,44 @@ use tombolo_redis::{Answer, Call, Ended, Header, Notes, spec};
 
 use super::checks::{check, reads_strict_table};
 use super::ending::replace_if_failed;
-use super::results::Results;
-use crate::resp::commands::row::Run;
-use crate::resp::commands::run_of;
-use crate::resp::data::{Behind, Declared, Pace, ask_leader, catch_up, execute_long, with_batch};
-use crate::resp::data::{pass_on, read, read_answer, script_header, transfer};
+use super::results::CallResults;
+use crate::resp::commands::handler_of;
+use crate::resp::commands::row::Handler;
+use crate::resp::data::{
+    RunLength, ScriptKeyWatches, WaiterBackoff, catch_up, execute_long, forward_call, with_batch,
+};
+use crate::resp::data::{parse_call_result, read, relay_reply, script_header, transfer};
 use crate::resp::session::Session;
-use crate::resp::session::queue::{Queue, Queued};
-use crate::resp::session::watches::Watches;
-use crate::resp::sources::{Stored, note_use};
+use crate::resp::session::queue::{MultiQueue, QueuedCommand};
+use crate::resp::session::watches::WatchedKeys;
+use crate::resp::sources::{StoredScript, cache_script};
 
 /// A transaction from its EXEC to its reply.
-pub(super) struct Exec {
-    queue: Box<Queue>,
-    watches: Watches,
-    declared: Declared,
+pub(super) struct ExecState {
+    queue: Box<MultiQueue>,
+    watches: WatchedKeys,
+    declared: ScriptKeyWatches,
     /// True if a watched key has changed, so that no command runs.
     is_aborted: bool,
 }
 
-impl Exec {
+impl ExecState {
     /// Takes the transaction of a session. EXEC ends all watches, whether it succeeds or not.
-    pub(super) fn take(session: &mut Session) -> Exec {
-        Exec {
+    pub(super) fn take(session: &mut Session) -> ExecState {
+        ExecState {
             queue: session.queue.take().expect("the dispatch has seen MULTI"),
             watches: take(&mut session.watches),
-            declared: Declared::default(),
+            declared: ScriptKeyWatches::default(),
             is_aborted: false,
         }
     }
 
     /// Makes a transaction of a later part of another one.
-    fn of_part(queue: Queue) -> Exec {
-        Exec {
+    fn of_part(queue: MultiQueue) -> ExecState {
+        ExecState {
             queue: Box::new(queue),
-            watches: Watches::default(),
-            declared: Declared::default(),
+            watches: WatchedKeys::default(),
+            declared: ScriptKeyWatches::default(),
             is_aborted: false,
         }
     }
@@ -61,25 +63,25 @@ impl Exec {
         session: &mut Session,
         protocol: Protocol,
     ) -> Result<VecDeque<Vec<u8>>, Failure> {
-        let mut pace = if self.queue.is_long { Pace::Long } else { Pace::Short };
-        let mut behind = Behind::default();
+        let mut length = if self.queue.is_long { RunLength::Long } else { RunLength::Short };
+        let mut behind = WaiterBackoff::default();
         loop {
             let stored = self.begin(session).await?;
-            let rights = session.rights();
+            let rights = session.encoded_permissions();
             let header =
-                script_header(session, protocol, &rights, stored.iter().map(Stored::source));
+                script_header(session, protocol, &rights, stored.iter().map(StoredScript::source));
             let mut call = Call::new(&Header { manners: session.manners(), ..header }.for_exec());
-            call.push_raw(self.queue.on_data.bytes());
+            call.push_raw(self.queue.data_commands.bytes());
             let table = session.table.clone();
-            let answer = match self.queue.writes {
-                true => ask_leader(session, &table, &call, pace, &[])
+            let result = match self.queue.writes {
+                true => forward_call(session, &table, &call, length, &[])
                     .await
-                    .map_err(|error| session.shared.failure_of(error))?,
-                false => read(session, &table, call, pace).await?,
+                    .map_err(|error| session.server.failure_of(error))?,
+                false => read(session, &table, call, length).await?,
             };
-            match read_answer(session, &answer) {
+            match parse_call_result(session, &result) {
                 Ok(Answer { replies, notes }) => {
-                    self.take_notes(session, &notes).await;
+                    self.apply_notes(session, &notes).await;
                     let replied = replies.filter_map(|ended| match ended {
                         Ended::Replied(bytes) => Some(bytes.to_vec()),
                         Ended::Nothing => None,
@@ -87,36 +89,39 @@ impl Exec {
                     return Ok(replied.collect());
                 }
                 Err(Failure::Behind) => behind.wait(session).await,
-                Err(Failure::Long) if pace == Pace::Short => pace = Pace::Long,
+                Err(Failure::Long) if length == RunLength::Short => length = RunLength::Long,
                 Err(failure) => return Err(failure),
             }
         }
     }
 
-    /// Reverses [`Exec::take`], for another attempt.
-    pub(super) fn give_back(self, session: &mut Session) {
+    /// Reverses [`ExecState::take`], for another attempt.
+    pub(super) fn restore_transaction(self, session: &mut Session) {
         assert!(session.queue.is_none(), "no command runs between two attempts of an EXEC");
         session.queue = Some(self.queue);
         session.watches = self.watches;
     }
 
-    pub(super) fn queue(&self) -> &Queue {
+    pub(super) fn queue(&self) -> &MultiQueue {
         &self.queue
     }
 
     /// Returns true if the transaction only writes data, and depends on nothing else.
     pub(super) fn is_plain(&self) -> bool {
-        let Queue { writes, is_spoiled, order, .. } = &*self.queue;
-        let is_on_data = order.iter().all(|(_, how)| matches!(how, Queued::First));
-        *writes && !is_spoiled && is_on_data && self.watches.tables().next().is_none()
+        let MultiQueue { writes, has_error, order, .. } = &*self.queue;
+        let is_data_command = order.iter().all(|(_, how)| matches!(how, QueuedCommand::First));
+        *writes && !has_error && is_data_command && self.watches.tables().next().is_none()
     }
 
     /// Selects the table of the transaction. Returns the scripts and libraries that it names.
-    pub(super) async fn begin(&mut self, session: &mut Session) -> Result<Vec<Stored>, Failure> {
-        let Exec { queue, watches, declared, .. } = self;
+    pub(super) async fn begin(
+        &mut self,
+        session: &mut Session,
+    ) -> Result<Vec<StoredScript>, Failure> {
+        let ExecState { queue, watches, declared, .. } = self;
         // The queue has left the session, and is about to be copied.
-        session.hold(3 * queue.bytes + watches.held())?;
-        if queue.is_spoiled {
+        session.charge_memory(3 * queue.bytes + watches.memory_bytes())?;
+        if queue.has_error {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Failure::other(text));
         }
@@ -127,18 +132,19 @@ impl Exec {
                  transaction",
             ));
         }
-        if let Some(place) = &queue.place {
-            session.select(place.clone());
+        if let Some(target) = &queue.target {
+            session.select(target.clone());
             // The table may have been dropped since the commands were queued.
             session.check_open()?;
         }
         for text in &queue.scripts {
             // A script that does not compile fails in its turn.
-            let _ = note_use(session, text).await;
+            let _ = cache_script(session, text).await;
         }
         let stored = prepare(session, queue, declared)?;
-        session
-            .hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
+        session.charge_memory(
+            queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>(),
+        )?;
         Ok(stored)
     }
 
@@ -163,7 +169,10 @@ impl Exec {
 
     /// Returns true if the watched keys are as they were. A transaction that only reads asks after
     /// its reads, so that these have seen the keys so too.
-    pub(super) async fn watches_hold(&self, session: &mut Session) -> Result<bool, Failure> {
+    pub(super) async fn watches_are_unchanged(
+        &self,
+        session: &mut Session,
+    ) -> Result<bool, Failure> {
         for table in self.watches.tables() {
             session.pass_barrier(table).await?;
         }
@@ -176,10 +185,10 @@ impl Exec {
     }
 
     /// Does what the commands on data have left to this node.
-    pub(super) async fn take_notes(&mut self, session: &mut Session, notes: &Notes) {
+    pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
         // The keys are tracked in the transaction's table, which is still selected.
         take(&mut self.declared).track(session, notes);
-        session.empty_outbox().await;
+        session.flush_outbox().await;
     }
 
     /// Runs the commands that are not on data, and writes the reply. `ran` begins with the results
@@ -187,12 +196,12 @@ impl Exec {
     pub(super) async fn end(
         self,
         session: &mut Session,
-        ran: &mut Results<'_>,
+        results: &mut CallResults<'_>,
         reply: &mut Reply,
     ) -> Done {
-        let Queue { home, order, later, .. } = *self.queue;
+        let MultiQueue { home, order, later, .. } = *self.queue;
         session.select(home);
-        ran.check()?;
+        results.check()?;
         if self.is_aborted {
             reply.null_array();
             return Ok(());
@@ -206,37 +215,42 @@ impl Exec {
             session.command = Some(spec);
             session.meter.count(spec);
             match how {
-                Queued::First => {
-                    match ran.take() {
-                        Some(replied) => pass_on(session, spec, replied, reply),
+                QueuedCommand::First => {
+                    match results.take() {
+                        Some(replied) => relay_reply(session, spec, replied, reply),
                         None => reply.null(),
                     }
                     continue;
                 }
-                Queued::Later(index) => {
+                QueuedCommand::Later(index) => {
                     if let Some(part) = (index == parts.len()).then(|| unrun.next()).flatten() {
-                        let limit = session.shared.settings.max_reply;
-                        let part = Exec::of_part(part);
-                        let ran = match reply.len() - start > limit {
+                        let limit = session.server.settings.max_reply;
+                        let part = ExecState::of_part(part);
+                        let results = match reply.len() - start > limit {
                             true => Err(Failure::ReplyTooLarge(limit)),
                             false => Box::pin(part.run_part(session, reply.protocol)).await,
                         };
-                        parts.push(ran.map_err(|failure| failure.to_string()));
+                        parts.push(results.map_err(|failure| failure.to_string()));
                     }
                     match &mut parts[index] {
-                        Ok(replies) => {
-                            pass_on(session, spec, &replies.pop_front().unwrap_or_default(), reply)
-                        }
+                        Ok(replies) => relay_reply(
+                            session,
+                            spec,
+                            &replies.pop_front().unwrap_or_default(),
+                            reply,
+                        ),
                         Err(error) => {
-                            pass_on(session, spec, format!("-{error}\r\n").as_bytes(), reply)
+                            relay_reply(session, spec, format!("-{error}\r\n").as_bytes(), reply)
                         }
                     }
                 }
-                Queued::Alone(command) => execute_own(session, command.args(), start, reply).await,
+                QueuedCommand::Alone(command) => {
+                    execute_server_command(session, command.args(), start, reply).await
+                }
             }
-            session.hold(reply.held())?;
-            session.meter.read_clock(&session.shared.statistics);
-            session.give_way().await;
+            session.charge_memory(reply.held())?;
+            session.meter.read_clock(&session.server.statistics);
+            session.yield_turn().await;
         }
         session.command = own;
         Ok(())
@@ -247,25 +261,25 @@ impl Exec {
 /// name.
 fn prepare(
     session: &mut Session,
-    queue: &Queue,
-    declared: &mut Declared,
-) -> Result<Vec<Stored>, Failure> {
+    queue: &MultiQueue,
+    declared: &mut ScriptKeyWatches,
+) -> Result<Vec<StoredScript>, Failure> {
     let mut names = HashSet::new();
     let mut stored = Vec::new();
     let is_plain = |spec: &Spec| !spec.has(FLUSHES) && !matches!(spec.run, spec::Run::Script(_));
-    if session.tracking.is_none() && queue.rows_on_data().all(is_plain) {
+    if session.tracking.is_none() && queue.data_specs().all(is_plain) {
         return Ok(stored);
     }
-    queue.each_on_data(|spec, args| {
+    queue.each_data_command(|spec, args| {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         if spec.has(FLUSHES) {
-            session.shared.notifier.flushes(&session.table);
+            session.server.notifier.flushes(&session.table);
         }
         if let Some(tracking) = &mut session.tracking {
             tracking.uses(spec, args);
         }
         if is_script
-            && let Some(text) = Stored::named_by(&session.shared, spec, args)
+            && let Some(text) = StoredScript::named_by(&session.server, spec, args)
             && names.insert((args.at(1).to_ascii_lowercase(), text.source().is_library))
         {
             stored.push(text);
@@ -276,23 +290,28 @@ fn prepare(
 }
 
 /// Executes a command that is not on data. The reply of the whole transaction begins at `whole`.
-async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply: &mut Reply) {
+async fn execute_server_command(
+    session: &mut Session,
+    args: Args<'_>,
+    transaction_start: usize,
+    reply: &mut Reply,
+) {
     let spec = session.spec();
-    let limit = session.shared.settings.max_reply;
-    let start = reply.begin(session.shared.max_own_reply());
+    let limit = session.server.settings.max_reply;
+    let start = reply.begin(session.server.max_server_reply());
     let done = async {
-        if start - whole > limit {
+        if start - transaction_start > limit {
             return Err(Failure::ReplyTooLarge(limit));
         }
         check(session, spec, args, reply.protocol)?;
         if reads_strict_table(session, spec, args) {
             session.pass_barrier(&session.table.clone()).await?;
         }
-        match run_of(spec) {
-            Run::Now(run) => run(session, args, reply),
-            Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,
-            Run::OnData if spec.has(WRITE) => Box::pin(transfer(session, args, reply)).await,
-            Run::OnData => {
+        match handler_of(spec) {
+            Handler::Now(run) => run(session, args, reply),
+            Handler::Later(run) | Handler::Waits(run) => run(session, args, reply).await,
+            Handler::Data if spec.has(WRITE) => Box::pin(transfer(session, args, reply)).await,
+            Handler::Data => {
                 let executed = with_batch(session, reply.protocol, |session, batch| {
                     batch.execute(session, spec, None, args, reply)
                 });
@@ -303,11 +322,11 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
                     executed => executed.map(drop),
                 }
             }
-            Run::Multi | Run::Exec => unreachable!("MULTI and EXEC are never queued"),
+            Handler::Multi | Handler::Exec => unreachable!("MULTI and EXEC are never queued"),
         }
     };
     let done = done.await;
     // A confirmation cannot be held back without the reply that contains it.
-    session.listening.hold_back_from(whole);
+    session.subscriptions.withhold_from(transaction_start);
     replace_if_failed(session, done, start, reply);
 }

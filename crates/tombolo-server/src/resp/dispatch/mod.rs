@@ -15,8 +15,8 @@ mod results;
 mod steps;
 
 pub(super) use batch::run_batch;
-pub(super) use checks::Pause;
-pub(super) use ending::{Step, conclude, count, refuse_unread};
-pub(super) use pipeline::{Pipeline, ReceivedCommand, Sent};
-pub(super) use results::Results;
-pub(super) use steps::{again, begin};
+pub(super) use checks::ActivePause;
+pub(super) use ending::{Step, finish_attempt, record_command, refuse_unread};
+pub(super) use pipeline::{CallOutcome, Pipeline, ReceivedCommand};
+pub(super) use results::CallResults;
+pub(super) use steps::{begin, retry};

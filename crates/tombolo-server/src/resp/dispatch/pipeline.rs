@@ -21,25 +21,25 @@ use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, Header, Notes, spec};
 
 use super::checks::{begins_long, is_client_paused};
-use super::ending::{Step, conclude, received, show_to_monitors};
-use super::exec::Exec;
-use super::queueing::{begin_transaction, queue};
-use super::results::Results;
-use crate::resp::commands::row::Run;
-use crate::resp::commands::run_of;
-use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
+use super::ending::{Step, finish_attempt, set_current_command, show_to_monitors};
+use super::exec::ExecState;
+use super::queueing::{begin_transaction, queue_command};
+use super::results::CallResults;
+use crate::resp::commands::handler_of;
+use crate::resp::commands::row::Handler;
+use crate::resp::data::{RunLength, forward_call, header, read, relay_reply, script_header};
 use crate::resp::session::Session;
-use crate::resp::sources::{Stored, check_arrived, writes};
-use crate::resp::uses::Use;
+use crate::resp::sources::{StoredScript, check_function_synced, writes};
+use crate::resp::uses::RiskyUse;
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
-const MOST: usize = 512;
+const MAX_COMMANDS: usize = 512;
 
 /// Size of the scripts and libraries that a pipeline carries, from which no more commands join.
-const MOST_SOURCES: usize = 256 << 10;
+const MAX_SOURCE_BYTES: usize = 256 << 10;
 
 /// Number of commands for which a pipeline reserves memory at once.
-const USUAL_COMMANDS: usize = 16;
+const PREALLOCATED_COMMANDS: usize = 16;
 
 /// Commands for the leader.
 #[derive(Default)]
@@ -47,17 +47,17 @@ pub(crate) struct Pipeline {
     /// All commands in the input, MULTI and EXEC included.
     joined: Vec<JoinedCommand>,
     /// The transaction of the first command, if that is EXEC.
-    exec: Option<Exec>,
+    exec: Option<ExecState>,
     /// The commands on data in the input, as the client has sent them.
     commands: Vec<u8>,
     /// The bytes of `commands` that belong to each transaction.
     execs: Vec<Range<usize>>,
     /// The transaction whose EXEC has not come yet.
-    open: Option<Open>,
+    open: Option<OpenTransaction>,
     /// The commands up to the last write. The reads behind it are faster on this node.
-    travelling: Prefix,
+    forwarded: PipelinePrefix,
     /// The texts that the commands name. `None` if no command is a script.
-    stored: Option<Vec<Stored>>,
+    stored: Option<Vec<StoredScript>>,
     /// True if no further command may join.
     is_closed: bool,
     /// True if a command revokes a lease. Only further `TOMBOLO LEASE` commands may join then,
@@ -72,7 +72,7 @@ struct JoinedCommand {
     /// The number of its bytes in the input.
     size: usize,
     /// The sign of a lock or a queue in its arguments.
-    shown_use: Option<Use>,
+    risky_use: Option<RiskyUse>,
 }
 
 /// A complete command in the input of a connection.
@@ -83,7 +83,7 @@ pub(crate) struct ReceivedCommand<'a> {
     pub(crate) bytes: &'a [u8],
 }
 
-struct Open {
+struct OpenTransaction {
     /// The place of its first command, in bytes.
     start: usize,
     writes: bool,
@@ -91,18 +91,18 @@ struct Open {
 
 /// The first commands of a pipeline.
 #[derive(Default)]
-struct Prefix {
+struct PipelinePrefix {
     commands: usize,
     bytes: usize,
 }
 
 /// The result of a pipeline's call.
-pub(crate) enum Sent {
-    Answered(Arc<[u8]>),
+pub(crate) enum CallOutcome {
+    Replied(Arc<[u8]>),
     /// A transaction has run no command on data, and has not failed.
     Idle,
     /// Nothing was done, and each command may still succeed alone.
-    Undone(Failure),
+    NoEffect(Failure),
     /// All commands have failed, or their outcome is unknown.
     Failed(Failure),
 }
@@ -132,68 +132,68 @@ impl Pipeline {
     ) -> Pipeline {
         let spec = session.spec();
         let mut pipeline = Pipeline {
-            joined: Vec::with_capacity(if more_bytes > 0 { USUAL_COMMANDS } else { 1 }),
+            joined: Vec::with_capacity(if more_bytes > 0 { PREALLOCATED_COMMANDS } else { 1 }),
             commands: Vec::with_capacity(first.bytes.len() + more_bytes),
             ..Pipeline::default()
         };
-        if let Run::Exec = run_of(spec) {
-            let exec = Exec::take(session);
+        if let Handler::Exec = handler_of(spec) {
+            let exec = ExecState::take(session);
             pipeline.is_closed = !exec.is_plain() || !takes_transactions(session);
             pipeline.exec = Some(exec);
             pipeline.join(session, spec, first);
-            pipeline.let_all_travel();
+            pipeline.forward_all();
             return pipeline;
         }
         assert!(session.queue.is_none(), "a command after MULTI is queued, and does not travel");
         // A NOLOOP client must learn for each write whether it has changed its keys.
-        pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.skips_own);
+        pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.no_loop);
         pipeline.join(session, spec, first);
-        pipeline.push(spec, first, Stored::named_by(&session.shared, spec, first.args), true);
+        pipeline.push(spec, first, StoredScript::named_by(&session.server, spec, first.args), true);
         pipeline
     }
 
     /// Ends a pipeline that has had no effect, so that its first command can be attempted again.
-    pub(crate) fn give_back(self, session: &mut Session) {
-        self.exec.into_iter().for_each(|exec| exec.give_back(session));
+    pub(crate) fn restore_transaction(self, session: &mut Session) {
+        self.exec.into_iter().for_each(|exec| exec.restore_transaction(session));
     }
 
     /// Number of commands of the input that travel.
     pub(crate) fn len(&self) -> usize {
-        self.travelling.commands
+        self.forwarded.commands
     }
 
     /// Returns the number of bytes that the command at `place` has in the input.
-    pub(crate) fn size_of(&self, place: usize) -> usize {
-        self.joined[place].size
+    pub(crate) fn size_of(&self, index: usize) -> usize {
+        self.joined[index].size
     }
 
     /// Offers the client's next command. Returns false if the pipeline ends before it, for example
     /// because it would be refused or has to wait. It gets its turn in the dispatch afterwards.
     pub(crate) fn offer(&mut self, session: &Session, command: ReceivedCommand<'_>) -> bool {
         let args = command.args;
-        let Ok(Some(spec)) = session.shared.commands.resolve(args) else {
+        let Ok(Some(spec)) = session.server.commands.resolve(args) else {
             return false;
         };
         let may_join = !self.is_closed
             && (!self.has_revocation || is_lease_command(spec))
-            && self.joined.len() < MOST
+            && self.joined.len() < MAX_COMMANDS
             && spec.takes(args.len())
             && session.permits(spec, args).is_ok()
             && !is_client_paused(session, spec, args);
-        match run_of(spec) {
+        match handler_of(spec) {
             _ if !may_join => false,
-            Run::OnData => self.offer_on_data(session, spec, command),
-            Run::Multi if self.open.is_none() && takes_transactions(session) => {
+            Handler::Data => self.offer_data_command(session, spec, command),
+            Handler::Multi if self.open.is_none() && takes_transactions(session) => {
                 self.join(session, spec, command);
-                self.open = Some(Open { start: self.commands.len(), writes: false });
+                self.open = Some(OpenTransaction { start: self.commands.len(), writes: false });
                 true
             }
-            Run::Exec => self.offer_exec(session, spec, command),
+            Handler::Exec => self.offer_exec(session, spec, command),
             _ => false,
         }
     }
 
-    fn offer_on_data(
+    fn offer_data_command(
         &mut self,
         session: &Session,
         spec: &'static Spec,
@@ -204,15 +204,15 @@ impl Pipeline {
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
-            || check_arrived(&session.shared, spec, args).is_err()
+            || check_function_synced(&session.server, spec, args).is_err()
         {
             return false;
         }
         // Monitors get the commands of a call's scripts right after its first command.
-        if matches!(spec.run, spec::Run::Script(_)) && session.shared.monitors.are_there() {
+        if matches!(spec.run, spec::Run::Script(_)) && session.server.monitors.is_active() {
             return false;
         }
-        let stored = Stored::named_by(&session.shared, spec, args);
+        let stored = StoredScript::named_by(&session.server, spec, args);
         let writes = writes(spec, args, stored.as_ref());
         // A client's cache is told of its reads on this node.
         let joins = writes || session.tracking.is_none();
@@ -233,17 +233,17 @@ impl Pipeline {
         let Some(open) = self.open.take().filter(|open| open.writes) else { return false };
         self.join(session, exec, command);
         self.execs.push(open.start..self.commands.len());
-        self.let_all_travel();
+        self.forward_all();
         true
     }
 
-    fn let_all_travel(&mut self) {
-        self.travelling = Prefix { commands: self.joined.len(), bytes: self.commands.len() };
+    fn forward_all(&mut self) {
+        self.forwarded = PipelinePrefix { commands: self.joined.len(), bytes: self.commands.len() };
     }
 
     fn join(&mut self, session: &Session, spec: &'static Spec, command: ReceivedCommand<'_>) {
-        let shown_use = session.shared.uses.shown_by(spec, command.args);
-        self.joined.push(JoinedCommand { spec, size: command.bytes.len(), shown_use });
+        let risky_use = session.server.uses.detect(spec, command.args);
+        self.joined.push(JoinedCommand { spec, size: command.bytes.len(), risky_use });
     }
 
     /// Adds the command on data that has joined last to the call.
@@ -251,13 +251,13 @@ impl Pipeline {
         &mut self,
         spec: &'static Spec,
         ReceivedCommand { args, bytes }: ReceivedCommand<'_>,
-        text: Option<Stored>,
+        text: Option<StoredScript>,
         writes: bool,
     ) {
         self.commands.extend_from_slice(bytes);
         match &mut self.open {
             Some(open) => open.writes |= writes,
-            None if writes => self.let_all_travel(),
+            None if writes => self.forward_all(),
             None => {}
         }
         self.has_revocation |= is_lease_command(spec) && args.has_option(2, "revoke");
@@ -267,7 +267,7 @@ impl Pipeline {
             if !stored.iter().any(|known| known.source().is_named(args.at(1), is_library)) {
                 stored.extend(text);
                 let bytes: usize = stored.iter().map(|it| it.source().text.len()).sum();
-                self.is_closed |= stored.len() > 1 && bytes > MOST_SOURCES;
+                self.is_closed |= stored.len() > 1 && bytes > MAX_SOURCE_BYTES;
             }
         }
     }
@@ -277,80 +277,83 @@ impl Pipeline {
         &mut self,
         session: &mut Session,
         protocol: Protocol,
-        pace: Pace,
-    ) -> Sent {
-        self.try_send(session, protocol, pace).await.unwrap_or_else(Sent::Undone)
+        length: RunLength,
+    ) -> CallOutcome {
+        self.try_send(session, protocol, length).await.unwrap_or_else(CallOutcome::NoEffect)
     }
 
     async fn try_send(
         &mut self,
         session: &mut Session,
         protocol: Protocol,
-        pace: Pace,
-    ) -> Result<Sent, Failure> {
+        length: RunLength,
+    ) -> Result<CallOutcome, Failure> {
         if let Some(exec) = &mut self.exec {
             self.stored.get_or_insert_default().extend(exec.begin(session).await?);
         }
-        let call = self.call(session, protocol, pace);
+        let call = self.call(session, protocol, length);
         let table = session.table.clone();
-        let answer = match &self.exec {
-            None => ask_leader(session, &table, &call, pace, &[]).await,
+        let result = match &self.exec {
+            None => forward_call(session, &table, &call, length, &[]).await,
             Some(exec) if exec.queue().may_write() => {
                 match exec.watches_for(session, &table).await? {
-                    Some(watches) => ask_leader(session, &table, &call, pace, &watches).await,
+                    Some(watches) => forward_call(session, &table, &call, length, &watches).await,
                     None => Err(Refused::Changed.into()),
                 }
             }
             Some(exec) => {
-                let mut sent = Sent::Idle;
-                if exec.queue().place.is_some() {
-                    sent = Sent::Answered(read(session, &table, call, pace).await?);
+                let mut sent = CallOutcome::Idle;
+                if exec.queue().target.is_some() {
+                    sent = CallOutcome::Replied(read(session, &table, call, length).await?);
                 }
-                if exec.watches_hold(session).await? {
+                if exec.watches_are_unchanged(session).await? {
                     return Ok(sent);
                 }
                 Err(Refused::Changed.into())
             }
         };
-        Ok(match (answer, &mut self.exec) {
-            (Ok(answer), _) => Sent::Answered(answer),
+        Ok(match (result, &mut self.exec) {
+            (Ok(result), _) => CallOutcome::Replied(result),
             (Err(WriteError::Refused(Refused::Changed)), Some(exec)) => {
                 exec.abort();
-                Sent::Idle
+                CallOutcome::Idle
             }
             (Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))), _) => {
-                Sent::Failed(session.shared.failure_of(error))
+                CallOutcome::Failed(session.server.failure_of(error))
             }
-            (Err(error), _) if error.is_undone() => Sent::Undone(session.shared.failure_of(error)),
-            (Err(error), _) => Sent::Failed(session.shared.failure_of(error)),
+            (Err(error), _) if error.is_undone() => {
+                CallOutcome::NoEffect(session.server.failure_of(error))
+            }
+            (Err(error), _) => CallOutcome::Failed(session.server.failure_of(error)),
         })
     }
 
     /// Encodes the commands that travel, behind those of the session's transaction.
-    fn call(&self, session: &Session, protocol: Protocol, pace: Pace) -> Call {
-        let source = if pace == Pace::Long { Stored::source } else { Stored::reference };
-        let rights = self.stored.as_ref().map(|_| session.rights());
+    fn call(&self, session: &Session, protocol: Protocol, length: RunLength) -> Call {
+        let source =
+            if length == RunLength::Long { StoredScript::source } else { StoredScript::reference };
+        let rights = self.stored.as_ref().map(|_| session.encoded_permissions());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),
             Some((rights, stored)) => {
                 script_header(session, protocol, rights, stored.iter().map(source))
             }
         };
-        let queued = self.exec.as_ref().map(|exec| exec.queue().on_data.bytes());
+        let queued = self.exec.as_ref().map(|exec| exec.queue().data_commands.bytes());
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
         let header = Header { execs, manners: session.manners(), ..header };
-        let mut call = Call::with_capacity(&header, shift + self.travelling.bytes);
+        let mut call = Call::with_capacity(&header, shift + self.forwarded.bytes);
         call.push_raw(queued.unwrap_or_default());
-        call.push_raw(&self.commands[..self.travelling.bytes]);
+        call.push_raw(&self.commands[..self.forwarded.bytes]);
         call
     }
 
     /// Does what the commands of the session's transaction have left to this node.
-    pub(crate) async fn take_notes(&mut self, session: &mut Session, notes: &Notes) {
+    pub(crate) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
         if let Some(exec) = &mut self.exec {
-            exec.take_notes(session, notes).await;
+            exec.apply_notes(session, notes).await;
         }
     }
 
@@ -359,10 +362,10 @@ impl Pipeline {
     pub(crate) fn has_reached(
         &self,
         session: &Session,
-        place: usize,
-        ran: &mut Results<'_>,
+        index: usize,
+        results: &mut CallResults<'_>,
     ) -> bool {
-        place < self.len() && (ran.has_more() || session.queue.is_some())
+        index < self.len() && (results.has_more() || session.queue.is_some())
     }
 
     /// Ends the command at `place` with the next results of `ran`. The first one is the current
@@ -372,39 +375,40 @@ impl Pipeline {
     pub(crate) async fn end_command<'a>(
         &mut self,
         session: &mut Session,
-        place: usize,
+        index: usize,
         parse: impl FnOnce() -> Args<'a>,
-        ran: &mut Results<'_>,
+        results: &mut CallResults<'_>,
         reply: &mut Reply,
     ) -> Step {
-        assert!(place < self.len(), "only a command that has travelled gets its reply here");
-        let JoinedCommand { spec, shown_use, .. } = self.joined[place];
+        assert!(index < self.len(), "only a command that has travelled gets its reply here");
+        let JoinedCommand { spec, risky_use, .. } = self.joined[index];
         let start = reply.begin(usize::MAX);
-        if place > 0 {
-            received(session, Some(spec));
-            shown_use.into_iter().for_each(|found| session.report_use(found));
+        if index > 0 {
+            set_current_command(session, Some(spec));
+            risky_use.into_iter().for_each(|found| session.report_use(found));
             let is_queued = session.queue.is_some() && !spec.has(AT_ONCE);
-            if is_queued || session.shared.monitors.are_there() {
+            if is_queued || session.server.monitors.is_active() {
                 let args = parse();
                 show_to_monitors(session, spec, args);
                 if is_queued {
-                    let queued = queue(session, Ok(spec), args, reply);
-                    return conclude(session, queued, start, reply);
+                    let queued = queue_command(session, Ok(spec), args, reply);
+                    return finish_attempt(session, queued, start, reply);
                 }
             }
-            session.meter.starts(&session.shared.statistics, spec);
+            session.meter.starts(&session.server.statistics, spec);
         }
-        let ended = match run_of(spec) {
-            Run::Multi => begin_transaction(session, reply),
-            Run::Exec => {
-                let exec = self.exec.take().unwrap_or_else(|| Exec::take(session));
-                exec.end(session, ran, reply).await.map(|()| Step::Done)
+        let ended = match handler_of(spec) {
+            Handler::Multi => begin_transaction(session, reply),
+            Handler::Exec => {
+                let exec = self.exec.take().unwrap_or_else(|| ExecState::take(session));
+                exec.end(session, results, reply).await.map(|()| Step::Done)
             }
-            _ => ran.check().map(|()| {
-                let replied = ran.take().inspect(|replied| pass_on(session, spec, replied, reply));
-                if replied.is_some() { Step::Done } else { Step::Empty }
+            _ => results.check().map(|()| {
+                let replied =
+                    results.take().inspect(|replied| relay_reply(session, spec, replied, reply));
+                if replied.is_some() { Step::Done } else { Step::NoElement }
             }),
         };
-        conclude(session, ended, start, reply)
+        finish_attempt(session, ended, start, reply)
     }
 }

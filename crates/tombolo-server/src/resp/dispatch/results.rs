@@ -7,7 +7,7 @@ use tombolo_redis::spec::Done;
 use tombolo_redis::{Ended, Replies};
 
 /// The results that no command has taken yet.
-pub(crate) enum Results<'a> {
+pub(crate) enum CallResults<'a> {
     /// The replies of the commands that have run.
     Replies(Peekable<Replies<'a>>),
     /// The failure of the first command or transaction, if any. Those behind it have not run.
@@ -16,19 +16,19 @@ pub(crate) enum Results<'a> {
     All(String),
 }
 
-impl<'a> Results<'a> {
+impl<'a> CallResults<'a> {
     /// Takes the failure of the next command or transaction, if it has failed as a whole.
     pub(super) fn check(&mut self) -> Done {
         match self {
-            Results::Replies(_) => Ok(()),
-            Results::First(failure) => failure.take().map_or(Ok(()), Err),
-            Results::All(error) => Err(Failure::other(&**error)),
+            CallResults::Replies(_) => Ok(()),
+            CallResults::First(failure) => failure.take().map_or(Ok(()), Err),
+            CallResults::All(error) => Err(Failure::other(&**error)),
         }
     }
 
     /// Takes the reply of the next command. `None` if it is a blocking one that has found nothing.
     pub(super) fn take(&mut self) -> Option<&'a [u8]> {
-        let Results::Replies(replies) = self else { return None };
+        let CallResults::Replies(replies) = self else { return None };
         match replies.next()? {
             Ended::Replied(replied) => Some(replied),
             Ended::Nothing => None,
@@ -39,9 +39,9 @@ impl<'a> Results<'a> {
     /// own, and waits then.
     pub(super) fn has_more(&mut self) -> bool {
         match self {
-            Results::Replies(replies) => matches!(replies.peek(), Some(Ended::Replied(_))),
-            Results::First(_) => false,
-            Results::All(_) => true,
+            CallResults::Replies(replies) => matches!(replies.peek(), Some(Ended::Replied(_))),
+            CallResults::First(_) => false,
+            CallResults::All(_) => true,
         }
     }
 }

@@ -6,40 +6,40 @@ use tombolo_redis::spec::{AT_ONCE, Group, Route, Spec, WRITE};
 use tombolo_redis::{Executed, Header, Manners, spec};
 
 use super::checks::{begins_long, check, is_client_paused, is_table_paused, reads_strict_table};
-use super::ending::{Step, conclude, observe, received};
-use super::queueing::{begin_transaction, queue};
-use crate::resp::commands::row::{Run, boxed};
-use crate::resp::commands::{row_of, run_of};
+use super::ending::{Step, finish_attempt, observe, set_current_command};
+use super::queueing::{begin_transaction, queue_command};
+use crate::resp::commands::row::{Handler, boxed};
+use crate::resp::commands::{entry_of, handler_of};
 use crate::resp::data::{LocalBatch, header, script_header, transfer, with_batch};
 use crate::resp::session::Session;
-use crate::resp::session::wanted::Wanted;
-use crate::resp::sources::{Stored, writes};
+use crate::resp::session::wanted::ReplyMode;
+use crate::resp::sources::{StoredScript, writes};
 
 /// Checks a command that has just arrived, and runs it as far as possible without waiting.
 pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
-    let start = reply.begin(session.shared.settings.max_reply);
+    let start = reply.begin(session.server.settings.max_reply);
     let attempted = first_attempt(session, args, reply);
-    conclude(session, attempted, start, reply)
+    finish_attempt(session, attempted, start, reply)
 }
 
 /// Runs the current command again after a wait. `has_turn` is true if it has waited for a paused
 /// table, and is now the first in line.
-pub(crate) fn again(
+pub(crate) fn retry(
     session: &mut Session,
     args: Args<'_>,
     has_turn: bool,
     reply: &mut Reply,
 ) -> Step {
-    let start = reply.begin(session.shared.settings.max_reply);
+    let start = reply.begin(session.server.settings.max_reply);
     // The client may have lost its rights while it waited.
-    if !session.follows_user() {
+    if !session.refresh_user() {
         session.closes = true;
         return Step::Done;
     }
     let spec = session.spec();
     let checked = check(session, spec, args, reply.protocol);
     let attempted = checked.and_then(|()| attempt(session, spec, args, has_turn, reply));
-    conclude(session, attempted, start, reply)
+    finish_attempt(session, attempted, start, reply)
 }
 
 #[inline]
@@ -48,12 +48,12 @@ fn first_attempt(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    let found = session.shared.commands.resolve(args);
+    let found = session.server.commands.resolve(args);
     // This precedes the checks, so that they apply to the table that the command will use.
     if session.provisional != 0 && matches!(found, Ok(Some(spec)) if session.must_follow(spec)) {
         return Ok(Step::FollowNumber);
     }
-    received(session, *found.as_ref().unwrap_or(&None));
+    set_current_command(session, *found.as_ref().unwrap_or(&None));
     let checked = found.and_then(|found| {
         let spec = found.ok_or_else(|| unknown(session, args))?;
         check(session, spec, args, reply.protocol).map(|()| spec)
@@ -62,14 +62,14 @@ fn first_attempt(
         observe(session, spec, args);
     }
     if session.queue.is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
-        return queue(session, checked, args, reply);
+        return queue_command(session, checked, args, reply);
     }
     let spec = checked?;
-    session.meter.starts(&session.shared.statistics, spec);
+    session.meter.starts(&session.server.statistics, spec);
     if let Some(tracking) = &mut session.tracking
-        && !row_of(spec).is_some_and(|row| row.keeps_caching)
+        && !entry_of(spec).is_some_and(|entry| entry.keeps_caching)
     {
-        tracking.take_choice();
+        tracking.take_caching_choice();
     }
     attempt(session, spec, args, false, reply)
 }
@@ -83,7 +83,7 @@ fn attempt(
     has_turn: bool,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    if session.listening.delays(spec) {
+    if session.subscriptions.delays(spec) {
         return Ok(Step::BehindMessages);
     }
     if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
@@ -98,21 +98,21 @@ fn attempt(
     }
     if reads_strict_table(session, spec, args) {
         let Some(passed) = session.barrier.result(&session.table) else { return Ok(Step::Barrier) };
-        passed.map_err(|error| session.shared.failure_of(error))?;
+        passed.map_err(|error| session.server.failure_of(error))?;
     }
-    match run_of(spec) {
-        Run::OnData => with_batch(session, reply.protocol, |session, batch| {
-            on_data(session, batch, spec, args, reply)
+    match handler_of(spec) {
+        Handler::Data => with_batch(session, reply.protocol, |session, batch| {
+            run_data_command(session, batch, spec, args, reply)
         }),
-        _ if session.outbox.held() > 0 => Ok(Step::BehindMessages),
-        Run::Now(run) => {
-            reply.begin(session.shared.max_own_reply());
+        _ if session.outbox.memory_bytes() > 0 => Ok(Step::BehindMessages),
+        Handler::Now(run) => {
+            reply.begin(session.server.max_server_reply());
             run(session, args, reply).map(|()| Step::Done)
         }
-        Run::Later(run) => Ok(Step::Later(run)),
-        Run::Waits(run) => Ok(Step::Waits(run)),
-        Run::Multi => begin_transaction(session, reply),
-        Run::Exec => match &session.queue {
+        Handler::Later(run) => Ok(Step::Later(run)),
+        Handler::Waits(run) => Ok(Step::Waits(run)),
+        Handler::Multi => begin_transaction(session, reply),
+        Handler::Exec => match &session.queue {
             None => Err(Failure::other("ERR EXEC without MULTI")),
             Some(queue) => Ok(if queue.is_long { Step::Long } else { Step::Call }),
         },
@@ -122,7 +122,7 @@ fn attempt(
 /// Runs a command on data that has passed its checks in `batch`, or else returns the step in which
 /// it continues. If the client has a cache, `batch` must not be locked.
 #[inline]
-pub(super) fn on_data(
+pub(super) fn run_data_command(
     session: &mut Session,
     batch: &mut LocalBatch<'_>,
     spec: &Spec,
@@ -167,17 +167,17 @@ fn execute_with_own_header(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
-    let has_manners = order.is_some() || session.shared.notifier.notices.classes().has(b'm');
+    let has_manners = order.is_some() || session.server.notifier.publisher.classes().has(b'm');
     let manners = if has_manners { session.manners() } else { Manners::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
         let header = Header { manners, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
-    let stored = Stored::named_by(&session.shared, spec, args);
+    let stored = StoredScript::named_by(&session.server, spec, args);
     let order = order.filter(|_| writes(spec, args, stored.as_ref()));
-    let rights = session.rights();
+    let rights = session.encoded_permissions();
     let header =
-        script_header(session, reply.protocol, &rights, stored.iter().map(Stored::reference));
+        script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::reference));
     batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
 }
 
@@ -193,7 +193,7 @@ fn step_after_failure(
         // The table was paused after the checks.
         Failure::Paused => {
             batch.unlock();
-            if session.holds_pause(&session.table) { Err(failure) } else { Ok(Step::Paused) }
+            if session.has_paused(&session.table) { Err(failure) } else { Ok(Step::Paused) }
         }
         _ => Err(failure),
     }
@@ -209,7 +209,7 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
              uses the wrong port, or a cross-site attack"
         );
         session.closes = true;
-        session.wanted = Wanted::None;
+        session.reply_mode = ReplyMode::None;
     }
     let mut shown = String::new();
     for arg in args.from(1) {

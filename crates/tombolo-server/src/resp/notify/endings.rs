@@ -11,11 +11,11 @@ use tombolo::{Kind, WatchEvent};
 use tombolo_data::{Announcement, Aspect, CollectionType::Counter, Subject};
 
 use super::notices;
-use super::notices::{EXPIRED, Name};
+use super::notices::{EXPIRED, EventName};
 
 /// The collections of a table that are expiring or losing members.
 #[derive(Default)]
-pub(super) struct Endings {
+pub(super) struct KeyEndTracker {
     /// Keys that were reported as expired, and whose remaining records are not deleted yet.
     expired: HashSet<Arc<[u8]>>,
     /// Strings that were reported as expired, and of which nothing is left. The end of their
@@ -27,11 +27,11 @@ pub(super) struct Endings {
     refilled: HashSet<Arc<[u8]>>,
     /// Keys that were reported as expired, and that the present transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
-    /// See [`Endings::mark_next`].
+    /// See [`KeyEndTracker::mark_next`].
     is_marked: bool,
 }
 
-impl Endings {
+impl KeyEndTracker {
     /// Returns the Redis event names for a change of `key`, or of the part of it that `subject`
     /// names.
     pub(super) fn names(
@@ -40,12 +40,12 @@ impl Endings {
         key: &Arc<[u8]>,
         subject: Subject<'_>,
         event: &WatchEvent,
-    ) -> &'static [Name] {
+    ) -> &'static [EventName] {
         if subject.aspect == Aspect::Lifetime {
-            return self.names_of_lifetime(table, key, subject, event);
+            return self.names_of_ttl_record(table, key, subject, event);
         }
         if table.kind() == Kind::Bag {
-            return self.names_of_object(key, event);
+            return self.names_of_bag_value(key, event);
         }
         let is_string = subject.aspect == Aspect::String;
         if let WatchEvent::Delete { expires, .. } = event {
@@ -64,17 +64,17 @@ impl Endings {
             }
         } else {
             self.written(key);
-            if notices::is_spent(subject, event) {
+            if notices::is_removal_record(subject, event) {
                 self.shrunk = Some(Arc::clone(key));
             }
         }
         match is_string {
             true => notices::names(table, event),
-            false => notices::names_of_member(table, subject, event),
+            false => notices::names_of_element_change(table, subject, event),
         }
     }
 
-    fn names_of_object(&mut self, key: &Arc<[u8]>, event: &WatchEvent) -> &'static [Name] {
+    fn names_of_bag_value(&mut self, key: &Arc<[u8]>, event: &WatchEvent) -> &'static [EventName] {
         match event {
             WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => {
                 self.shrunk = Some(Arc::clone(key));
@@ -86,13 +86,13 @@ impl Endings {
         }
     }
 
-    fn names_of_lifetime(
+    fn names_of_ttl_record(
         &mut self,
         table: &RawTable,
         key: &Arc<[u8]>,
         subject: Subject<'_>,
         event: &WatchEvent,
-    ) -> &'static [Name] {
+    ) -> &'static [EventName] {
         // A sync brings back a freed lifetime if the peer has not swept its fields yet (rule 18).
         if let WatchEvent::Insert { value, .. } = event
             && table.look(|at| at.is_outlived(key, value))
@@ -195,17 +195,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_lifetime_that_returns_after_its_collection_was_freed_is_no_event() {
+    async fn a_ttl_record_that_returns_after_its_collection_was_freed_is_no_event() {
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
-        let declaration = TableConfig::database(Consistency::Eventual);
-        let table = node.raw_table_with("database", declaration).await.unwrap();
+        let config = TableConfig::database(Consistency::Eventual);
+        let table = node.raw_table_with("database", config).await.unwrap();
         let now = millis_at(table.look(|at| at.now()));
         let subject = Subject { key: b"k", aspect: Aspect::Lifetime };
         for (deadline, names) in [(now, &[][..]), (now.plus(3_600_000), &[(b'g', "expire")])] {
             let value = Lifetime { deadline, ..Lifetime::default() }.to_bytes()[..].into();
             let event = WatchEvent::Insert { key: Arc::default(), value, expires: None };
-            let told = Endings::default().names(&table, &subject.key.into(), subject, &event);
-            assert_eq!(told, names);
+            let invalidated =
+                KeyEndTracker::default().names(&table, &subject.key.into(), subject, &event);
+            assert_eq!(invalidated, names);
         }
     }
 }

@@ -25,24 +25,24 @@ use tombolo_data::{Announcement, Aspect, Subject};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
-use self::caches::Written;
-use self::endings::Endings;
-use self::notices::Name;
-use super::clients::registry::Registry;
+use self::caches::ChangedKey;
+use self::endings::KeyEndTracker;
+use self::notices::EventName;
+use super::clients::registry::ClientRegistry;
 use super::failure;
-use super::own_tables::own_table;
+use super::own_tables::internal_table;
 use crate::databases::{SETTINGS, table_names};
 use crate::lock::lock;
 
-pub(crate) use caches::{Caches, KEYS, Readers};
-pub(crate) use notices::{Classes, Notices};
+pub(crate) use caches::{MAX_TRACKED_KEYS, TrackedKeys, TrackingClients};
+pub(crate) use notices::{EventClasses, KeyspacePublisher};
 
 /// Maximum number of changes that are reported before yielding to other tasks.
-const TURN: usize = 256;
+const MAX_BATCH_CHANGES: usize = 256;
 /// Number of such turns beyond which a connection hands the other tasks of its thread over.
-const SHORT_TURNS: u64 = 16;
+const MAX_INLINE_BATCHES: u64 = 16;
 /// Interval of the looks for skipped writes, which need not come with a change.
-const LOOK: Duration = Duration::from_millis(250);
+const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
 /// Name of the setting with the classes of notifications.
@@ -51,15 +51,15 @@ pub(crate) const NOTIFY: &str = "notify-keyspace-events";
 /// The tables whose changes are followed, and the clients that want to know of them.
 pub(crate) struct Notifier {
     node: Node,
-    tables: Mutex<BTreeMap<String, Arc<Followed>>>,
+    tables: Mutex<BTreeMap<String, Arc<FollowedTable>>>,
     /// Held while the classes of `notices` are taken over from the table of settings.
     refreshing: Mutex<()>,
-    pub(crate) notices: Notices,
-    pub(crate) caches: Caches,
+    pub(crate) publisher: KeyspacePublisher,
+    pub(crate) caches: TrackingClients,
 }
 
 /// A table whose changes are followed.
-pub(crate) struct Followed {
+pub(crate) struct FollowedTable {
     pub(crate) table: RawTable,
     /// Database number of the table, for notifications.
     database: AtomicU8,
@@ -67,15 +67,15 @@ pub(crate) struct Followed {
     is_unserved: AtomicBool,
     /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
     reported: AtomicU64,
-    pub(crate) readers: Readers,
+    pub(crate) readers: TrackedKeys,
     /// State of the watch. Lock it before `readers`.
-    reading: Mutex<Reading>,
+    reading: Mutex<FeedPosition>,
 }
 
 /// The position in the changes of a table.
-struct Reading {
+struct FeedPosition {
     watch: Watch,
-    endings: Endings,
+    endings: KeyEndTracker,
     /// The announcements of the transaction whose changes are being read, if it has made any.
     announced: Option<Vec<u8>>,
     /// The table's [skips](RawTable::skips) at the last look.
@@ -86,42 +86,42 @@ struct Reading {
 
 /// A batch of changes that are reported together, usually those of one command.
 #[derive(Default)]
-struct Turn {
+struct ChangeBatch {
     /// Keys that are stale in the caches of clients.
-    written: Vec<Written>,
+    written: Vec<ChangedKey>,
     /// The latest notification, if it was on a collection or a counter.
-    latest: Option<(Arc<[u8]>, Name)>,
+    latest: Option<(Arc<[u8]>, EventName)>,
 }
 
-impl Turn {
-    fn note(&mut self, key: Arc<[u8]>, is_member: bool) {
-        match self.written.iter_mut().rev().take(TURN).find(|known| known.key == key) {
-            Some(known) => known.is_member |= is_member,
-            None => self.written.push(Written { key, is_member }),
+impl ChangeBatch {
+    fn note(&mut self, key: Arc<[u8]>, is_element: bool) {
+        match self.written.iter_mut().rev().take(MAX_BATCH_CHANGES).find(|known| known.key == key) {
+            Some(known) => known.is_element |= is_element,
+            None => self.written.push(ChangedKey { key, is_element }),
         }
     }
 }
 
 impl Notifier {
-    pub(crate) fn new(node: Node, registry: Arc<Registry>) -> Notifier {
+    pub(crate) fn new(node: Node, registry: Arc<ClientRegistry>) -> Notifier {
         Notifier {
-            caches: Caches::new(node.clone(), registry),
+            caches: TrackingClients::new(node.clone(), registry),
             node,
             tables: Mutex::default(),
             refreshing: Mutex::default(),
-            notices: Notices::default(),
+            publisher: KeyspacePublisher::default(),
         }
     }
 
     fn is_wanted(&self) -> bool {
-        self.notices.classes().any() || self.caches.any()
+        self.publisher.classes().any() || self.caches.any()
     }
 
-    fn followed(&self) -> Vec<Arc<Followed>> {
+    fn followed(&self) -> Vec<Arc<FollowedTable>> {
         lock(&self.tables).values().cloned().collect()
     }
 
-    fn find(&self, table: &str) -> Option<Arc<Followed>> {
+    fn find(&self, table: &str) -> Option<Arc<FollowedTable>> {
         lock(&self.tables).get(table).cloned()
     }
 
@@ -150,14 +150,14 @@ impl Notifier {
     }
 
     /// Limits the keys of each table that clients may have cached.
-    pub(crate) fn limit_caches(&self, most: usize) {
-        self.caches.set_most(most);
+    pub(crate) fn limit_caches(&self, max_keys: usize) {
+        self.caches.set_max_keys(max_keys);
         self.trim_caches();
     }
 
     /// Invalidates the cached keys that are beyond their limit, or beyond the budget of clients.
     pub(crate) fn trim_caches(&self) {
-        self.followed().iter().for_each(|followed| followed.readers.make_room(&self.caches));
+        self.followed().iter().for_each(|followed| followed.readers.evict_excess(&self.caches));
     }
 
     /// Invalidates all caches when an outage of a strict table begins, because its changes do not
@@ -172,7 +172,7 @@ impl Notifier {
     }
 
     /// Follows a table from its next change on.
-    pub(crate) fn follow(self: &Arc<Notifier>, table: &RawTable) -> Arc<Followed> {
+    pub(crate) fn follow(self: &Arc<Notifier>, table: &RawTable) -> Arc<FollowedTable> {
         self.follow_by(table, |table| table.watch_changes(Filter::All))
     }
 
@@ -180,7 +180,7 @@ impl Notifier {
         self: &Arc<Notifier>,
         table: &RawTable,
         watch: impl FnOnce(&RawTable) -> Watch,
-    ) -> Arc<Followed> {
+    ) -> Arc<FollowedTable> {
         let mut tables = lock(&self.tables);
         // The task of a dropped table has ended, and another table may have its name now.
         tables.retain(|name, it| !it.table.is_withdrawn() && it.table.name() == name);
@@ -189,15 +189,15 @@ impl Notifier {
             let skips = table.skips();
             let watch = watch(table).with_announcements().without_payloads();
             let task = Waker::noop().clone();
-            let followed = Arc::new(Followed {
+            let followed = Arc::new(FollowedTable {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
                 is_unserved: AtomicBool::new(false),
                 reported: AtomicU64::new(0),
-                readers: Readers::default(),
-                reading: Mutex::new(Reading {
+                readers: TrackedKeys::default(),
+                reading: Mutex::new(FeedPosition {
                     watch,
-                    endings: Endings::default(),
+                    endings: KeyEndTracker::default(),
                     announced: None,
                     skips,
                     task,
@@ -219,9 +219,9 @@ impl Notifier {
     pub(crate) fn refresh(self: &Arc<Notifier>) {
         let _alone = lock(&self.refreshing);
         let letters = self.node.raw_table(SETTINGS).and_then(|it| it.get(NOTIFY.as_bytes()));
-        let classes = letters.and_then(|letters| Classes::parse(&letters)).unwrap_or_default();
-        let were_on = self.notices.classes().any();
-        self.notices.set(classes);
+        let classes = letters.and_then(|letters| EventClasses::parse(&letters)).unwrap_or_default();
+        let were_on = self.publisher.classes().any();
+        self.publisher.set(classes);
         if !classes.any() {
             let announcing = self.followed().into_iter().filter(|_| were_on);
             return announcing.for_each(|followed| followed.table.announce_upkeep(false));
@@ -244,7 +244,7 @@ impl Notifier {
 
     /// Follows a database that may be new, so that its first writes are notified one by one.
     pub(crate) fn opened(self: &Arc<Notifier>, table: &RawTable) {
-        if self.notices.classes().any() && self.find(table.name()).is_none() {
+        if self.publisher.classes().any() && self.find(table.name()).is_none() {
             self.refresh();
         }
     }
@@ -253,9 +253,9 @@ impl Notifier {
     /// subscribers may fail over to another node.
     pub(crate) async fn set_classes(
         self: &Arc<Notifier>,
-        classes: Classes,
+        classes: EventClasses,
     ) -> Result<(RawTable, Receipt), Failure> {
-        let table = own_table(&self.node, SETTINGS).await?;
+        let table = internal_table(&self.node, SETTINGS).await?;
         table.accept_writes_when_full();
         let receipt = table.insert(NOTIFY.as_bytes(), classes.letters().as_bytes(), None);
         self.refresh();
@@ -263,7 +263,7 @@ impl Notifier {
     }
 
     /// Sends the notifications and invalidations for the changes that a table has had so far. If no
-    /// client has a cache, this covers only the first [`TURN`] changes.
+    /// client has a cache, this covers only the first [`MAX_BATCH_CHANGES`] changes.
     pub(crate) fn catch_up(&self, table: &RawTable) {
         if self.is_wanted()
             && let Some(followed) = self.find(table.name())
@@ -271,14 +271,14 @@ impl Notifier {
             match self.caches.any() {
                 true => followed.catch_up(self),
                 // The table's task reports the rest, and lets the subscribers read in between.
-                false => _ = followed.tell(self),
+                false => _ = followed.report_changes(self),
             }
         }
     }
 
     /// Sends the notifications and invalidations for all changes of all tables so far.
     pub(crate) fn catch_up_all(&self) {
-        let is_behind = |it: &&Arc<Followed>| !it.has_reported(it.table.feed_version());
+        let is_behind = |it: &&Arc<FollowedTable>| !it.has_reported(it.table.feed_version());
         let behind: Vec<_> = lock(&self.tables).values().filter(is_behind).cloned().collect();
         behind.iter().for_each(|followed| followed.catch_up(self));
     }
@@ -291,12 +291,12 @@ fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
 /// Reports the changes of a table until the table is dropped or no client needs them.
 async fn run(
     notifier: Weak<Notifier>,
-    followed: Weak<Followed>,
+    followed: Weak<FollowedTable>,
     expiries: impl Future<Output = ()>,
 ) {
-    let mut looks = tokio::time::interval(LOOK);
-    let told = poll_fn(|context| {
-        while looks.poll_tick(context).is_ready() {}
+    let mut polls = tokio::time::interval(SKIP_POLL_INTERVAL);
+    let invalidated = poll_fn(|context| {
+        while polls.poll_tick(context).is_ready() {}
         let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
             return Poll::Ready(());
         };
@@ -305,16 +305,16 @@ async fn run(
         }
         lock(&followed.reading).task.clone_from(context.waker());
         // `tell` is ready once the table was dropped, which invalidates everything cached from it.
-        followed.tell(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
+        followed.report_changes(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
     });
     tokio::select! {
-        () = told => {}
+        () = invalidated => {}
         // A drop of the table ends both, and caches have to be told of it.
         () = async { expiries.await; pending::<()>().await } => {}
     }
 }
 
-impl Followed {
+impl FollowedTable {
     fn has_reported(&self, version: u64) -> bool {
         self.reported.load(Ordering::Acquire) >= version
     }
@@ -327,28 +327,29 @@ impl Followed {
             return;
         }
         // `tell` is ready for a dropped table, which the table's task handles.
-        let is_done_after_turn = || self.tell(notifier).is_ready() || self.has_reported(version);
+        let is_done_after_batch =
+            || self.report_changes(notifier).is_ready() || self.has_reported(version);
         // The first turn waits for the table's lock, which a large transaction may have.
-        if run_step(self.table.is_congested(), is_done_after_turn) {
+        if run_step(self.table.is_congested(), is_done_after_batch) {
             return;
         }
-        let turns = lock(&self.reading).watch.pending_events() / TURN as u64 + 1;
-        run_step(turns > SHORT_TURNS, || (0..turns).any(|_| is_done_after_turn()));
+        let batches = lock(&self.reading).watch.pending_events() / MAX_BATCH_CHANGES as u64 + 1;
+        run_step(batches > MAX_INLINE_BATCHES, || (0..batches).any(|_| is_done_after_batch()));
     }
 
     /// Reports pending changes to clients, and registers the task's waker for further changes.
     /// Returns `Ready` if the table was dropped.
-    fn tell(&self, notifier: &Notifier) -> Poll<()> {
-        let Reading { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
+    fn report_changes(&self, notifier: &Notifier) -> Poll<()> {
+        let FeedPosition { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
         let version = self.table.feed_version();
         let latest = self.table.skips();
         if std::mem::replace(skips, latest) != latest {
-            self.tell_of_gap(notifier);
+            self.report_gap(notifier);
         }
         let mut context = Context::from_waker(task);
-        let mut turn = Turn::default();
+        let mut batch = ChangeBatch::default();
         let mut read = 0;
-        while read < TURN
+        while read < MAX_BATCH_CHANGES
             && let Poll::Ready(event) = watch.poll_latest(&mut context)
         {
             let Some(event) = event else { return Poll::Ready(()) };
@@ -362,36 +363,36 @@ impl Followed {
                 WatchEvent::Insert { key, value, .. } | WatchEvent::Update { key, value, .. }
                     if self.is_announcement(key) =>
                 {
-                    self.tell_emptied(notifier, endings, None);
+                    self.publish_emptied(notifier, endings, None);
                     announced.get_or_insert_default().extend_from_slice(value);
                 }
                 WatchEvent::Shown { key, .. } if self.is_announcement(key) => endings.mark_next(),
                 WatchEvent::Hidden { key, value } if self.is_announcement(key) => {
-                    self.tell_of_fields(notifier, endings, value, &mut turn);
+                    self.publish_expired_fields(notifier, endings, value, &mut batch);
                 }
                 WatchEvent::Delete { key, .. } if self.is_announcement(key) => {
                     endings.end_transaction();
                     let all = announced.take().unwrap_or_default();
-                    self.tell_announced(notifier, endings, &all);
+                    self.publish_announced(notifier, endings, &all);
                     // As in Redis, a command invalidates its key even if it has changed nothing.
-                    Announcement::all_in(&all).for_each(|it| turn.note(it.key.into(), false));
-                    turn.latest = None;
+                    Announcement::all_in(&all).for_each(|it| batch.note(it.key.into(), false));
+                    batch.latest = None;
                 }
-                _ => self.on_event(notifier, &event, endings, announced.is_some(), &mut turn),
+                _ => self.on_event(notifier, &event, endings, announced.is_some(), &mut batch),
             }
             read += 1;
         }
         // More changes may be pending, and the watch has not registered the waker for them.
-        if read == TURN {
+        if read == MAX_BATCH_CHANGES {
             task.wake_by_ref();
         } else {
             endings.caught_up();
-            self.tell_emptied(notifier, endings, None);
+            self.publish_emptied(notifier, endings, None);
         }
-        if !turn.written.is_empty() {
-            self.readers.tell(&notifier.caches, &self.table, turn.written);
+        if !batch.written.is_empty() {
+            self.readers.invalidate(&notifier.caches, &self.table, batch.written);
         }
-        if read < TURN {
+        if read < MAX_BATCH_CHANGES {
             self.reported.store(version, Ordering::Release);
         }
         Poll::Pending
@@ -401,34 +402,39 @@ impl Followed {
         record == Announcement::RECORD && self.table.takes_collections()
     }
 
-    fn tell_announced(&self, notifier: &Notifier, endings: &mut Endings, announced: &[u8]) {
+    fn publish_announced(
+        &self,
+        notifier: &Notifier,
+        endings: &mut KeyEndTracker,
+        announced: &[u8],
+    ) {
         let database = self.database.load(Ordering::Relaxed);
         for it in Announcement::all_in(announced).filter(|_| database != UNNUMBERED) {
             if endings.was_emptied(&it) {
-                notifier.notices.tell(&notifier.node, database, notices::DELETED, it.key);
+                notifier.publisher.publish(&notifier.node, database, notices::DELETED, it.key);
             }
-            notifier.notices.tell(&notifier.node, database, &[(it.class, it.name)], it.key);
+            notifier.publisher.publish(&notifier.node, database, &[(it.class, it.name)], it.key);
         }
     }
 
     /// Tells what the table has `announced` about expired fields, which are all of one hash.
-    fn tell_of_fields(
+    fn publish_expired_fields(
         &self,
         notifier: &Notifier,
-        endings: &mut Endings,
+        endings: &mut KeyEndTracker,
         announced: &[u8],
-        turn: &mut Turn,
+        batch: &mut ChangeBatch,
     ) {
         let Some(last) = Announcement::all_in(announced).last() else { return };
         let key = Arc::from(last.key);
-        self.tell_emptied(notifier, endings, Some(&key));
-        self.tell_announced(notifier, endings, announced);
+        self.publish_emptied(notifier, endings, Some(&key));
+        self.publish_announced(notifier, endings, announced);
         // Only notifications make `endings` forget a key again.
         if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
             endings.deleted(&self.table, &key);
         }
-        turn.note(key, true);
-        turn.latest = None;
+        batch.note(key, true);
+        batch.latest = None;
     }
 
     /// Tells subscribers of a change unless it `is_announced`, and notes its key for the caches of
@@ -437,9 +443,9 @@ impl Followed {
         &self,
         notifier: &Notifier,
         event: &WatchEvent,
-        endings: &mut Endings,
+        endings: &mut KeyEndTracker,
         is_announced: bool,
-        turn: &mut Turn,
+        batch: &mut ChangeBatch,
     ) {
         let key = match event {
             WatchEvent::Insert { key, .. }
@@ -449,61 +455,66 @@ impl Followed {
             | WatchEvent::Shown { key, .. }
             | WatchEvent::Conflict { key, .. } => key,
             WatchEvent::Reset => {
-                *endings = Endings::default();
-                self.tell_of_gap(notifier);
+                *endings = KeyEndTracker::default();
+                self.report_gap(notifier);
                 return self.readers.forget_all(&notifier.caches);
             }
             _ => return,
         };
         let subject = Subject::of(key);
-        let is_member = subject.aspect != Aspect::String;
+        let is_element = subject.aspect != Aspect::String;
         let is_freed = match event {
-            WatchEvent::Delete { .. } => notices::is_spent(subject, event),
-            WatchEvent::Hidden { .. } => is_member,
+            WatchEvent::Delete { .. } => notices::is_removal_record(subject, event),
+            WatchEvent::Hidden { .. } => is_element,
             _ => false,
         };
         // The removal was reported with the reset of the increments, or with the clear marker.
         if is_freed {
             return;
         }
-        if notices::is_fold(&self.table, subject, event) {
+        if notices::is_compaction(&self.table, subject, event) {
             return;
         }
         // Clients know a collection only by its key, not by the record keys of its members.
-        let key = if is_member { subject.key.into() } else { Arc::clone(key) };
-        let is_member = is_member || self.table.kind() == tombolo::Kind::Bag;
+        let key = if is_element { subject.key.into() } else { Arc::clone(key) };
+        let is_element = is_element || self.table.kind() == tombolo::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
         let is_announced = is_announced && !matches!(event, WatchEvent::Shown { .. });
         let is_news = !is_announced || endings.is_overtaken(&self.table, &key, event);
         // The channels of notifications have the number of the database in their names.
         if is_news && database != UNNUMBERED {
-            self.tell_emptied(notifier, endings, Some(&key));
+            self.publish_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
             // As in Redis, a command is one event, also if it changes several records.
-            let has_records = is_member || self.table.look(|at| at.has_parts(&key));
+            let has_records = is_element || self.table.look(|at| at.has_parts(&key));
             let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
-            if !names.is_empty() && (notice.is_none() || notice != turn.latest) {
-                notifier.notices.tell(&notifier.node, database, names, &key);
-                turn.latest = notice;
+            if !names.is_empty() && (notice.is_none() || notice != batch.latest) {
+                notifier.publisher.publish(&notifier.node, database, names, &key);
+                batch.latest = notice;
             }
         }
         if is_announced {
             endings.written_in_transaction(&key);
         }
-        turn.note(key, is_member);
+        batch.note(key, is_element);
     }
 
-    fn tell_of_gap(&self, notifier: &Notifier) {
+    fn report_gap(&self, notifier: &Notifier) {
         let database = self.database.load(Ordering::Relaxed);
         if database != UNNUMBERED {
-            notifier.notices.tell_of_gap(&notifier.node, database);
+            notifier.publisher.report_gap(&notifier.node, database);
         }
     }
 
-    fn tell_emptied(&self, notifier: &Notifier, endings: &mut Endings, next: Option<&[u8]>) {
+    fn publish_emptied(
+        &self,
+        notifier: &Notifier,
+        endings: &mut KeyEndTracker,
+        next: Option<&[u8]>,
+    ) {
         if let Some(key) = endings.emptied(&self.table, next) {
             let database = self.database.load(Ordering::Relaxed);
-            notifier.notices.tell(&notifier.node, database, notices::DELETED, &key);
+            notifier.publisher.publish(&notifier.node, database, notices::DELETED, &key);
         }
     }
 }

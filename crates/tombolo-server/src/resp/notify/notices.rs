@@ -8,35 +8,35 @@ use tombolo::{Node, WatchEvent};
 use tombolo_data::{Aspect, CollectionType, Stream, StreamPart, Subject};
 use tombolo_redis::{Manners, notification};
 
-use crate::collections::members;
+use crate::collections::collection_at;
 
 /// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
 /// for key-miss events.
 const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
 /// Classes that the letter `A` stands for.
-const ALL: u16 = (1 << 10) - 1;
+const CLASSES_OF_A: u16 = (1 << 10) - 1;
 
 /// Set of classes of events, with the value of `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Classes(u16);
+pub(crate) struct EventClasses(u16);
 
-impl Classes {
+impl EventClasses {
     /// Parses the letters. Returns `None` if one is unknown.
-    pub(crate) fn parse(letters: &[u8]) -> Option<Classes> {
-        letters.iter().try_fold(Classes::default(), |Classes(all), letter| match letter {
-            b'A' => Some(Classes(all | ALL)),
-            letter => Some(Classes(all | Classes::of(*letter)?.0)),
+    pub(crate) fn parse(letters: &[u8]) -> Option<EventClasses> {
+        letters.iter().try_fold(EventClasses::default(), |EventClasses(all), letter| match letter {
+            b'A' => Some(EventClasses(all | CLASSES_OF_A)),
+            letter => Some(EventClasses(all | EventClasses::of(*letter)?.0)),
         })
     }
 
-    fn of(letter: u8) -> Option<Classes> {
+    fn of(letter: u8) -> Option<EventClasses> {
         let position = LETTERS.iter().position(|known| *known == letter)?;
-        Some(Classes(1 << position))
+        Some(EventClasses(1 << position))
     }
 
     #[inline]
     pub(crate) fn has(self, letter: u8) -> bool {
-        Classes::of(letter).is_some_and(|class| self.0 & class.0 != 0)
+        EventClasses::of(letter).is_some_and(|class| self.0 & class.0 != 0)
     }
 
     /// True if keyspace or keyevent channels are enabled.
@@ -47,7 +47,7 @@ impl Classes {
     /// The classes that need no announcement, for [`Manners::unwanted`].
     pub(crate) fn unwanted(self) -> u64 {
         // A `new` also shows that the expiry of its last field has deleted a key.
-        let new = Classes::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
+        let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
         let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * Manners::bit_of(*class);
         !LETTERS.iter().enumerate().map(bit).fold(0, |all, bit| all | bit)
@@ -55,8 +55,8 @@ impl Classes {
 
     /// The letters as Redis writes them.
     pub(crate) fn letters(self) -> String {
-        let has_all = self.0 & ALL == ALL;
-        let rest = if has_all { Classes(self.0 & !ALL) } else { self };
+        let has_all = self.0 & CLASSES_OF_A == CLASSES_OF_A;
+        let rest = if has_all { EventClasses(self.0 & !CLASSES_OF_A) } else { self };
         let letters = LETTERS.iter().filter(|letter| rest.has(**letter));
         let all = has_all.then_some(&b'A');
         all.into_iter().chain(letters).map(|letter| char::from(*letter)).collect()
@@ -65,19 +65,19 @@ impl Classes {
 
 /// The notifications that are enabled.
 #[derive(Default)]
-pub(crate) struct Notices(AtomicU16);
+pub(crate) struct KeyspacePublisher(AtomicU16);
 
-impl Notices {
-    pub(crate) fn classes(&self) -> Classes {
-        Classes(self.0.load(Ordering::Relaxed))
+impl KeyspacePublisher {
+    pub(crate) fn classes(&self) -> EventClasses {
+        EventClasses(self.0.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn set(&self, classes: Classes) {
+    pub(crate) fn set(&self, classes: EventClasses) {
         self.0.store(classes.0, Ordering::Relaxed);
     }
 
     /// Cuts off the subscribers on this node that may have missed a change of a database.
-    pub(super) fn tell_of_gap(&self, node: &Node, database: u8) {
+    pub(super) fn report_gap(&self, node: &Node, database: u8) {
         for (letter, form) in [(b'K', "keyspace"), (b'E', "keyevent")] {
             if self.classes().has(letter) {
                 node.cut_off_subscribers(format!("__{form}@{database}__:"));
@@ -86,7 +86,7 @@ impl Notices {
     }
 
     /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
-    pub(super) fn tell(&self, node: &Node, database: u8, names: &[(u8, &str)], key: &[u8]) {
+    pub(super) fn publish(&self, node: &Node, database: u8, names: &[(u8, &str)], key: &[u8]) {
         let classes = self.classes();
         let wanted = names.iter().filter(|(class, _)| classes.has(*class));
         for (_, name) in wanted {
@@ -100,14 +100,14 @@ impl Notices {
 }
 
 /// Class letter and Redis name of an event.
-pub(super) type Name = (u8, &'static str);
+pub(super) type EventName = (u8, &'static str);
 
-pub(super) const DELETED: &[Name] = &[(b'g', "del")];
-pub(super) const EXPIRED: &[Name] = &[(b'x', "expired")];
+pub(super) const DELETED: &[EventName] = &[(b'g', "del")];
+pub(super) const EXPIRED: &[EventName] = &[(b'x', "expired")];
 
 /// True if the event concerns a clear marker, or a counter record whose increments have all been
 /// cancelled.
-pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
+pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> bool {
     let (WatchEvent::Insert { value, .. }
     | WatchEvent::Update { value, .. }
     | WatchEvent::Delete { value, .. }) = event
@@ -118,9 +118,9 @@ pub(super) fn is_spent(subject: Subject<'_>, event: &WatchEvent) -> bool {
 }
 
 /// True if the event only moves increments of a member from one record to another.
-pub(super) fn is_fold(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
+pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
     let Aspect::Increments(_, name) = subject.aspect else { return false };
-    let is_left = || members(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    let is_left = || collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
     match event {
         WatchEvent::Update { value, .. } => subject.is_fold(value),
         WatchEvent::Delete { value, .. } => subject.is_fold(value) && is_left(),
@@ -129,13 +129,14 @@ pub(super) fn is_fold(table: &RawTable, subject: Subject<'_>, event: &WatchEvent
 }
 
 /// Returns the Redis event names for a change of a collection.
-pub(super) fn names_of_member(
+pub(super) fn names_of_element_change(
     table: &RawTable,
     subject: Subject<'_>,
     event: &WatchEvent,
-) -> &'static [Name] {
-    let is_gone = matches!(event, WatchEvent::Delete { .. }) || is_spent(subject, event);
-    let is_left = |name| members(table, subject.key).is_some_and(|left| left.get(name).is_some());
+) -> &'static [EventName] {
+    let is_gone = matches!(event, WatchEvent::Delete { .. }) || is_removal_record(subject, event);
+    let is_left =
+        |name| collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
     let aspect = match subject.aspect {
         // A member may consist of increments alone. If the member remains, it was overwritten, and
         // that write has its own event.
@@ -148,9 +149,9 @@ pub(super) fn names_of_member(
         (Aspect::Member(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
         (Aspect::Member(CollectionType::Set, _), false) => &[(b's', "sadd")],
         (Aspect::Member(CollectionType::Set, _), true) => &[(b's', "srem")],
-        (Aspect::Member(CollectionType::List, _), false) => names_of_element(subject, event),
-        (Aspect::Member(CollectionType::List, place), true) => {
-            names_of_removal(table, subject, place)
+        (Aspect::Member(CollectionType::List, _), false) => names_of_list_element(subject, event),
+        (Aspect::Member(CollectionType::List, position), true) => {
+            names_of_removal(table, subject, position)
         }
         (Aspect::Member(CollectionType::Stream, _), _) => names_in_stream(table, subject, event),
         (Aspect::Increments(CollectionType::Hash, _), false) => &[(b'h', "hincrby")],
@@ -160,7 +161,7 @@ pub(super) fn names_of_member(
 }
 
 /// Returns the event names for a change of a field of a hash.
-fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'static [Name] {
+fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'static [EventName] {
     match event {
         WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => {
             &[(b'h', "hexpired")]
@@ -174,7 +175,7 @@ fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'stat
 }
 
 /// Returns the event names for a written list element. The element's position reveals the command.
-fn names_of_element(subject: Subject<'_>, event: &WatchEvent) -> &'static [Name] {
+fn names_of_list_element(subject: Subject<'_>, event: &WatchEvent) -> &'static [EventName] {
     match (event, subject.was_pushed_right()) {
         (WatchEvent::Update { .. }, _) => &[(b'l', "lset")],
         (_, Some(true)) => &[(b'l', "rpush")],
@@ -184,14 +185,18 @@ fn names_of_element(subject: Subject<'_>, event: &WatchEvent) -> &'static [Name]
 }
 
 /// Returns the event names for a removed list element, from its position relative to the others.
-fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'static [Name] {
-    let list = members(table, subject.key);
+fn names_of_removal(
+    table: &RawTable,
+    subject: Subject<'_>,
+    position: &[u8],
+) -> &'static [EventName] {
+    let list = collection_at(table, subject.key);
     let left = list.as_ref();
     let first = left.and_then(|left| left.range(0..1).next());
     let last = left.and_then(|left| left.range_back(0..left.len()).next());
     let is_right = match first.zip(last) {
-        Some((first, _)) if place < first.name() => false,
-        Some((_, last)) if place > last.name() => true,
+        Some((first, _)) if position < first.name() => false,
+        Some((_, last)) if position > last.name() => true,
         Some(_) => return &[(b'l', "lrem")],
         // The only element was at both ends. Assume a queue, which is popped opposite to where it
         // is pushed.
@@ -201,7 +206,11 @@ fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'s
 }
 
 /// Returns the event names for a change of a record of a stream.
-fn names_in_stream(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> &'static [Name] {
+fn names_in_stream(
+    table: &RawTable,
+    subject: Subject<'_>,
+    event: &WatchEvent,
+) -> &'static [EventName] {
     let Some(part) = subject.stream_part() else { return &[] };
     if let WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. } = event {
         let is_new = matches!(event, WatchEvent::Insert { .. });
@@ -232,7 +241,7 @@ pub(super) fn has_passed(table: &RawTable, expires: SystemTime) -> bool {
 }
 
 /// Returns the Redis event names for a change of a string.
-pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [Name] {
+pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName] {
     match event {
         // A delete carries no reason, so a record that is past its expiry counts as expired.
         WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => EXPIRED,
@@ -251,7 +260,7 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [Name] {
 
 #[cfg(test)]
 mod tests {
-    use super::Classes;
+    use super::EventClasses;
 
     #[test]
     fn classes_are_written_as_redis_does() {
@@ -264,10 +273,10 @@ mod tests {
             ("lzst", "lszt"),
         ];
         for (given, written) in cases {
-            let classes = Classes::parse(given.as_bytes()).unwrap();
+            let classes = EventClasses::parse(given.as_bytes()).unwrap();
             assert_eq!(classes.letters(), written, "{given}");
             assert_eq!(classes.any(), given.contains(['K', 'E']), "{given}");
         }
-        assert_eq!(Classes::parse(b"Kq"), None);
+        assert_eq!(EventClasses::parse(b"Kq"), None);
     }
 }

@@ -8,12 +8,12 @@ use tombolo::raw::RawTable;
 
 /// The latest barrier of a connection, if no input has arrived since it began.
 #[derive(Default)]
-pub(crate) struct Barrier(Option<Box<Passed>>);
+pub(crate) struct ReadBarrier(Option<Box<BarrierResult>>);
 
 /// A table, its reloads at the end of the barrier, and the result.
-type Passed = (RawTable, u64, Result<(), WriteError>);
+type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
-impl Barrier {
+impl ReadBarrier {
     /// Notes that input may arrive, which the latest barrier does not cover.
     #[inline]
     pub(crate) fn expire(&mut self) {

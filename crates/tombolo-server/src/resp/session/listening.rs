@@ -14,10 +14,10 @@ use tombolo_redis::spec::{Done, Group, LISTENING, Spec};
 use tombolo_redis::{OWN_TOPICS, SHARD_TOPICS};
 
 use crate::resp::events;
-use crate::resp::shared::Shared;
-use crate::rights::Rights;
+use crate::resp::shared::ServerState;
+use crate::rights::RecordPermissions;
 
-/// Bytes of [`Unconfirmed::ahead`] from which no further command runs before they are sent.
+/// Bytes of [`PendingConfirmations::ahead`] from which no further command runs before they are sent.
 const AHEAD_LIMIT: usize = 256 << 10;
 
 /// Refuses a subscription to a topic that nodes use among themselves.
@@ -32,31 +32,31 @@ pub(crate) fn check_channel(name: &[u8]) -> Done {
 
 /// Kind of a subscription. Each kind has its own commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Listens {
+pub(crate) enum SubscriptionKind {
     Channel,
     Pattern,
     Shard,
 }
 
-impl Listens {
+impl SubscriptionKind {
     /// Returns the cluster-wide topic for a channel of this kind.
     pub(crate) fn topic(self, name: &[u8]) -> Vec<u8> {
         match self {
-            Listens::Shard => [SHARD_TOPICS, name].concat(),
-            Listens::Channel | Listens::Pattern => name.to_vec(),
+            SubscriptionKind::Shard => [SHARD_TOPICS, name].concat(),
+            SubscriptionKind::Channel | SubscriptionKind::Pattern => name.to_vec(),
         }
     }
 
     /// True if the subscription counts as a shard channel. A plain SUBSCRIBE can also name a shard
     /// topic.
     fn counts_as_shard(self, topic: &[u8]) -> bool {
-        self != Listens::Pattern && topic.starts_with(SHARD_TOPICS)
+        self != SubscriptionKind::Pattern && topic.starts_with(SHARD_TOPICS)
     }
 
     /// Returns the channel name for a topic, or `None` if the topic belongs to another kind.
     pub(crate) fn channel(self, topic: &[u8]) -> Option<&[u8]> {
         match (self, topic.strip_prefix(SHARD_TOPICS)) {
-            (Listens::Shard, channel) => channel,
+            (SubscriptionKind::Shard, channel) => channel,
             (_, None) if topic.starts_with(OWN_TOPICS) => None,
             (_, None) => Some(topic),
             (_, Some(_)) => None,
@@ -66,14 +66,14 @@ impl Listens {
 
 /// The subscriptions whose confirmations wait in the reply buffer until other nodes know them.
 ///
-/// Invariant: from `held_from` on, the buffer has no message of a confirmed subscription. So later
+/// Invariant: from `withheld_from` on, the buffer has no message of a confirmed subscription. So later
 /// messages of those subscriptions may overtake that part of the buffer.
-pub(crate) struct Unconfirmed {
+pub(crate) struct PendingConfirmations {
     /// The topics, and then the patterns.
     names: [BTreeSet<Vec<u8>>; 2],
     /// Offset in the reply buffer of the first reply that has to wait.
-    pub(crate) held_from: usize,
-    /// Messages of confirmed subscriptions that are to be inserted at `held_from`.
+    pub(crate) withheld_from: usize,
+    /// Messages of confirmed subscriptions that are to be inserted at `withheld_from`.
     pub(crate) ahead: Vec<u8>,
     /// True if the connection had subscriptions before.
     pub(crate) was_subscribed: bool,
@@ -81,7 +81,7 @@ pub(crate) struct Unconfirmed {
     pub(crate) has_transaction: bool,
 }
 
-impl Unconfirmed {
+impl PendingConfirmations {
     fn matches(&self, message: &Published) -> bool {
         match &message.pattern {
             None => self.names[0].contains(&message.topic[..]),
@@ -92,21 +92,21 @@ impl Unconfirmed {
 
 /// Subscriptions of a connection, with the messages that have come for them.
 #[derive(Default)]
-pub(crate) struct Listening {
+pub(crate) struct Subscriptions {
     subscriber: Option<Box<Subscriber>>,
 
     shards: usize,
-    unconfirmed: Option<Box<Unconfirmed>>,
+    unconfirmed: Option<Box<PendingConfirmations>>,
     /// The client's user, if there may be keys that it must not hear of.
-    pub(super) rights: Option<Box<(Arc<Shared>, Arc<User>)>>,
+    pub(super) permissions: Option<Box<(Arc<ServerState>, Arc<User>)>>,
 }
 
-impl Listening {
+impl Subscriptions {
     /// Subscribes to a channel. The reply that confirms the subscription begins at the offset
     /// `start` of the reply buffer. `open` is called for the first subscription.
     pub(crate) fn subscribe(
         &mut self,
-        kind: Listens,
+        kind: SubscriptionKind,
         name: &[u8],
         start: usize,
         open: impl FnOnce() -> Subscriber,
@@ -115,53 +115,53 @@ impl Listening {
         let subscriber = self.subscriber.get_or_insert_with(|| Box::new(open()));
         let topic = kind.topic(name);
         let added = match kind {
-            Listens::Pattern => subscriber.subscribe_matching(&topic)?,
-            Listens::Channel | Listens::Shard => subscriber.subscribe(&topic)?,
+            SubscriptionKind::Pattern => subscriber.subscribe_matching(&topic)?,
+            SubscriptionKind::Channel | SubscriptionKind::Shard => subscriber.subscribe(&topic)?,
         };
         // Redis reports the number of shard channels separately from other subscriptions.
         self.shards += usize::from(added && kind.counts_as_shard(&topic));
         if added {
             let unconfirmed = self.unconfirmed.get_or_insert_with(|| {
-                Box::new(Unconfirmed {
+                Box::new(PendingConfirmations {
                     names: Default::default(),
-                    held_from: start,
+                    withheld_from: start,
                     ahead: Vec::new(),
                     was_subscribed,
                     has_transaction: false,
                 })
             });
-            unconfirmed.names[usize::from(kind == Listens::Pattern)].insert(topic);
+            unconfirmed.names[usize::from(kind == SubscriptionKind::Pattern)].insert(topic);
         }
         Ok(added)
     }
 
-    pub(crate) fn unsubscribe(&mut self, kind: Listens, name: &[u8]) {
+    pub(crate) fn unsubscribe(&mut self, kind: SubscriptionKind, name: &[u8]) {
         let Some(subscriber) = &mut self.subscriber else { return };
         let topic = kind.topic(name);
         let removed = match kind {
-            Listens::Pattern => subscriber.unsubscribe_matching(&topic),
-            Listens::Channel | Listens::Shard => subscriber.unsubscribe(&topic),
+            SubscriptionKind::Pattern => subscriber.unsubscribe_matching(&topic),
+            SubscriptionKind::Channel | SubscriptionKind::Shard => subscriber.unsubscribe(&topic),
         };
         self.shards -= usize::from(removed && kind.counts_as_shard(&topic));
     }
 
     /// Names of all channels or patterns of a kind.
-    pub(crate) fn names(&self, kind: Listens) -> Vec<Vec<u8>> {
+    pub(crate) fn names(&self, kind: SubscriptionKind) -> Vec<Vec<u8>> {
         let Some(subscriber) = &self.subscriber else { return Vec::new() };
         let all = match kind {
-            Listens::Pattern => subscriber.patterns(),
-            Listens::Channel | Listens::Shard => subscriber.topics(),
+            SubscriptionKind::Pattern => subscriber.patterns(),
+            SubscriptionKind::Channel | SubscriptionKind::Shard => subscriber.topics(),
         };
         all.iter().filter_map(|topic| kind.channel(topic)).map(<[u8]>::to_vec).collect()
     }
 
     /// Number of subscriptions of a kind.
-    pub(crate) fn count(&self, kind: Listens) -> usize {
+    pub(crate) fn count(&self, kind: SubscriptionKind) -> usize {
         let Some(subscriber) = &self.subscriber else { return 0 };
         match kind {
-            Listens::Channel => subscriber.topics().len() - self.shards,
-            Listens::Pattern => subscriber.patterns().len(),
-            Listens::Shard => self.shards,
+            SubscriptionKind::Channel => subscriber.topics().len() - self.shards,
+            SubscriptionKind::Pattern => subscriber.patterns().len(),
+            SubscriptionKind::Shard => self.shards,
         }
     }
 
@@ -195,21 +195,21 @@ impl Listening {
 
     /// Makes the reply to a transaction, which begins at `start`, wait with the confirmations that
     /// it contains.
-    pub(crate) fn hold_back_from(&mut self, start: usize) {
+    pub(crate) fn withhold_from(&mut self, start: usize) {
         if let Some(unconfirmed) = &mut self.unconfirmed {
-            unconfirmed.held_from = start;
+            unconfirmed.withheld_from = start;
             unconfirmed.has_transaction = true;
         }
     }
 
-    /// Returns [`Unconfirmed::held_from`], for a caller that moves the replies in the buffer.
-    pub(crate) fn held_from(&mut self) -> Option<&mut usize> {
-        self.unconfirmed.as_mut().map(|unconfirmed| &mut unconfirmed.held_from)
+    /// Returns [`PendingConfirmations::withheld_from`], for a caller that moves the replies in the buffer.
+    pub(crate) fn withheld_from(&mut self) -> Option<&mut usize> {
+        self.unconfirmed.as_mut().map(|unconfirmed| &mut unconfirmed.withheld_from)
     }
 
     /// Hands the waiting confirmations to the caller, which sends them once they are settled.
     #[inline]
-    pub(crate) fn take_unconfirmed(&mut self) -> Option<Box<Unconfirmed>> {
+    pub(crate) fn take_unconfirmed(&mut self) -> Option<Box<PendingConfirmations>> {
         self.unconfirmed.take()
     }
 
@@ -220,20 +220,20 @@ impl Listening {
 
     /// Resolves when messages have come. Writes those of the `unconfirmed` subscriptions to `held`
     /// and the others to `due`, up to about `limit` bytes in all.
-    pub(crate) fn poll_sort(
+    pub(crate) fn poll_partition(
         &mut self,
         context: &mut Context<'_>,
-        unconfirmed: &Unconfirmed,
-        [due, held]: [&mut Reply; 2],
+        unconfirmed: &PendingConfirmations,
+        [due, withheld]: [&mut Reply; 2],
         limit: usize,
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
         let mut next = Some(ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?);
-        let most = due.len() + held.len() + limit;
+        let max_len = due.len() + withheld.len() + limit;
         while let Some(message) = next {
-            let target = if unconfirmed.matches(&message) { &mut *held } else { &mut *due };
-            render(&message, self.rights.as_deref(), target);
-            next = if due.len() + held.len() <= most { subscriber.try_next() } else { None };
+            let target = if unconfirmed.matches(&message) { &mut *withheld } else { &mut *due };
+            render(&message, self.permissions.as_deref(), target);
+            next = if due.len() + withheld.len() <= max_len { subscriber.try_next() } else { None };
         }
         Poll::Ready(Ok(()))
     }
@@ -245,7 +245,7 @@ impl Listening {
         while let Some(message) = subscriber.try_next() {
             // The size limit of the reply does not apply to messages.
             let mut rendered = Reply::new(reply.protocol);
-            render(&message, self.rights.as_deref(), &mut rendered);
+            render(&message, self.permissions.as_deref(), &mut rendered);
             match self.unconfirmed.as_mut().filter(|it| !it.matches(&message)) {
                 Some(unconfirmed) => unconfirmed.ahead.extend_from_slice(rendered.bytes()),
                 None => reply.raw(rendered.bytes()),
@@ -261,7 +261,7 @@ impl Listening {
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
         let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?;
-        render(&message, self.rights.as_deref(), reply);
+        render(&message, self.permissions.as_deref(), reply);
         Poll::Ready(Ok(()))
     }
 
@@ -271,7 +271,7 @@ impl Listening {
         while reply.len() <= limit
             && let Some(message) = subscriber.try_next()
         {
-            render(&message, self.rights.as_deref(), reply);
+            render(&message, self.permissions.as_deref(), reply);
         }
     }
 
@@ -290,11 +290,15 @@ pub(crate) fn missed() -> io::Error {
     io::Error::other("the client has missed messages on its subscribed channels")
 }
 
-fn render(message: &Published, rights: Option<&(Arc<Shared>, Arc<User>)>, reply: &mut Reply) {
+fn render(
+    message: &Published,
+    permissions: Option<&(Arc<ServerState>, Arc<User>)>,
+    reply: &mut Reply,
+) {
     let Published { topic, pattern, message, .. } = message;
-    if let Some((shared, user)) = rights {
-        let rights = Rights { user, node: &shared.node, commands: shared.commands };
-        if !events::may_hear(rights, topic, message) {
+    if let Some((server, user)) = permissions {
+        let permissions = RecordPermissions { user, node: &server.node, commands: server.commands };
+        if !events::may_receive(permissions, topic, message) {
             return;
         }
     }
@@ -304,7 +308,7 @@ fn render(message: &Published, rights: Option<&(Arc<Shared>, Arc<User>)>, reply:
         reply.bulk(pattern);
         reply.bulk(topic);
     // Shard channels are topics with a prefix, so that they do not collide with plain channels.
-    } else if let Some(channel) = Listens::Shard.channel(topic) {
+    } else if let Some(channel) = SubscriptionKind::Shard.channel(topic) {
         reply.push(3);
         reply.text("smessage");
         reply.bulk(channel);

@@ -9,18 +9,18 @@ use tombolo_data::{Allowance, Transaction};
 use tombolo_redis::Notes;
 use tombolo_redis::spec::Spec;
 
-use crate::resp::shared::Counters;
+use crate::resp::shared::ServerCounters;
 use crate::resp::statistics::Statistics;
 
 /// Time for which a connection may run commands before it gives way to the others, in nanoseconds.
-const TURN: u64 = 1_000_000;
+const TURN_NANOS: u64 = 1_000_000;
 /// Nanoseconds that count for a command that is not timed alone, beside its work.
-const COMMAND: u64 = 500;
+const NANOS_PER_COMMAND: u64 = 500;
 /// Nanoseconds that count for a unit of work.
-const UNIT: u64 = 16;
+const NANOS_PER_UNIT: u64 = 16;
 
 /// The figures that a connection has not added to those of the server yet.
-pub(crate) struct Meter {
+pub(crate) struct CommandMeter {
     since: Instant,
     /// Counts the work of the command that runs on the connection's thread. Its transaction has
     /// the meter meanwhile, which saves the atomic operations of a clone.
@@ -39,10 +39,10 @@ pub(crate) struct Meter {
     misses: u64,
 }
 
-impl Default for Meter {
-    fn default() -> Meter {
+impl Default for CommandMeter {
+    fn default() -> CommandMeter {
         let since = Instant::now();
-        Meter {
+        CommandMeter {
             since,
             work: None,
             busy: 0,
@@ -56,7 +56,7 @@ impl Default for Meter {
     }
 }
 
-impl Meter {
+impl CommandMeter {
     /// Restarts the clock. The time until now, such as that of a wait, belongs to no command.
     pub(crate) fn restart(&mut self) {
         self.since = Instant::now();
@@ -65,7 +65,7 @@ impl Meter {
     /// True if the connection has used up its turn.
     #[inline]
     pub(crate) fn is_turn_over(&self) -> bool {
-        self.busy > TURN
+        self.busy > TURN_NANOS
     }
 
     /// Adds the time for receiving or sending to the turn: about a nanosecond for each byte.
@@ -90,9 +90,9 @@ impl Meter {
     #[inline]
     pub(crate) fn count_work(&mut self, transaction: &mut Transaction<'_>) -> u64 {
         self.work = transaction.take_meter();
-        let spent = self.work.as_ref().map_or(0, |work| work.spent().min(TURN));
+        let spent = self.work.as_ref().map_or(0, |work| work.spent().min(TURN_NANOS));
         self.is_metered = true;
-        self.busy += UNIT * spent;
+        self.busy += NANOS_PER_UNIT * spent;
         spent
     }
 
@@ -102,7 +102,7 @@ impl Meter {
         self.started = false;
         self.is_metered = false;
         self.commands += 1;
-        self.busy += COMMAND;
+        self.busy += NANOS_PER_COMMAND;
     }
 
     /// Notes that a command starts.
@@ -168,8 +168,8 @@ impl Meter {
     /// Counts an error reply to a command, which may be unknown.
     pub(crate) fn failed(&self, statistics: &Statistics, spec: Option<&Spec>, error: &str) {
         statistics.replied(error);
-        if let Some(figures) = spec.map(|spec| statistics.of(spec.number)) {
-            let counter = if self.started { &figures.failed } else { &figures.rejected };
+        if let Some(stats) = spec.map(|spec| statistics.of(spec.number)) {
+            let counter = if self.started { &stats.failed } else { &stats.rejected };
             counter.fetch_add(1, Relaxed);
         }
     }
@@ -189,7 +189,7 @@ impl Meter {
     }
 
     /// Adds the commands and lookups since the last call to the counters of the server.
-    pub(crate) fn report(&mut self, counters: &Counters) {
+    pub(crate) fn report(&mut self, counters: &ServerCounters) {
         counters.commands.fetch_add(take(&mut self.commands), Relaxed);
         // Most writes look up nothing, and this test is cheaper than updating the shared counters.
         if self.hits + self.misses > 0 {
@@ -201,5 +201,5 @@ impl Meter {
 
 #[inline]
 fn is_timed_alone(statistics: &Statistics, spec: &Spec) -> bool {
-    !spec.is_short() || statistics.slow_log.looks_closely()
+    !spec.is_short() || statistics.slow_log.times_every_command()
 }

@@ -7,7 +7,7 @@ use tombolo_redis::Message;
 /// Messages that wait until the writes of their scripts are acknowledged. So every subscriber finds
 /// these writes, on whichever node it reads.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct ScriptOutbox {
     /// Each with the place of its script among the connection's pending writes, if it has one.
     messages: VecDeque<(Message, Option<usize>)>,
     bytes: usize,
@@ -17,10 +17,10 @@ fn size(message: &Message) -> usize {
     2 * size_of::<Message>() + message.channel.len() + message.payload.len()
 }
 
-impl Outbox {
+impl ScriptOutbox {
     /// Bytes of memory that the messages take.
     #[inline]
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -39,7 +39,7 @@ impl Outbox {
     /// Removes the oldest message.
     pub(super) fn take(&mut self) -> Option<Message> {
         let Some((message, _)) = self.messages.pop_front() else {
-            *self = Outbox::default();
+            *self = ScriptOutbox::default();
             return None;
         };
         self.bytes -= size(&message);

@@ -20,7 +20,7 @@ use tombolo_redis::DATABASES;
 use tombolo_redis::spec::{self, Done, Group, NO_AUTH, READ, Spec, WRITE};
 
 use super::state::Session;
-use crate::databases::{POLL_INTERVAL, Selected, usual_name};
+use crate::databases::{SelectedTable, TABLE_POLL_INTERVAL, default_name};
 
 /// Longest time between the drop of a strict default table and the creation of its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ impl Session {
     /// Returns true if the selected number was provisional, and means another table now.
     pub(crate) fn has_moved(&self) -> bool {
         self.provisional_number().is_some_and(|number| {
-            let name = self.shared.table_name(number);
+            let name = self.server.table_name(number);
             // A strict default table is dropped before its number is given away.
             let was_released = self.table.is_strict() && self.table.is_withdrawn();
             name != self.table.name() || was_released && !self.table.was_written()
@@ -50,22 +50,22 @@ impl Session {
             return false;
         }
         let uses_table = command.has(READ | WRITE) || command.group == Group::Transactions;
-        self.has_moved() || uses_table && self.shared.is_in_doubt(&self.table, number)
+        self.has_moved() || uses_table && self.server.is_number_uncertain(&self.table, number)
     }
 
     /// Selects the provisional number again. Sets `closes` if the connection cannot move.
     pub(crate) async fn follow_number(&mut self) -> Done {
         let Some(number) = self.provisional_number() else { return Ok(()) };
         let old = self.table.clone();
-        let shared = &self.shared;
+        let server = &self.server;
         let given = async {
-            while old.is_withdrawn() && shared.table_name(number) == old.name() {
-                sleep(POLL_INTERVAL).await;
+            while old.is_withdrawn() && server.table_name(number) == old.name() {
+                sleep(TABLE_POLL_INTERVAL).await;
             }
         };
         // Without this wait, the connection would create the dropped table again at once.
         let _ = timeout(HANDOVER_TIMEOUT, given).await;
-        let table = self.shared.select_number(number).await?;
+        let table = self.server.select_number(number).await?;
         if table.name() == old.name() && !old.is_withdrawn() {
             return Ok(());
         }
@@ -76,7 +76,7 @@ impl Session {
         }
         self.provisional &= !(1 << number);
         self.note_opened(&table, number);
-        self.select(Selected { table, number: Some(number) });
+        self.select(SelectedTable { table, number: Some(number) });
         Ok(())
     }
 
@@ -91,10 +91,10 @@ impl Session {
     pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
         let opened = self.provisional;
         for number in (1..DATABASES).filter(|number| opened & (1 << number) != 0) {
-            let default = usual_name(number);
+            let default = default_name(number);
             let is_written =
-                self.shared.node.raw_table(&default).is_some_and(|it| it.was_written());
-            if is_written && self.shared.table_name(number) != default {
+                self.server.node.raw_table(&default).is_some_and(|it| it.was_written());
+            if is_written && self.server.table_name(number) != default {
                 return Err(io::Error::other(format!("database {number} is another table now")));
             }
             // EXEC and DISCARD return to a database that was selected earlier.

@@ -6,21 +6,21 @@ use tombolo::raw::RawTable;
 use tombolo_redis::protocol::{Args, Command, Commands, each_command};
 use tombolo_redis::spec::{Done, Spec};
 
-use crate::databases::Selected;
+use crate::databases::SelectedTable;
 
 /// A transaction that waits for its EXEC.
-pub(crate) struct Queue {
+pub(crate) struct MultiQueue {
     /// The table that was selected before MULTI. A SELECT counts only if EXEC succeeds.
-    pub(crate) home: Selected,
+    pub(crate) home: SelectedTable,
     /// The table that the commands on data work in.
-    pub(crate) place: Option<Selected>,
+    pub(crate) target: Option<SelectedTable>,
     /// The commands on data, which run together.
-    pub(crate) on_data: Commands,
+    pub(crate) data_commands: Commands,
     /// All commands in their order.
-    pub(crate) order: Vec<(&'static Spec, Queued)>,
+    pub(crate) order: Vec<(&'static Spec, QueuedCommand)>,
     /// The commands on data that cannot run with the first ones: those of other tables, and those
     /// behind a command that writes to several. Each part is a transaction of its own.
-    pub(crate) later: Vec<Queue>,
+    pub(crate) later: Vec<MultiQueue>,
     /// The first of these parts that further commands may join. `None` if the first commands too.
     pub(crate) open_from: Option<usize>,
     /// Texts of scripts that the commands bring. A later command may name them.
@@ -32,11 +32,11 @@ pub(crate) struct Queue {
     /// True if the commands on data are known to need a long run.
     pub(crate) is_long: bool,
     /// True if a command was refused, so that EXEC has to fail.
-    pub(crate) is_spoiled: bool,
+    pub(crate) has_error: bool,
 }
 
 /// The way in which a queued command runs.
-pub(crate) enum Queued {
+pub(crate) enum QueuedCommand {
     /// With the first commands on data.
     First,
     /// With the commands of the later part that has this index.
@@ -45,12 +45,12 @@ pub(crate) enum Queued {
     Alone(Command),
 }
 
-impl Queue {
-    pub(crate) fn new(home: Selected) -> Queue {
-        Queue {
+impl MultiQueue {
+    pub(crate) fn new(home: SelectedTable) -> MultiQueue {
+        MultiQueue {
             home,
-            place: None,
-            on_data: Commands::default(),
+            target: None,
+            data_commands: Commands::default(),
             order: Vec::new(),
             later: Vec::new(),
             open_from: None,
@@ -58,37 +58,37 @@ impl Queue {
             bytes: 0,
             writes: false,
             is_long: false,
-            is_spoiled: false,
+            has_error: false,
         }
     }
 
     /// Adds a command on data in the table `place`. `writes` and `is_long` are as in the queue.
     pub(crate) fn push(
         &mut self,
-        place: Selected,
+        target: SelectedTable,
         spec: &'static Spec,
         args: Args<'_>,
         [writes, is_long]: [bool; 2],
     ) {
-        let is_there = |part: &Queue| {
-            part.place.as_ref().is_none_or(|it| it.table.name() == place.table.name())
+        let is_there = |part: &MultiQueue| {
+            part.target.as_ref().is_none_or(|it| it.table.name() == target.table.name())
         };
         if self.open_from.is_none() && is_there(self) {
-            self.place.get_or_insert(place);
-            self.on_data.push(args.from(0));
-            self.order.push((spec, Queued::First));
+            self.target.get_or_insert(target);
+            self.data_commands.push(args.from(0));
+            self.order.push((spec, QueuedCommand::First));
             self.writes |= writes;
             self.is_long |= is_long;
             return;
         }
         let mut open = self.open_from.unwrap_or(0)..self.later.len();
         let index = open.find(|index| is_there(&self.later[*index])).unwrap_or_else(|| {
-            self.later.push(Queue::new(place.clone()));
+            self.later.push(MultiQueue::new(target.clone()));
             self.later.len() - 1
         });
-        self.order.push((spec, Queued::Later(index)));
+        self.order.push((spec, QueuedCommand::Later(index)));
         self.later[index].bytes += args.size();
-        self.later[index].push(place, spec, args, [writes, is_long]);
+        self.later[index].push(target, spec, args, [writes, is_long]);
     }
 
     /// Returns true if any command may write.
@@ -99,14 +99,14 @@ impl Queue {
     /// Returns the tables of the commands on data.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &RawTable> {
         let parts = std::iter::once(self).chain(&self.later);
-        parts.filter_map(|part| Some(&part.place.as_ref()?.table))
+        parts.filter_map(|part| Some(&part.target.as_ref()?.table))
     }
 
     /// Makes the part that writes to a watched table the first, because only that one is checked
     /// against the watches. Returns false if there are several, or one that must come later.
     pub(crate) fn put_first(&mut self, is_watched: impl Fn(&RawTable) -> bool) -> bool {
-        let is_guarded = |part: &Queue| {
-            part.writes && part.place.as_ref().is_some_and(|it| is_watched(&it.table))
+        let is_guarded = |part: &MultiQueue| {
+            part.writes && part.target.as_ref().is_some_and(|it| is_watched(&it.table))
         };
         let guarded: Vec<_> =
             (0..self.later.len()).filter(|at| is_guarded(&self.later[*at])).collect();
@@ -115,37 +115,40 @@ impl Queue {
             return false;
         }
         let mut part = self.later.remove(index);
-        part.order = self.rows_on_data().map(|spec| (spec, Queued::First)).collect();
-        swap(&mut self.place, &mut part.place);
-        swap(&mut self.on_data, &mut part.on_data);
+        part.order = self.data_specs().map(|spec| (spec, QueuedCommand::First)).collect();
+        swap(&mut self.target, &mut part.target);
+        swap(&mut self.data_commands, &mut part.data_commands);
         swap(&mut self.writes, &mut part.writes);
         swap(&mut self.is_long, &mut part.is_long);
-        part.bytes = part.on_data.bytes().len();
+        part.bytes = part.data_commands.bytes().len();
         self.later.insert(0, part);
         for (_, how) in &mut self.order {
             match *how {
-                Queued::First => *how = Queued::Later(0),
-                Queued::Later(at) if at == index => *how = Queued::First,
-                Queued::Later(at) if at < index => *how = Queued::Later(at + 1),
-                Queued::Later(_) | Queued::Alone(_) => {}
+                QueuedCommand::First => *how = QueuedCommand::Later(0),
+                QueuedCommand::Later(at) if at == index => *how = QueuedCommand::First,
+                QueuedCommand::Later(at) if at < index => *how = QueuedCommand::Later(at + 1),
+                QueuedCommand::Later(_) | QueuedCommand::Alone(_) => {}
             }
         }
         true
     }
 
     /// Returns the rows of the first commands on data.
-    pub(crate) fn rows_on_data(&self) -> impl Iterator<Item = &'static Spec> {
-        self.order.iter().filter(|(_, how)| matches!(how, Queued::First)).map(|(spec, _)| *spec)
+    pub(crate) fn data_specs(&self) -> impl Iterator<Item = &'static Spec> {
+        self.order
+            .iter()
+            .filter(|(_, how)| matches!(how, QueuedCommand::First))
+            .map(|(spec, _)| *spec)
     }
 
     /// Calls `visit` for each command on data, until it fails.
-    pub(crate) fn each_on_data(
+    pub(crate) fn each_data_command(
         &self,
         mut visit: impl FnMut(&'static Spec, Args<'_>) -> Done,
     ) -> Done {
-        let mut rows = self.rows_on_data();
-        each_command(self.on_data.bytes(), |args| {
-            visit(rows.next().expect("each queued command has a row"), args)
+        let mut specs = self.data_specs();
+        each_command(self.data_commands.bytes(), |args| {
+            visit(specs.next().expect("each queued command has a row"), args)
         })
     }
 }

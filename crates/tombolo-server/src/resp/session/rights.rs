@@ -9,11 +9,11 @@ use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure};
 use tombolo_redis::spec::{ADMIN, Spec, WHILE_JOINING};
 
-use super::listening::Listens;
+use super::listening::SubscriptionKind;
 use super::login::Login;
 use super::state::Session;
 use crate::resp::acl::{DEFAULT_USER, log, user_number};
-use crate::rights::{Rights, key_name_of};
+use crate::rights::{RecordPermissions, key_name_of};
 
 impl Session {
     /// Authenticates the client as a user.
@@ -24,10 +24,10 @@ impl Session {
         password: &[u8],
     ) -> Result<(), Failure> {
         let name = String::from_utf8_lossy(name).into_owned();
-        let users = &self.shared.users;
+        let users = &self.server.users;
         let early = (!users.are_known()).then(|| Some(password.into()));
         let admits =
-            |user: &Arc<User>| self.shared.admits(user, Some(password), self.client.address);
+            |user: &Arc<User>| self.server.admits(user, Some(password), self.client.address);
         // Read the generation before the user. A change in between only causes another lookup.
         let generation = users.refresh();
         let Some(user) = users.find(&name).filter(admits) else {
@@ -40,11 +40,18 @@ impl Session {
             return Err(Failure::WrongPassword);
         };
         let number = user_number(&name, user.id);
-        self.login =
-            Login { name, number, user, is_done: true, is_unrestricted: false, generation, early };
+        self.login = Login {
+            name,
+            number,
+            user,
+            is_authenticated: true,
+            is_unrestricted: false,
+            generation,
+            early,
+        };
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
-        self.shared.registry.authenticated(self.client.id);
+        self.server.registry.authenticated(self.client.id);
         Ok(())
     }
 
@@ -58,15 +65,15 @@ impl Session {
 
     /// Gives the subscriptions the present rights of the client.
     pub(crate) fn note_listener(&mut self) {
-        let is_restricted = !self.login.is_unrestricted && self.listening.is_subscribed();
-        let rights = || Box::new((Arc::clone(&self.shared), Arc::clone(&self.login.user)));
-        self.listening.rights = is_restricted.then(rights);
+        let is_restricted = !self.login.is_unrestricted && self.subscriptions.is_subscribed();
+        let permissions = || Box::new((Arc::clone(&self.server), Arc::clone(&self.login.user)));
+        self.subscriptions.permissions = is_restricted.then(permissions);
     }
 
     /// Applies changes of the connection's user. Returns false if the connection must close,
     /// because the user was deleted or lost a subscribed channel.
-    pub(crate) fn follows_user(&mut self) -> bool {
-        let users = &self.shared.users;
+    pub(crate) fn refresh_user(&mut self) -> bool {
+        let users = &self.server.users;
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
         // A client admitted before the users were known may have too many rights, so refresh them
@@ -78,11 +85,11 @@ impl Session {
         // A user that was deleted and created again is another one, whatever its name.
         let is_same = |user: &Arc<User>| user.id == self.login.user.id || early.is_some();
         let Some(user) = users.find(&self.login.name).filter(is_same) else { return false };
-        if early.is_some() || !self.login.is_done {
+        if early.is_some() || !self.login.is_authenticated {
             // The user may need another password in this cluster, or need none any more.
             let password = early.flatten();
-            self.login.is_done =
-                self.shared.admits(&user, password.as_deref(), self.client.address);
+            self.login.is_authenticated =
+                self.server.admits(&user, password.as_deref(), self.client.address);
         }
         // An early login changes from the id in the ACL file to the id in the cluster.
         self.login.number = user_number(&self.login.name, user.id);
@@ -90,21 +97,27 @@ impl Session {
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
         // These would go on sending data to a client whose early login turned out to be wrong.
-        if !self.login.is_done && (self.listening.is_subscribed() || self.tracking.is_some()) {
+        if !self.login.is_authenticated
+            && (self.subscriptions.is_subscribed() || self.tracking.is_some())
+        {
             return false;
         }
         let user = &self.login.user;
-        let kinds = [(Listens::Channel, false), (Listens::Pattern, true), (Listens::Shard, false)];
+        let kinds = [
+            (SubscriptionKind::Channel, false),
+            (SubscriptionKind::Pattern, true),
+            (SubscriptionKind::Shard, false),
+        ];
         // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
-        let may_hear = self.client.is_sentinel
+        let may_stay_subscribed = self.client.is_sentinel
             || kinds.iter().all(|(kind, is_pattern)| {
-                self.listening.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+                self.subscriptions.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
             });
         // Until the connection has ended, every further call must give the same answer.
-        if may_hear {
+        if may_stay_subscribed {
             self.login.generation = generation;
         }
-        may_hear
+        may_stay_subscribed
     }
 
     /// Tests if the client may execute a command.
@@ -114,8 +127,8 @@ impl Session {
         if self.login.is_unrestricted || self.client.is_sentinel {
             return Ok(());
         }
-        let (spec, args) = self.shared.commands.checked_as(spec, args);
-        let database = |number| self.shared.table_name(number);
+        let (spec, args) = self.server.commands.checked_as(spec, args);
+        let database = |number| self.server.table_name(number);
         self.login.user.check(&Request {
             spec,
             args,
@@ -130,12 +143,12 @@ impl Session {
         self.table.is_strict()
             && !spec.has(ADMIN)
             && self.table.outage().is_none()
-            && self.shared.users.are_as_configured()
+            && self.server.users.are_as_configured()
     }
 
     /// Refuses a command that the client may not execute, and logs the refusal.
     pub(crate) fn authorize(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Failure> {
-        if !self.login.is_done {
+        if !self.login.is_authenticated {
             return Err(Failure::NotAuthenticated);
         }
         // The cluster may have revoked the credentials that this node still knows from its files.
@@ -147,7 +160,7 @@ impl Session {
             if self.login.early.is_some() {
                 return Failure::Loading;
             }
-            let (spec, args) = self.shared.commands.checked_as(spec, args);
+            let (spec, args) = self.server.commands.checked_as(spec, args);
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
             Failure::NoPermission(denied.text(&self.login.name, spec))
@@ -155,22 +168,28 @@ impl Session {
     }
 
     /// Returns the client's rights on stored records.
-    pub(crate) fn record_rights(&self) -> Rights<'_> {
-        Rights { user: &self.login.user, node: &self.shared.node, commands: self.shared.commands }
+    pub(crate) fn record_permissions(&self) -> RecordPermissions<'_> {
+        RecordPermissions {
+            user: &self.login.user,
+            node: &self.server.node,
+            commands: self.server.commands,
+        }
     }
 
     /// Checks the current command, which names a stored record, on the key that this belongs to.
     pub(crate) fn authorize_record(&self, table: &RawTable, record: &[u8]) -> Result<(), Failure> {
         let key = key_name_of(table, record);
-        self.record_rights().permit(self.spec(), Some(table.name()), Some(&key)).map_err(|denied| {
-            self.log_refusal(denied.reason(), self.context(), &key, None);
-            Failure::NoPermission(denied.text(&self.login.name, self.spec()))
-        })
+        self.record_permissions().permit(self.spec(), Some(table.name()), Some(&key)).map_err(
+            |denied| {
+                self.log_refusal(denied.reason(), self.context(), &key, None);
+                Failure::NoPermission(denied.text(&self.login.name, self.spec()))
+            },
+        )
     }
 
     /// Checks that the client has any right in a numbered database.
     pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
-        let database = |number| self.shared.table_name(number);
+        let database = |number| self.server.table_name(number);
         let may_use = self.login.user.may_use(&database(number), &database);
         let refusal = || Denied::Database.text_in_script(&self.login.name, self.spec());
         if may_use { Ok(()) } else { Err(Failure::Other(refusal())) }
@@ -199,7 +218,7 @@ impl Session {
     ) {
         // The entry names the current command.
         self.touch();
-        self.shared.settings.refusals.add(log::Refusal {
+        self.server.settings.refusals.add(log::Refusal {
             reason,
             context,
             object: object.to_vec(),
@@ -211,8 +230,8 @@ impl Session {
 
     /// The rights of the client in the selected table, for the node that executes its transactions
     /// and scripts.
-    pub(crate) fn rights(&self) -> Vec<u8> {
-        let database = |number| self.shared.table_name(number);
+    pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
+        let database = |number| self.server.table_name(number);
         self.login.user.rights_in(self.table.name(), &database)
     }
 }

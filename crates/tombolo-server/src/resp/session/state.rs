@@ -11,54 +11,54 @@ use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, READ, REMOVES, Spec, WRITE};
 use tombolo_redis::{Announces, Manners, Ticket, Yields, check_publish};
 
-use super::barrier::Barrier;
-use super::listening::{Listening, Listens};
+use super::barrier::ReadBarrier;
+use super::listening::{SubscriptionKind, Subscriptions};
 use super::login::Login;
-use super::meter::Meter;
-use super::outbox::Outbox;
-use super::queue::Queue;
+use super::meter::CommandMeter;
+use super::outbox::ScriptOutbox;
+use super::queue::MultiQueue;
 use super::tracking::Tracking;
-use super::wanted::Wanted;
-use super::watches::Watches;
-use super::writes::Writes;
-use crate::databases::{Selected, is_placeholder};
-use crate::resp::clients::monitors::Monitoring;
+use super::wanted::ReplyMode;
+use super::watches::WatchedKeys;
+use super::writes::WriteTracker;
+use crate::databases::{SelectedTable, is_placeholder};
+use crate::resp::clients::monitors::MonitorReceiver;
 use crate::resp::clients::pause_budget::TimedPause;
-use crate::resp::clients::registry::{Activity, ClientInfo};
+use crate::resp::clients::registry::{ClientActivity, ClientInfo};
 use crate::resp::clients::stale::CommandKeys;
 use crate::resp::export;
 use crate::resp::failure::{dropped, typed};
 use crate::resp::sentinel::Sentinel;
-use crate::resp::shared::Shared;
-use crate::resp::uses::Use;
+use crate::resp::shared::ServerState;
+use crate::resp::uses::RiskyUse;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
-const IDLE: usize = 4_096;
+const IDLE_CONNECTION_BYTES: usize = 4_096;
 
 /// Part of the name of a client that needs exactly one master among all nodes.
 const ONE_PRIMARY: &str = "one-primary";
 
 /// Size of an answer, in bytes, from which its memory is borrowed.
-const LARGE_ANSWER: usize = 256 << 10;
+const LARGE_REPLY_BYTES: usize = 256 << 10;
 /// Time that a client has to read what its pop has taken.
-const LOAN_OF_POP: Duration = Duration::from_secs(10);
+const POP_REPLY_LOAN: Duration = Duration::from_secs(10);
 /// Time that a link has to free its copies of a write and its answer, which fill the budget too.
-const LOAN_OF_WRITE: Duration = Duration::from_millis(100);
+const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
 
-/// Copies of [`Session::shared`] and [`Session::table`], which a batch borrows while its commands
+/// Copies of [`Session::server`] and [`Session::table`], which a batch borrows while its commands
 /// change the session. Cloning the originals for each batch would write to reference counts that
 /// all threads share.
-pub(crate) struct Handles {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct BatchHandles {
+    pub(crate) server: Arc<ServerState>,
     pub(crate) table: RawTable,
 }
 
 pub(crate) struct Session {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) server: Arc<ServerState>,
     pub(crate) client: Arc<ClientInfo>,
     pub(crate) table: RawTable,
     /// Invariant: `handles.table` is `table`.
-    pub(crate) handles: Arc<Handles>,
+    pub(crate) handles: Arc<BatchHandles>,
     /// Database number by which the table was selected. `None` if it was selected by name.
     pub(crate) number: Option<u8>,
     /// One bit for each database number that was opened while it could still be given to another
@@ -66,7 +66,7 @@ pub(crate) struct Session {
     pub(crate) provisional: u16,
     /// The number of the table in [`Manners`].
     table_number: u64,
-    /// The second in which each [`Use`] of the table was last reported, or 0.
+    /// The second in which each [`RiskyUse`] of the table was last reported, or 0.
     reported: [u64; 2],
     /// The ticket of the current command, once it is about to wait for an element.
     pub(crate) ticket: Option<Ticket>,
@@ -81,45 +81,45 @@ pub(crate) struct Session {
     /// Pauses of tables that this connection began.
     pub(crate) pauses: Vec<TimedPause>,
     /// Channels that this connection listens to.
-    pub(crate) listening: Listening,
+    pub(crate) subscriptions: Subscriptions,
     /// Tracking state, if the client has turned on CLIENT TRACKING.
     pub(crate) tracking: Option<Box<Tracking>>,
-    pub(crate) meter: Meter,
+    pub(crate) meter: CommandMeter,
     /// The commands queued since MULTI; `None` outside a transaction.
-    pub(crate) queue: Option<Box<Queue>>,
+    pub(crate) queue: Option<Box<MultiQueue>>,
     /// Keys that must not change before EXEC.
-    pub(crate) watches: Watches,
+    pub(crate) watches: WatchedKeys,
     /// Commands of other clients that this client will be shown, if it has sent MONITOR.
-    pub(crate) monitoring: Option<Box<Monitoring>>,
+    pub(crate) monitoring: Option<Box<MonitorReceiver>>,
     /// Reply mode that the client chose with CLIENT REPLY.
-    pub(crate) wanted: Wanted,
-    pub(crate) writes: Writes,
-    pub(crate) outbox: Outbox,
-    pub(crate) barrier: Barrier,
-    pub(crate) export: export::Request,
+    pub(crate) reply_mode: ReplyMode,
+    pub(crate) writes: WriteTracker,
+    pub(crate) outbox: ScriptOutbox,
+    pub(crate) barrier: ReadBarrier,
+    pub(crate) export: export::ExportRequest,
     account: Account,
     /// Time until which the memory of the unsent reply is borrowed, if it is.
     pub(crate) loan_due: Option<Instant>,
     /// Bytes of the connection's buffers, as of its last report.
-    buffers: usize,
+    buffer_bytes: usize,
     /// The most bytes that the current command has held beside them.
-    of_command: usize,
+    command_bytes: usize,
     /// Bytes that the account holds.
-    held: usize,
+    memory_bytes: usize,
     /// Counts the connection for INFO while it has subscriptions.
     subscribed: Option<Arc<()>>,
 }
 
 impl Session {
-    pub(crate) fn new(shared: Arc<Shared>, client: Arc<ClientInfo>) -> Session {
-        let table = shared.default_table();
-        let login = Login::new(&shared, client.address);
+    pub(crate) fn new(server: Arc<ServerState>, client: Arc<ClientInfo>) -> Session {
+        let table = server.default_table();
+        let login = Login::new(&server, client.address);
         client.details().table = table.name().to_owned();
         client.details().is_strict = table.is_strict();
         Session {
-            account: client.open_account(&shared.node),
-            handles: Arc::new(Handles { shared: Arc::clone(&shared), table: table.clone() }),
-            shared,
+            account: client.open_account(&server.node),
+            handles: Arc::new(BatchHandles { server: Arc::clone(&server), table: table.clone() }),
+            server,
             client,
             table_number: Manners::number_of(table.name()),
             reported: [0; 2],
@@ -132,41 +132,41 @@ impl Session {
             command: None,
             closes: false,
             pauses: Vec::new(),
-            listening: Listening::default(),
+            subscriptions: Subscriptions::default(),
             tracking: None,
-            meter: Meter::default(),
+            meter: CommandMeter::default(),
             queue: None,
-            watches: Watches::default(),
+            watches: WatchedKeys::default(),
             monitoring: None,
-            wanted: Wanted::default(),
-            writes: Writes::default(),
-            outbox: Outbox::default(),
-            barrier: Barrier::default(),
-            export: export::Request::default(),
+            reply_mode: ReplyMode::default(),
+            writes: WriteTracker::default(),
+            outbox: ScriptOutbox::default(),
+            barrier: ReadBarrier::default(),
+            export: export::ExportRequest::default(),
             loan_due: None,
-            buffers: 0,
-            of_command: 0,
-            held: IDLE,
+            buffer_bytes: 0,
+            command_bytes: 0,
+            memory_bytes: IDLE_CONNECTION_BYTES,
             subscribed: None,
         }
     }
 
     /// The node's Sentinel, if the client has connected to its port.
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
-        self.shared.sentinel.as_ref().filter(|_| self.client.is_sentinel)
+        self.server.sentinel.as_ref().filter(|_| self.client.is_sentinel)
     }
 
     /// Returns true if the state of the connection gives no reason to refuse, queue or delay a
     /// command on data. No such command changes that state, so one test serves a batch.
     #[inline]
     pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
-        self.login.is_done
+        self.login.is_authenticated
             && self.login.early.is_none()
             && self.queue.is_none()
             && self.provisional == 0
             && !self.client.is_sentinel
-            && !self.listening.restricts(protocol)
-            && !self.listening.has_unconfirmed()
+            && !self.subscriptions.restricts(protocol)
+            && !self.subscriptions.has_unconfirmed()
             && !self.table.is_typed()
             && !self.table.is_strict()
     }
@@ -183,7 +183,7 @@ impl Session {
     /// Returns manners that only make announcements, if anybody wants them.
     #[inline]
     pub(crate) fn announcing(&self, announces: Announces) -> Manners {
-        let classes = self.shared.notifier.notices.classes();
+        let classes = self.server.notifier.publisher.classes();
         match classes.any() {
             true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
             false => Manners::default(),
@@ -193,14 +193,14 @@ impl Session {
     /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
     /// that needs exactly one among all nodes says so in its name, and the others report `slave`.
     pub(crate) fn role(&self) -> &'static str {
-        let is_primary = || self.shared.master_choice.only_primary() == self.shared.node.name();
+        let is_primary = || self.server.master_choice.only_primary() == self.server.node.name();
         let wants_one = self.client.details().name.contains(ONE_PRIMARY);
         if wants_one && !is_primary() { "slave" } else { "master" }
     }
 
     /// Returns a ticket without a rank.
     pub(crate) fn new_ticket(&self) -> Ticket {
-        Ticket { rank: None, node: self.shared.node_number, id: tombolo_platform::random() }
+        Ticket { rank: None, node: self.server.node_number, id: tombolo_platform::random() }
     }
 
     /// The row of the command that is running.
@@ -215,16 +215,16 @@ impl Session {
     ///
     /// If the node's clients are over their budget, and this one holds the most. Its connection
     /// closes then.
-    pub(crate) fn hold(&mut self, bytes: usize) -> Done {
-        self.of_command = self.of_command.max(bytes);
-        self.hold_buffers(self.buffers)
+    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
+        self.command_bytes = self.command_bytes.max(bytes);
+        self.charge_buffers(self.buffer_bytes)
     }
 
     /// Borrows the memory for an answer of `bytes` bytes, whose write is made. If the budget closed
     /// the connection now, the elements that the write has removed would be lost.
-    pub(crate) fn borrow_for_answer(&mut self, bytes: usize) {
-        if bytes > LARGE_ANSWER {
-            let term = if self.spec().has(REMOVES) { LOAN_OF_POP } else { LOAN_OF_WRITE };
+    pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
+        if bytes > LARGE_REPLY_BYTES {
+            let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
             self.account.set_borrowed(2 * bytes);
             self.loan_due = Some(Instant::now() + term);
         }
@@ -238,45 +238,50 @@ impl Session {
 
     /// Gives back what the command has held.
     pub(crate) fn release_command(&mut self) {
-        self.of_command = 0;
+        self.command_bytes = 0;
     }
 
-    /// Reports the size of the connection's buffers. Fails as [`Session::hold`] does.
+    /// Reports the size of the connection's buffers. Fails as [`Session::charge_memory`] does.
     #[inline]
-    pub(crate) fn hold_buffers(&mut self, buffers: usize) -> Done {
-        self.buffers = buffers;
+    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
+        self.buffer_bytes = buffer_bytes;
         // A vector may have twice the room that it uses.
         let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
-        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.held());
-        let state =
-            queue + tracking + self.watches.held() + self.writes.held() + self.outbox.held();
-        let all = (buffers + self.of_command + state) / IDLE * IDLE + IDLE;
-        self.held = all;
+        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
+        let state = queue
+            + tracking
+            + self.watches.memory_bytes()
+            + self.writes.memory_bytes()
+            + self.outbox.memory_bytes();
+        let all = (buffer_bytes + self.command_bytes + state) / IDLE_CONNECTION_BYTES
+            * IDLE_CONNECTION_BYTES
+            + IDLE_CONNECTION_BYTES;
+        self.memory_bytes = all;
         self.account.hold(all).map_err(|_| Failure::OverBudget)
     }
 
     /// Waits until the current command may read this node's copy of `table`. Only a strict table
     /// makes it wait.
     pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
-        let passed = self.barrier.pass(table, self.shared.settings.ack_timeout).await;
-        passed.map_err(|error| self.shared.failure_of(error))
+        let passed = self.barrier.pass(table, self.server.settings.ack_timeout).await;
+        passed.map_err(|error| self.server.failure_of(error))
     }
 
     /// Lets other connections run if this one has used up its turn.
-    pub(crate) async fn give_way(&mut self) {
+    pub(crate) async fn yield_turn(&mut self) {
         if self.meter.is_turn_over() {
-            Box::pin(self.shared.turns.give_way()).await;
+            Box::pin(self.server.scheduler.yield_turn()).await;
             self.meter.begin_turn();
             self.meter.restart();
         }
     }
 
     /// Runs `work` on a thread that may block, once the client's user has a turn.
-    pub(crate) async fn on_a_thread<R: Send + 'static>(
+    pub(crate) async fn run_blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Failure> {
-        let turn = self.shared.turns.of_thread(&self.login.name).await;
+        let turn = self.server.scheduler.reserve_thread(&self.login.name).await;
         let done = task::spawn_blocking(move || {
             // The turn ends with the work, even if the connection is closed before.
             let _turn = turn;
@@ -287,21 +292,21 @@ impl Session {
     }
 
     /// Publishes the messages of scripts. Their writes must be acknowledged.
-    pub(crate) async fn empty_outbox(&mut self) {
+    pub(crate) async fn flush_outbox(&mut self) {
         self.meter.restart();
         while let Some(message) = self.outbox.take() {
             // The script has had its reply, so a message that is refused can only be dropped.
             let _ = self.publish(message.is_shard, &message.channel, &message.payload);
-            self.meter.read_clock(&self.shared.statistics);
-            self.give_way().await;
+            self.meter.read_clock(&self.server.statistics);
+            self.yield_turn().await;
         }
     }
 
     /// Writes the invalidations of all finished writes, if the client gets invalidations.
     pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
-        if self.tracking.is_some() || self.client.stale.is_redirect_target() {
-            self.shared.notifier.catch_up_all();
-            self.client.stale.write(self.listening.is_subscribed(), reply);
+        if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
+            self.server.notifier.catch_up_all();
+            self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
         }
     }
 
@@ -317,11 +322,11 @@ impl Session {
         if !command.keys.is_empty() || self.command.is_some_and(|spec| spec.has(READ | WRITE)) {
             self.table.wait_for_current_write();
         }
-        self.shared.notifier.catch_up_all();
+        self.server.notifier.catch_up_all();
         match reply.protocol {
             // Such a client gets its invalidations on another connection.
             Protocol::Resp2 => start..reply.len(),
-            Protocol::Resp3 => self.client.stale.write_around(&command, start, reply),
+            Protocol::Resp3 => self.client.invalidations.write_around(&command, start, reply),
         }
     }
 
@@ -329,34 +334,35 @@ impl Session {
     /// that have no invalidations of their own.
     pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
         self.table.wait_for_current_write();
-        self.shared.notifier.catch_up_all();
+        self.server.notifier.catch_up_all();
         if reply.protocol == Protocol::Resp3 {
-            let moved = self.client.stale.write_around(&CommandKeys::default(), start, reply);
+            let moved =
+                self.client.invalidations.write_around(&CommandKeys::default(), start, reply);
             self.writes.shift_replies(start, moved.start - start);
         }
     }
 
     /// Records the time and the state of the connection for CLIENT LIST.
     pub(crate) fn touch(&self) {
-        self.client.touch(Activity {
+        self.client.touch(ClientActivity {
             command: self.command.map_or(u16::MAX, |spec| spec.number),
             queued: self.queue.as_ref().map(|queue| queue.order.len()),
             watched: self.watches.keys,
-            held: self.held,
+            memory_bytes: self.memory_bytes,
         });
     }
 
     /// The line of CLIENT LIST for this connection.
     pub(crate) fn describe(&self) -> String {
-        self.client.line(&self.shared.databases(), self.shared.commands)
+        self.client.line(&self.server.databases(), self.server.commands)
     }
 
     /// Records the numbers of subscriptions for CLIENT LIST and INFO.
     pub(crate) fn note_subscriptions(&mut self) {
-        let counted = || Arc::clone(&self.shared.registry.subscribed);
-        self.subscribed = self.listening.is_subscribed().then(counted);
-        let kinds = [Listens::Channel, Listens::Pattern, Listens::Shard];
-        self.client.details().subscriptions = kinds.map(|kind| self.listening.count(kind));
+        let counted = || Arc::clone(&self.server.registry.subscribed);
+        self.subscribed = self.subscriptions.is_subscribed().then(counted);
+        let kinds = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
+        self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
     }
 
     /// Publishes a message. Returns the number of its receivers.
@@ -367,16 +373,16 @@ impl Session {
         message: &[u8],
     ) -> Result<usize, Failure> {
         check_publish(channel)?;
-        let kind = if is_shard { Listens::Shard } else { Listens::Channel };
-        let receivers = self.shared.node.publish(kind.topic(channel), message);
+        let kind = if is_shard { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
+        let receivers = self.server.node.publish(kind.topic(channel), message);
         receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
     }
 
-    pub(crate) fn selected(&self) -> Selected {
-        Selected { table: self.table.clone(), number: self.number }
+    pub(crate) fn selected(&self) -> SelectedTable {
+        SelectedTable { table: self.table.clone(), number: self.number }
     }
 
-    pub(crate) fn select(&mut self, Selected { table, number }: Selected) {
+    pub(crate) fn select(&mut self, SelectedTable { table, number }: SelectedTable) {
         self.number = number;
         let mut details = self.client.details();
         table.name().clone_into(&mut details.table);
@@ -389,7 +395,8 @@ impl Session {
         if let Some(tracking) = &mut self.tracking {
             tracking.follow(&table);
         }
-        self.handles = Arc::new(Handles { shared: Arc::clone(&self.shared), table: table.clone() });
+        self.handles =
+            Arc::new(BatchHandles { server: Arc::clone(&self.server), table: table.clone() });
         self.table = table;
     }
 
@@ -402,17 +409,17 @@ impl Session {
 
     /// Returns true if [`Session::report_use`] has had this use in the current second.
     #[inline]
-    pub(crate) fn has_reported(&self, shown: Use) -> bool {
-        self.reported[shown as usize] == self.shared.uses.second()
+    pub(crate) fn has_reported(&self, shown: RiskyUse) -> bool {
+        self.reported[shown as usize] == self.server.uses.second()
     }
 
     /// Reports a use of the selected table unless that is strict, at most once a second.
-    pub(crate) fn report_use(&mut self, shown: Use) {
-        let uses = &self.shared.uses;
+    pub(crate) fn report_use(&mut self, shown: RiskyUse) {
+        let uses = &self.server.uses;
         let second = uses.second();
         let before = std::mem::replace(&mut self.reported[shown as usize], second);
         if before != second && !self.table.is_strict() {
-            uses.report(&self.shared.node, self.table.name(), shown);
+            uses.report(&self.server.node, self.table.name(), shown);
         }
     }
 
@@ -425,8 +432,8 @@ impl Session {
         }
         if self.table.is_withdrawn() {
             let name = self.table.name();
-            let has_number = self.number.is_none_or(|it| self.shared.table_name(it) == name);
-            let table = self.shared.node.raw_table(name).filter(|_| has_number);
+            let has_number = self.number.is_none_or(|it| self.server.table_name(it) == name);
+            let table = self.server.node.raw_table(name).filter(|_| has_number);
             // Database 0 is never dropped. It has given way to a strict one, which is on its way.
             let gone =
                 || if self.number == Some(0) { Failure::Loading } else { dropped(&self.table) };
@@ -434,7 +441,7 @@ impl Session {
             if let Some(number) = self.number {
                 self.note_opened(&table, number);
             }
-            self.select(Selected { table, number: self.number });
+            self.select(SelectedTable { table, number: self.number });
         }
         // A table that waits for its first sync would show too few records. Redis reports the same
         // error while it loads its data file, so clients know how to handle it.
@@ -448,7 +455,7 @@ impl Session {
     }
 
     /// True if this connection has paused `table`, so that its writes would wait for itself.
-    pub(crate) fn holds_pause(&self, table: &RawTable) -> bool {
-        self.pauses.iter().any(|pause| pause.holds(table.name()))
+    pub(crate) fn has_paused(&self, table: &RawTable) -> bool {
+        self.pauses.iter().any(|pause| pause.blocks(table.name()))
     }
 }

@@ -9,27 +9,27 @@ use tombolo_redis::spec;
 use tombolo_redis::spec::{FLUSHES, READ, Spec, WRITE};
 
 use crate::resp::clients::stale::CommandKeys;
-use crate::resp::notify::{Followed, Notifier};
+use crate::resp::notify::{FollowedTable, Notifier};
 
 /// Server-side state of a connection that has CLIENT TRACKING on.
 pub(crate) struct Tracking {
     notifier: Arc<Notifier>,
     client: u64,
-    pub(crate) options: Options,
+    pub(crate) options: TrackingOptions,
     /// Choice of CLIENT CACHING for the next command or transaction.
     pub(crate) caching: Option<bool>,
     /// Choice of CLIENT CACHING for the current command or transaction.
     current: Option<bool>,
     /// The selected table.
-    followed: Arc<Followed>,
-    writing: Option<Writing>,
+    followed: Arc<FollowedTable>,
+    writing: Option<PendingOwnWrite>,
     /// What the current command has used. Every read that is tracked must be recorded here.
     pub(crate) command: CommandKeys,
 }
 
 /// The keys that the current command of a NOLOOP client may write. Their invalidations are held
 /// back until it is known whose write they tell of.
-struct Writing {
+struct PendingOwnWrite {
     keys: Vec<Vec<u8>>,
     is_script: bool,
 }
@@ -48,7 +48,7 @@ impl Tracking {
         notifier: &Arc<Notifier>,
         client: u64,
         table: &RawTable,
-        options: Options,
+        options: TrackingOptions,
     ) {
         // Count the client first. Otherwise the table's task could see no interested client and
         // stop.
@@ -73,7 +73,7 @@ impl Tracking {
     }
 
     /// Bytes of memory that the prefixes take, here and in the list of all clients.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         2 * self
             .options
             .prefixes
@@ -89,7 +89,7 @@ impl Tracking {
     }
 
     /// Begins the command or transaction that the latest CLIENT CACHING applies to.
-    pub(crate) fn take_choice(&mut self) {
+    pub(crate) fn take_caching_choice(&mut self) {
         self.current = self.caching.take();
     }
 
@@ -106,7 +106,7 @@ impl Tracking {
         if !spec.has(WRITE) || spec.has(READ | FLUSHES) {
             return false;
         }
-        let Options { broadcast, prefixes, .. } = &self.options;
+        let TrackingOptions { broadcast, prefixes, .. } = &self.options;
         if !broadcast {
             return !self.followed.readers.may_have_read(self.client, spec.keys_of(args));
         }
@@ -119,7 +119,7 @@ impl Tracking {
         // A client in broadcast mode caches its reads too, although they need no tracking.
         self.command.is_cached |= self.options.broadcast || self.caches();
         if self.caches() {
-            let Followed { table, readers, .. } = &*self.followed;
+            let FollowedTable { table, readers, .. } = &*self.followed;
             keys.for_each(|key| readers.note(&self.notifier.caches, self.client, table, key));
         }
     }
@@ -140,7 +140,7 @@ impl Tracking {
         self.command.keys.insert(key.into());
         self.reads([key].into_iter());
         if self.caches() && has_changed() {
-            self.followed.readers.tell_missed(&self.notifier.caches, self.client, key);
+            self.followed.readers.invalidate_missed(&self.notifier.caches, self.client, key);
         }
     }
 
@@ -148,22 +148,22 @@ impl Tracking {
     pub(crate) fn begins(&mut self, spec: &Spec, args: Args<'_>) {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         self.uses(spec, args);
-        if !self.options.skips_own || !spec.has(WRITE) || self.writing.is_some() {
+        if !self.options.no_loop || !spec.has(WRITE) || self.writing.is_some() {
             return;
         }
         let [first, others] = spec.access(args);
         let is_written =
-            |(place, _): &(usize, _)| if *place == 0 { first.writes } else { others.writes };
+            |(index, _): &(usize, _)| if *index == 0 { first.writes } else { others.writes };
         let keys = spec.keys_of(args).enumerate().filter(is_written).map(|(_, key)| key.to_vec());
         let keys: Vec<Vec<u8>> = keys.collect();
-        keys.iter().for_each(|key| self.followed.readers.hold(self.client, key));
-        self.writing = Some(Writing { keys, is_script });
+        keys.iter().for_each(|key| self.followed.readers.defer(self.client, key));
+        self.writing = Some(PendingOwnWrite { keys, is_script });
     }
 
     /// Ends an attempt of a command. `written` is its last write, if it has made any.
     pub(crate) fn ends(&mut self, written: Option<Receipt>) {
-        let Some(Writing { keys, is_script }) = self.writing.take() else { return };
-        let Followed { table, readers, .. } = &*self.followed;
+        let Some(PendingOwnWrite { keys, is_script }) = self.writing.take() else { return };
+        let FollowedTable { table, readers, .. } = &*self.followed;
         // The changes of this write must be read while they are still held back.
         self.notifier.catch_up(table);
         for key in keys {
@@ -179,23 +179,23 @@ impl Tracking {
 }
 
 /// Maximum number of prefixes per client. Every changed key is compared with all of them.
-const PREFIXES: usize = 1024;
+const MAX_PREFIXES: usize = 1024;
 
 /// Options of CLIENT TRACKING ON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Options {
+pub(crate) struct TrackingOptions {
     pub(crate) redirect: Option<u64>,
     pub(crate) broadcast: bool,
     pub(crate) prefixes: Vec<Vec<u8>>,
     pub(crate) opt_in: bool,
     pub(crate) opt_out: bool,
-    pub(crate) skips_own: bool,
+    pub(crate) no_loop: bool,
 }
 
-impl Options {
+impl TrackingOptions {
     /// Parses the words after ON.
-    pub(crate) fn parse(args: Args<'_>) -> Result<Options, Failure> {
-        let mut options = Options::default();
+    pub(crate) fn parse(args: Args<'_>) -> Result<TrackingOptions, Failure> {
+        let mut options = TrackingOptions::default();
         let mut words = args.from(3);
         while let Some(word) = words.next() {
             match word.to_ascii_lowercase().as_slice() {
@@ -208,7 +208,7 @@ impl Options {
                 b"bcast" => options.broadcast = true,
                 b"optin" => options.opt_in = true,
                 b"optout" => options.opt_out = true,
-                b"noloop" => options.skips_own = true,
+                b"noloop" => options.no_loop = true,
                 _ => return Err(Failure::Syntax),
             }
         }
@@ -235,14 +235,14 @@ impl Options {
     }
 
     fn check_count(&self) -> Result<(), Failure> {
-        let fits = self.prefixes.len() <= PREFIXES;
+        let fits = self.prefixes.len() <= MAX_PREFIXES;
         let refusal =
-            || Failure::Other(format!("ERR a client can track at most {PREFIXES} prefixes"));
+            || Failure::Other(format!("ERR a client can track at most {MAX_PREFIXES} prefixes"));
         if fits { Ok(()) } else { Err(refusal()) }
     }
 
     /// Adds the prefixes of earlier calls. Prefixes of one client must not overlap.
-    pub(crate) fn join(&mut self, old: &Options) -> Result<(), Failure> {
+    pub(crate) fn join(&mut self, old: &TrackingOptions) -> Result<(), Failure> {
         // A client can add prefixes, but must switch tracking off to change its mode.
         if self.broadcast != old.broadcast {
             return Err(switched("BCAST mode on/off"));

@@ -3,7 +3,7 @@
 use tombolo_redis::protocol::Reply;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum ReplyMode {
     #[default]
     All,
     /// No replies are sent until CLIENT REPLY ON.
@@ -14,12 +14,12 @@ pub(crate) enum Wanted {
     AllButThis,
 }
 
-impl Wanted {
+impl ReplyMode {
     /// Notes that a command begins.
     #[inline]
     pub(crate) fn begin(&mut self) {
-        if *self == Wanted::AllButNext {
-            *self = Wanted::AllButThis;
+        if *self == ReplyMode::AllButNext {
+            *self = ReplyMode::AllButThis;
         }
     }
 
@@ -28,42 +28,42 @@ impl Wanted {
     #[inline]
     pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
         // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
-        if *self != Wanted::All && !reply.has_pushed() {
+        if *self != ReplyMode::All && !reply.has_pushed() {
             reply.truncate(start);
         }
-        if *self == Wanted::AllButThis {
-            *self = Wanted::All;
+        if *self == ReplyMode::AllButThis {
+            *self = ReplyMode::All;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Reply, Wanted};
+    use super::{Reply, ReplyMode};
 
     #[test]
     fn a_client_gets_the_replies_that_it_wants() {
-        let mut wanted = Wanted::default();
+        let mut reply_mode = ReplyMode::default();
         let mut reply = Reply::default();
         let steps = [
             ("a", None),
-            ("-", Some(Wanted::AllButNext)),
+            ("-", Some(ReplyMode::AllButNext)),
             ("-", None),
             ("b", None),
-            ("-", Some(Wanted::None)),
+            ("-", Some(ReplyMode::None)),
             ("-", None),
             ("-", None),
-            ("c", Some(Wanted::All)),
-            ("-", Some(Wanted::AllButNext)),
-            ("d", Some(Wanted::All)),
+            ("c", Some(ReplyMode::All)),
+            ("-", Some(ReplyMode::AllButNext)),
+            ("d", Some(ReplyMode::All)),
             ("e", None),
         ];
         for (text, change) in steps {
-            wanted.begin();
+            reply_mode.begin();
             let start = reply.len();
             reply.simple(text);
-            wanted = change.unwrap_or(wanted);
-            wanted.end(&mut reply, start);
+            reply_mode = change.unwrap_or(reply_mode);
+            reply_mode.end(&mut reply, start);
         }
         assert_eq!(reply.bytes(), b"+a\r\n+b\r\n+c\r\n+d\r\n+e\r\n");
     }

@@ -8,20 +8,20 @@ use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::Done;
 
 /// Maximum number of keys that a connection can watch.
-const MOST: usize = 64 * 1024;
+const MAX_WATCHED_KEYS: usize = 64 * 1024;
 /// Maximum total size of a connection's watched keys, in bytes.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_WATCHED_BYTES: usize = 4 << 20;
 
 /// Memory of a watched key beside its three copies, in bytes.
-const OVERHEAD: usize = 384;
+const WATCHED_KEY_OVERHEAD: usize = 384;
 
 /// Memory of a [`KeyWatch`] beside its keys, in bytes.
-pub(crate) const WATCH: usize = 2_048;
+pub(crate) const KEY_WATCH_OVERHEAD: usize = 2_048;
 
 /// The watched keys of all tables.
 #[derive(Default)]
-pub(crate) struct Watches {
-    tables: Vec<Watched>,
+pub(crate) struct WatchedKeys {
+    tables: Vec<TableWatches>,
     pub(super) keys: usize,
     bytes: usize,
     /// Counts the connection for INFO.
@@ -29,14 +29,14 @@ pub(crate) struct Watches {
 }
 
 /// The watched keys of one table.
-struct Watched {
+struct TableWatches {
     table: RawTable,
     keys: HashSet<Box<[u8]>>,
     /// One watch for each WATCH that has added keys.
     watches: Vec<KeyWatch>,
 }
 
-impl Watches {
+impl WatchedKeys {
     /// Watches keys from now on. A key that is watched already keeps its earlier watch.
     pub(crate) fn add<'k>(
         &mut self,
@@ -47,9 +47,9 @@ impl Watches {
         let is_known = |key: &[u8]| slot.is_some_and(|slot| self.tables[slot].keys.contains(key));
         let new: HashSet<&[u8]> = keys.filter(|key| !is_known(key)).collect();
         let bytes: usize = new.iter().map(|key| key.len()).sum();
-        if self.keys + new.len() > MOST || self.bytes + bytes > MOST_BYTES {
+        if self.keys + new.len() > MAX_WATCHED_KEYS || self.bytes + bytes > MAX_WATCHED_BYTES {
             let text = format!(
-                "ERR a connection can watch at most {MOST} keys with {MOST_BYTES} bytes in total"
+                "ERR a connection can watch at most {MAX_WATCHED_KEYS} keys with {MAX_WATCHED_BYTES} bytes in total"
             );
             return Err(Failure::Other(text));
         }
@@ -60,7 +60,7 @@ impl Watches {
         self.bytes += bytes;
         let slot = slot.unwrap_or_else(|| {
             let table = table.clone();
-            self.tables.push(Watched { table, keys: HashSet::new(), watches: Vec::new() });
+            self.tables.push(TableWatches { table, keys: HashSet::new(), watches: Vec::new() });
             self.tables.len() - 1
         });
         let watched = &mut self.tables[slot];
@@ -71,15 +71,16 @@ impl Watches {
 
     /// Bytes of memory that the watches take.
     #[inline]
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let watches: usize = self.tables.iter().map(|known| known.watches.len()).sum();
-        3 * self.bytes + OVERHEAD * self.keys + WATCH * watches
+        3 * self.bytes + WATCHED_KEY_OVERHEAD * self.keys + KEY_WATCH_OVERHEAD * watches
     }
 
     /// True if this node has seen a watched key change, or its table go.
     pub(crate) fn have_changed(&self) -> bool {
-        let has_changed =
-            |it: &Watched| it.table.is_withdrawn() || it.watches.iter().any(KeyWatch::has_changed);
+        let has_changed = |it: &TableWatches| {
+            it.table.is_withdrawn() || it.watches.iter().any(KeyWatch::has_changed)
+        };
         self.tables.iter().any(has_changed)
     }
 

@@ -14,29 +14,29 @@ use crate::resp::failure;
 use crate::resp::settings::Settings;
 
 /// Initial capacity of the list of pending replies: enough for a short pipeline of writes.
-const FIRST_ROOM: usize = 16;
+const INITIAL_PENDING_CAPACITY: usize = 16;
 
 /// The writes of one connection.
 #[derive(Default)]
-pub(crate) struct Writes {
-    latest: Vec<Latest>,
+pub(crate) struct WriteTracker {
+    latest: Vec<LatestWrite>,
     /// Index in `latest` of the connection's last write.
     last: Option<usize>,
     /// Index in `latest` of this node's writes to the selected table.
     selected: Option<usize>,
     /// Writes of this batch that are not known to be acknowledged, in the order of their commands.
-    pending: Vec<Pending>,
+    pending: Vec<PendingWrite>,
     /// Number of entries in `pending` whose commands have ended.
     ended: usize,
     /// The last write of the current command.
     current: Option<Receipt>,
     /// True if there was a write since the last replies were sent.
-    is_untold: bool,
+    has_written: bool,
 }
 
 /// The latest write to one table. Acknowledgements are cumulative, so it stands for the earlier
 /// ones.
-struct Latest {
+struct LatestWrite {
     table: RawTable,
     receipt: Receipt,
     /// True for writes that were waited for already. They have a separate entry, because a leader
@@ -47,27 +47,27 @@ struct Latest {
 }
 
 /// A write, with the position of its command's reply in the reply buffer.
-struct Pending {
+struct PendingWrite {
     reply: Range<usize>,
-    /// Index of the table in `Writes::latest`.
+    /// Index of the table in `WriteTracker::latest`.
     slot: usize,
     receipt: Receipt,
 }
 
-impl Writes {
+impl WriteTracker {
     /// Records a write of this node. The reply is held back until the write is acknowledged.
     pub(crate) fn wrote(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.slot(table, receipt, false);
-        self.hold(slot, receipt);
+        self.add_pending(slot, receipt);
     }
 
-    /// Does the same as [`Writes::wrote`] for the selected table, without a search.
+    /// Does the same as [`WriteTracker::wrote`] for the selected table, without a search.
     #[inline]
     pub(crate) fn wrote_to_selected(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.selected.unwrap_or_else(|| self.slot(table, receipt, false));
         debug_assert_eq!(self.latest[slot].table.name(), table.name(), "SELECT ends the slot");
         self.selected = Some(slot);
-        self.hold(slot, receipt);
+        self.add_pending(slot, receipt);
     }
 
     pub(super) fn selects_another(&mut self) {
@@ -87,17 +87,17 @@ impl Writes {
         self.latest[slot].receipt = receipt;
         self.last = Some(slot);
         self.current = Some(receipt);
-        self.is_untold = true;
+        self.has_written = true;
     }
 
     #[inline]
-    fn hold(&mut self, slot: usize, receipt: Receipt) {
+    fn add_pending(&mut self, slot: usize, receipt: Receipt) {
         self.note(slot, receipt);
         self.latest[slot].is_awaited = true;
         if self.pending.capacity() == 0 {
-            self.pending.reserve(FIRST_ROOM);
+            self.pending.reserve(INITIAL_PENDING_CAPACITY);
         }
-        self.pending.push(Pending { reply: 0..0, slot, receipt });
+        self.pending.push(PendingWrite { reply: 0..0, slot, receipt });
     }
 
     /// Returns the index in `latest` for a write, and adds an entry if there is none.
@@ -107,7 +107,7 @@ impl Writes {
             .iter()
             .position(|known| known.table.name() == table.name() && known.is_settled == is_settled);
         let Some(slot) = known else {
-            self.latest.push(Latest {
+            self.latest.push(LatestWrite {
                 table: table.clone(),
                 receipt,
                 is_settled,
@@ -146,7 +146,7 @@ impl Writes {
     }
 
     /// The place of the current command's last write among the pending ones.
-    pub(crate) fn place_of_current(&self) -> Option<usize> {
+    pub(crate) fn index_of_current(&self) -> Option<usize> {
         (self.ended..self.pending.len()).next_back()
     }
 
@@ -157,8 +157,8 @@ impl Writes {
 
     /// Bytes of memory that the pending replies take.
     #[inline]
-    pub(crate) fn held(&self) -> usize {
-        self.pending.capacity() * size_of::<Pending>()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.pending.capacity() * size_of::<PendingWrite>()
     }
 
     /// Frees the memory that an idle connection does not need.
@@ -167,8 +167,8 @@ impl Writes {
     }
 
     /// Returns true if the connection has written since the last call.
-    pub(crate) fn take_untold(&mut self) -> bool {
-        take(&mut self.is_untold)
+    pub(crate) fn take_has_written(&mut self) -> bool {
+        take(&mut self.has_written)
     }
 
     /// The last write of the connection, with its table.
@@ -226,12 +226,13 @@ impl Writes {
         let mut rebuilt = Reply::new(reply.protocol);
         let mut copied = 0;
         let mut refused = Vec::new();
-        for (place, write) in self.pending.iter().enumerate() {
+        for (index, write) in self.pending.iter().enumerate() {
             // The timeout has already expired, so only query the current acknowledgements.
             let table = &self.latest[write.slot].table;
-            let asked = table.acknowledged(write.receipt, settings.ack, Duration::ZERO).await;
-            let Err(lacking) = asked else { continue };
-            refused.push(place);
+            let acknowledged =
+                table.acknowledged(write.receipt, settings.ack, Duration::ZERO).await;
+            let Err(lacking) = acknowledged else { continue };
+            refused.push(index);
             // Skip a reply that was already replaced for another table, or that CLIENT REPLY
             // suppressed.
             if write.reply.start >= copied && !write.reply.is_empty() {

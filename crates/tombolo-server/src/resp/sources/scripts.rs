@@ -16,24 +16,24 @@ use tombolo_redis::spec::Done;
 
 use super::SHA1_DIGITS;
 use crate::resp::failure;
-use crate::resp::kill::Kill;
-use crate::resp::own_tables::{check_filled, own_table, room};
+use crate::resp::kill::KillSignal;
+use crate::resp::own_tables::{check_synced, internal_table, script_memory_limit};
 use crate::resp::session::Session;
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
 const SCRIPTS: &str = "tombolo:scripts";
 /// Maximum number of loaded scripts.
-const MOST_LOADED: usize = 10_000;
+const MAX_LOADED: usize = 10_000;
 /// Maximum number of scripts of EVAL. Redis keeps 500.
-const MOST_CACHED: usize = 1_000;
+const MAX_CACHED: usize = 1_000;
 /// Time for which a script sent with EVAL is kept after its last use.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+const EVAL_CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a client of a zonal table waits until its site has a script.
-const NEIGHBOURS: Duration = Duration::from_millis(500);
+const SCRIPT_SITE_ACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Memory of a stored script beside its text, in bytes.
-const OVERHEAD: usize = 128;
+const SCRIPT_OVERHEAD: usize = 128;
 /// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
-const MOST_TOMBSTONES: usize = 4 * MOST_CACHED;
+const MAX_TOMBSTONES: usize = 4 * MAX_CACHED;
 
 /// Number of SHA1s that a thread remembers.
 const RECENT_SLOTS: usize = 127;
@@ -52,9 +52,9 @@ fn slot_of(text: &[u8]) -> usize {
 }
 
 /// The scripts, as a node knows them.
-pub(crate) struct Scripts<'n>(pub(crate) &'n Node);
+pub(crate) struct ScriptStore<'n>(pub(crate) &'n Node);
 
-impl Scripts<'_> {
+impl ScriptStore<'_> {
     /// Number of scripts that the nodes keep.
     pub(crate) fn count(&self) -> usize {
         self.0.raw_table(SCRIPTS).map_or(0, |scripts| scripts.len())
@@ -69,7 +69,7 @@ impl Scripts<'_> {
     /// True if a script is stored, and needs no renewal: a write per call would cost more than most
     /// scripts.
     pub(super) fn is_fresh(&self, text: &[u8]) -> bool {
-        let is_far = |expires| expires > cluster_time() + KEPT / 2;
+        let is_far = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
         self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far))
     }
 
@@ -86,7 +86,7 @@ impl Scripts<'_> {
 
     /// Forgets all scripts, on all nodes. Returns the write, if there were any.
     pub(crate) fn flush(&self) -> Result<Option<(RawTable, Receipt)>, Failure> {
-        check_filled(self.0, SCRIPTS)?;
+        check_synced(self.0, SCRIPTS)?;
         let Some(table) = self.0.raw_table(SCRIPTS) else { return Ok(None) };
         let mut names = Vec::new();
         table.for_each(|sha1, _| names.push(sha1.to_vec()));
@@ -98,40 +98,42 @@ impl Scripts<'_> {
 
 /// Keeps a script on all nodes until SCRIPT FLUSH.
 pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
-    let room = room(&session.shared.node);
+    let max_bytes = script_memory_limit(&session.server.node);
     let is_full = || {
         Failure::Other(format!(
-            "OOM the cluster stores at most {MOST_LOADED} loaded scripts with {room} bytes in \
+            "OOM the cluster stores at most {MAX_LOADED} loaded scripts with {max_bytes} bytes in \
              total; pass values as arguments instead of generating scripts, and remove the loaded \
              scripts with SCRIPT FLUSH"
         ))
     };
-    if text.len() + OVERHEAD > room {
+    if text.len() + SCRIPT_OVERHEAD > max_bytes {
         return Err(is_full());
     }
-    let table = table(&session.shared.node).await?;
+    let table = table(&session.server.node).await?;
     compile(session, &table, text).await?;
     let sha1 = lua::sha1_of(text);
     let mut count = 1;
-    let mut bytes = text.len() + OVERHEAD;
+    let mut bytes = text.len() + SCRIPT_OVERHEAD;
     table.for_each(|name, record| {
         if record.expires.is_none() && name != sha1.as_bytes() {
             count += 1;
-            bytes += record.value.len() + OVERHEAD;
+            bytes += record.value.len() + SCRIPT_OVERHEAD;
         }
     });
-    if count > MOST_LOADED || bytes > room {
+    if count > MAX_LOADED || bytes > max_bytes {
         return Err(is_full());
     }
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
-    let node = &session.shared.node;
+    let node = &session.server.node;
     let Some(site) = node.site_members().filter(|_| session.table.declaration().is_zonal()) else {
         session.writes.wrote(&table, receipt);
         return Ok(());
     };
     // The nodes of this site answer first. If one does not, its clients load the script again.
     let neighbours = table.info().other_nodes.into_iter().filter(|name| site.contains(name));
-    let _ = table.acknowledged(receipt, Ack::Count(1 + neighbours.count()), NEIGHBOURS).await;
+    let _ = table
+        .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
+        .await;
     session.writes.settled(&table, Some(receipt));
     Ok(())
 }
@@ -150,37 +152,41 @@ pub(crate) async fn prepare_for_sites(node: &Node) {
 /// # Errors
 ///
 /// If the script does not compile.
-pub(crate) async fn note_use(session: &mut Session, text: &[u8]) -> Done {
-    let node = &session.shared.node;
-    let room = room(node);
-    if text.len() + OVERHEAD > room || Scripts(node).is_fresh(text) {
+pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
+    let node = &session.server.node;
+    let max_bytes = script_memory_limit(node);
+    if text.len() + SCRIPT_OVERHEAD > max_bytes || ScriptStore(node).is_fresh(text) {
         return Ok(());
     }
     let Ok(table) = table(node).await else { return Ok(()) };
     compile(session, &table, text).await?;
     // Another client may have loaded it meanwhile, and it must not get an expiry then.
-    if table.tombstones() >= MOST_TOMBSTONES || Scripts(&session.shared.node).is_fresh(text) {
+    if table.tombstones() >= MAX_TOMBSTONES || ScriptStore(&session.server.node).is_fresh(text) {
         return Ok(());
     }
     let mut cached: Vec<(SystemTime, Vec<u8>, usize)> = Vec::new();
     table.for_each(|name, record| {
-        cached.extend(record.expires.map(|at| (at, name.to_vec(), record.value.len() + OVERHEAD)));
+        cached.extend(
+            record.expires.map(|at| (at, name.to_vec(), record.value.len() + SCRIPT_OVERHEAD)),
+        );
     });
     cached.sort_unstable_by(|one, other| other.cmp(one));
-    let mut bytes = text.len() + OVERHEAD;
+    let mut bytes = text.len() + SCRIPT_OVERHEAD;
     let mut batch = table.batch();
     for (newer, (_, name, size)) in cached.iter().enumerate() {
         bytes += size;
-        if newer + 1 >= MOST_CACHED || bytes > room {
+        if newer + 1 >= MAX_CACHED || bytes > max_bytes {
             batch = batch.remove(name);
         }
     }
-    let _ = batch.insert(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + KEPT)).write();
+    let _ = batch
+        .insert(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + EVAL_CACHE_TTL))
+        .write();
     Ok(())
 }
 
 async fn table(node: &Node) -> Result<RawTable, Failure> {
-    let table = own_table(node, SCRIPTS).await?;
+    let table = internal_table(node, SCRIPTS).await?;
     // The table has its own limits, and a script may be what frees memory.
     table.accept_writes_when_full();
     Ok(table)
@@ -188,17 +194,17 @@ async fn table(node: &Node) -> Result<RawTable, Failure> {
 
 /// Compiles a script under the limits of one that runs.
 async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
-    session.hold(text.len())?;
-    let shared = Arc::clone(&session.shared);
+    session.charge_memory(text.len())?;
+    let server = Arc::clone(&session.server);
     let table = table.clone();
     let text = text.to_vec();
     let compile = move || {
-        let kill = Kill::default();
-        let is_killed = || kill.has_come(&shared.node);
+        let kill = KillSignal::default();
+        let is_killed = || kill.poll_killed(&server.node);
         table.look_long(|at| {
             let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
-            lua::check(&text, &Limits::new(meter, Some(shared.script_time()), &is_killed))
+            lua::check(&text, &Limits::new(meter, Some(server.script_time()), &is_killed))
         })
     };
-    session.on_a_thread(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
+    session.run_blocking(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
 }

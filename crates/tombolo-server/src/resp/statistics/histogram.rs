@@ -3,15 +3,15 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Power of two of the first bucket, in nanoseconds: about a microsecond.
-const FIRST: u32 = 10;
+const FIRST_POWER: u32 = 10;
 /// Number of buckets per power of two, so that a bucket's limit overstates a duration by at most
 /// 25%.
-const PARTS: u32 = 4;
+const BUCKETS_PER_POWER: u32 = 4;
 /// Number of powers of two that have buckets. The last bucket also counts all longer durations.
 const POWERS: u32 = 34;
 
 /// Number of calls by their durations.
-pub(crate) struct Histogram([AtomicU64; (POWERS * PARTS) as usize]);
+pub(crate) struct Histogram([AtomicU64; (POWERS * BUCKETS_PER_POWER) as usize]);
 
 impl Default for Histogram {
     fn default() -> Histogram {
@@ -20,18 +20,18 @@ impl Default for Histogram {
 }
 
 fn bucket(nanos: u64) -> usize {
-    let nanos = nanos.max(1 << FIRST);
+    let nanos = nanos.max(1 << FIRST_POWER);
     let power = nanos.ilog2();
     // The two bits below the highest set bit select the bucket within the power of two.
-    let part = (nanos >> (power - PARTS.ilog2())) as u32 % PARTS;
-    ((power - FIRST) * PARTS + part).min(POWERS * PARTS - 1) as usize
+    let part = (nanos >> (power - BUCKETS_PER_POWER.ilog2())) as u32 % BUCKETS_PER_POWER;
+    ((power - FIRST_POWER) * BUCKETS_PER_POWER + part).min(POWERS * BUCKETS_PER_POWER - 1) as usize
 }
 
 /// Returns the exclusive upper limit of a bucket, in nanoseconds.
 fn limit(bucket: usize) -> u64 {
-    let power = FIRST + bucket as u32 / PARTS;
-    let part = bucket as u64 % u64::from(PARTS);
-    (u64::from(PARTS) + part + 1) << (power - PARTS.ilog2())
+    let power = FIRST_POWER + bucket as u32 / BUCKETS_PER_POWER;
+    let part = bucket as u64 % u64::from(BUCKETS_PER_POWER);
+    (u64::from(BUCKETS_PER_POWER) + part + 1) << (power - BUCKETS_PER_POWER.ilog2())
 }
 
 impl Histogram {
@@ -52,10 +52,13 @@ impl Histogram {
 
     /// Returns each power of two as a limit in nanoseconds, with the number of calls below it.
     pub(crate) fn cumulated(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.0.chunks(PARTS as usize).zip(FIRST + 1..).scan(0, |seen, (parts, power)| {
-            *seen += parts.iter().map(|count| count.load(Relaxed)).sum::<u64>();
-            Some((1 << power, *seen))
-        })
+        self.0.chunks(BUCKETS_PER_POWER as usize).zip(FIRST_POWER + 1..).scan(
+            0,
+            |seen, (parts, power)| {
+                *seen += parts.iter().map(|count| count.load(Relaxed)).sum::<u64>();
+                Some((1 << power, *seen))
+            },
+        )
     }
 
     /// Returns the calls that were added since `earlier` was taken.
@@ -83,11 +86,12 @@ impl Histogram {
     /// limits that add no calls.
     pub(crate) fn by_powers(&self) -> Vec<(u64, u64)> {
         let mut seen = 0;
-        let powers = self.0.chunks(PARTS as usize).enumerate().filter_map(|(power, parts)| {
-            let here: u64 = parts.iter().map(|count| count.load(Relaxed)).sum();
-            seen += here;
-            (here > 0).then_some((1 << (power + 1), seen))
-        });
+        let powers =
+            self.0.chunks(BUCKETS_PER_POWER as usize).enumerate().filter_map(|(power, parts)| {
+                let here: u64 = parts.iter().map(|count| count.load(Relaxed)).sum();
+                seen += here;
+                (here > 0).then_some((1 << (power + 1), seen))
+            });
         powers.collect()
     }
 }

@@ -13,27 +13,27 @@ use crate::lock::lock;
 use crate::time::unix_millis;
 
 /// Number of per-second samples that are kept of each event, as in Redis.
-const SAMPLES: usize = 160;
+const MAX_LATENCY_SAMPLES: usize = 160;
 
 /// Latency monitor, which records slow commands by second. It is off until a client sets a
 /// threshold.
 #[derive(Default)]
-pub(crate) struct Monitor {
+pub(crate) struct LatencyMonitor {
     /// Minimum duration of a recorded command, in milliseconds. 0 turns the monitor off.
     pub(crate) threshold: AtomicU64,
-    events: Mutex<BTreeMap<&'static str, Samples>>,
+    events: Mutex<BTreeMap<&'static str, LatencySamples>>,
 }
 
 /// Recent samples of one latency event, oldest first.
 #[derive(Clone, Default)]
-pub(crate) struct Samples {
+pub(crate) struct LatencySamples {
     /// Pairs of a Unix time in seconds and that second's longest duration in milliseconds.
     pub(crate) seconds: VecDeque<(u64, u64)>,
     /// Longest duration since the last reset, in milliseconds.
-    pub(crate) most: u64,
+    pub(crate) max_millis: u64,
 }
 
-impl Monitor {
+impl LatencyMonitor {
     pub(crate) fn wants(&self, time: Duration) -> bool {
         let threshold = self.threshold.load(Relaxed);
         threshold > 0 && time.as_millis() >= u128::from(threshold)
@@ -45,18 +45,20 @@ impl Monitor {
         let millis = time.as_millis() as u64;
         let mut events = lock(&self.events);
         let event = events.entry(if is_fast { "fast-command" } else { "command" }).or_default();
-        event.most = event.most.max(millis);
+        event.max_millis = event.max_millis.max(millis);
         // As in Redis, each second has one sample, with its longest time.
         match event.seconds.back_mut() {
-            Some((latest, most)) if *latest == second => *most = (*most).max(millis),
+            Some((latest, max_millis)) if *latest == second => {
+                *max_millis = (*max_millis).max(millis)
+            }
             _ => event.seconds.push_back((second, millis)),
         }
-        if event.seconds.len() > SAMPLES {
+        if event.seconds.len() > MAX_LATENCY_SAMPLES {
             event.seconds.pop_front();
         }
     }
 
-    pub(crate) fn events(&self) -> BTreeMap<&'static str, Samples> {
+    pub(crate) fn events(&self) -> BTreeMap<&'static str, LatencySamples> {
         lock(&self.events).clone()
     }
 
@@ -74,11 +76,11 @@ impl Monitor {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Monitor, Relaxed, SAMPLES};
+    use super::{Duration, LatencyMonitor, MAX_LATENCY_SAMPLES, Relaxed};
 
     #[test]
     fn the_longest_of_a_second_is_kept() {
-        let monitor = Monitor::default();
+        let monitor = LatencyMonitor::default();
         assert!(!monitor.wants(Duration::from_secs(9)), "it is off");
         monitor.threshold.store(5, Relaxed);
         assert!(
@@ -89,7 +91,7 @@ mod tests {
         }
         let events = monitor.events();
         let samples = &events["command"];
-        assert!(samples.most == 9 && samples.seconds.len() <= SAMPLES);
+        assert!(samples.max_millis == 9 && samples.seconds.len() <= MAX_LATENCY_SAMPLES);
         assert_eq!(monitor.reset(&[b"fast-command"]), 0);
         assert_eq!(monitor.reset(&[b"COMMAND"]), 1);
     }

@@ -19,8 +19,8 @@ use tombolo_redis::spec::Spec;
 use crate::lock::lock;
 
 pub(crate) use histogram::Histogram;
-pub(crate) use latency::Monitor;
-pub(crate) use slow_log::{Entry, SlowLog, Words};
+pub(crate) use latency::LatencyMonitor;
+pub(crate) use slow_log::{RedactedArgs, SlowLog, SlowLogEntry};
 
 /// Maximum number of distinct error codes that are counted, as in Redis.
 const ERROR_CODES: usize = 128;
@@ -29,15 +29,15 @@ const ERROR_CODES: usize = 128;
 pub(crate) struct Statistics {
     table: &'static CommandTable,
     /// The figures of each command, by its number.
-    commands: Vec<Figures>,
+    commands: Vec<CommandStats>,
     errors: Mutex<BTreeMap<String, u64>>,
     pub(crate) slow_log: SlowLog,
-    pub(crate) monitor: Monitor,
+    pub(crate) monitor: LatencyMonitor,
 }
 
 /// Figures of one command.
 #[derive(Default)]
-pub(crate) struct Figures {
+pub(crate) struct CommandStats {
     pub(crate) calls: AtomicU64,
     pub(crate) nanos: AtomicU64,
     /// Calls that were refused before they ran.
@@ -53,25 +53,25 @@ impl Statistics {
     pub(crate) fn new(table: &'static CommandTable) -> Statistics {
         Statistics {
             table,
-            commands: table.all().iter().map(|_| Figures::default()).collect(),
+            commands: table.all().iter().map(|_| CommandStats::default()).collect(),
             errors: Mutex::default(),
             slow_log: SlowLog::default(),
-            monitor: Monitor::default(),
+            monitor: LatencyMonitor::default(),
         }
     }
 
     /// The figures of the command with this number.
-    pub(crate) fn of(&self, number: u16) -> &Figures {
+    pub(crate) fn of(&self, number: u16) -> &CommandStats {
         &self.commands[usize::from(number)]
     }
 
     /// Adds calls of one command, which took `time` together.
     pub(crate) fn ran(&self, number: u16, calls: u64, time: Duration) {
-        let figures = self.of(number);
+        let stats = self.of(number);
         let nanos = time.as_nanos() as u64;
-        figures.calls.fetch_add(calls, Relaxed);
-        figures.nanos.fetch_add(nanos, Relaxed);
-        figures.durations.get_or_init(Box::default).add(nanos / calls, calls);
+        stats.calls.fetch_add(calls, Relaxed);
+        stats.nanos.fetch_add(nanos, Relaxed);
+        stats.durations.get_or_init(Box::default).add(nanos / calls, calls);
     }
 
     /// Counts calls that a script has made. Their time is attributed to the script.
@@ -101,28 +101,29 @@ impl Statistics {
     }
 
     /// The commands that were called, by their names, with their figures.
-    pub(crate) fn used(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
+    pub(crate) fn used(&self) -> impl Iterator<Item = (&'static str, &CommandStats)> {
         let named = self.table.all().iter().zip(&self.commands);
-        let was_used =
-            |(_, it): &(&Spec, &Figures)| it.calls.load(Relaxed) + it.rejected.load(Relaxed) > 0;
-        named.filter(was_used).map(|(spec, figures)| (spec.name, figures))
+        let was_used = |(_, it): &(&Spec, &CommandStats)| {
+            it.calls.load(Relaxed) + it.rejected.load(Relaxed) > 0
+        };
+        named.filter(was_used).map(|(spec, stats)| (spec.name, stats))
     }
 
     /// Returns the durations of all commands together, and their sum in nanoseconds.
     pub(crate) fn durations(&self) -> (Histogram, u64) {
         let all = Histogram::default();
         let mut nanos = 0;
-        for figures in &self.commands {
-            figures.durations.get().into_iter().for_each(|durations| all.merge(durations));
-            nanos += figures.nanos.load(Relaxed);
+        for stats in &self.commands {
+            stats.durations.get().into_iter().for_each(|durations| all.merge(durations));
+            nanos += stats.nanos.load(Relaxed);
         }
         (all, nanos)
     }
 
     pub(crate) fn reset(&self) {
         lock(&self.errors).clear();
-        for figures in &self.commands {
-            let Figures { calls, nanos, rejected, failed, durations } = figures;
+        for stats in &self.commands {
+            let CommandStats { calls, nanos, rejected, failed, durations } = stats;
             [calls, nanos, rejected, failed].iter().for_each(|counter| counter.store(0, Relaxed));
             durations.get().into_iter().for_each(|durations| durations.reset());
         }

@@ -46,25 +46,35 @@ impl Server {
     }
 
     /// Starts a node that joins others.
-    pub fn named(name: &str, join: &[&Server], settings: Settings, drills: bool) -> Server {
+    pub fn named(
+        name: &str,
+        join: &[&Server],
+        settings: Settings,
+        fault_injection: bool,
+    ) -> Server {
         let join = join.iter().map(|other| other.node.status().address).collect();
         Server::joining(name, join, settings, drills)
     }
 
     /// Starts a node that looks for others at these addresses.
-    pub fn joining(name: &str, join: Vec<String>, settings: Settings, drills: bool) -> Server {
+    pub fn joining(
+        name: &str,
+        join: Vec<String>,
+        settings: Settings,
+        fault_injection: bool,
+    ) -> Server {
         Server::built(Node::builder().name(name).join(join), settings, drills)
     }
 
-    pub fn built(builder: NodeBuilder, settings: Settings, drills: bool) -> Server {
-        Server::serving(builder, settings, drills, None)
+    pub fn built(builder: NodeBuilder, settings: Settings, fault_injection: bool) -> Server {
+        Server::serving(builder, settings, fault_injection, None)
     }
 
     /// With `named_after_loss`, the node is also a Sentinel for the name `shop`.
     pub fn serving(
         builder: NodeBuilder,
         settings: Settings,
-        drills: bool,
+        fault_injection: bool,
         named_after_loss: Option<Duration>,
     ) -> Server {
         let stop = CancellationToken::new();
@@ -86,7 +96,7 @@ impl Server {
             let access = http::Access { refusals, acl_file, ..http::Access::default() };
             let activity = settings.activity.clone();
             let settings_of_http =
-                http::Settings { access, drills, activity, ..http::Settings::default() };
+                http::Settings { access, fault_injection, activity, ..http::Settings::default() };
             let web = http::run(web, node.clone(), settings_of_http, token.clone());
             let redis = resp::run(listener, sentinel, node.clone(), settings, token);
             let (web, redis) = tokio::join!(web, redis);
