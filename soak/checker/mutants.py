@@ -36,7 +36,7 @@ class Mutant:
 
 MUTANTS = [
     Mutant("the server reads without a barrier", "cut",
-           "tombolo-server/src/resp/session/barrier.rs",
+           "tombolo-server/src/resp/session/mod.rs",
            "table.barrier(timeout).await", "Ok(())"),
     Mutant("a node without a leader answers reads", "cut-leader,cut-leader",
            "tombolo/src/strict/asking.rs", "self.group.want();",

@@ -8,16 +8,17 @@
 //! keep a program from creating its table with the number 4 afterwards. So a number is free until
 //! its default table has had a write, and an unwritten default table counts as absent.
 
+pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
+
 use std::time::Duration;
 
-pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
 use tombolo::raw::RawTable;
 use tombolo::status::Risk;
 use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
-use crate::declare::{ADMIN_TIMEOUT, declare};
+use crate::table_spec::{ADMIN_TIMEOUT, declare};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";

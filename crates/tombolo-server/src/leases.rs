@@ -16,8 +16,8 @@ use tombolo::raw::{GrantedLease, LeaseId, RawTable};
 use tombolo::{Ack, Node, OwnerDown, Receipt, WriteError};
 use tombolo_redis::protocol::quoted;
 
-use crate::declare::ADMIN_TIMEOUT;
-use crate::operate::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
+use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
+use crate::table_spec::ADMIN_TIMEOUT;
 
 /// Number of leases or users that are read under one hold of a table's lock.
 const READS_PER_LOCK: usize = 1_024;
@@ -75,7 +75,7 @@ pub(crate) struct ListOptions<'a> {
 
 /// Looks up a table that can have leases.
 pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
-    let table = operate::synced_table(node, name)?;
+    let table = admin::synced_table(node, name)?;
     if takes_leases(&table) {
         return Ok(table);
     }

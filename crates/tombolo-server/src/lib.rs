@@ -18,22 +18,19 @@
 //! ```
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod accept;
+mod admin;
 mod collections;
-mod conflicts;
 mod databases;
-mod declare;
+pub mod http;
 mod leases;
 mod lock;
-mod operate;
-
-pub mod http;
 mod password;
+mod permissions;
 pub mod resp;
-mod rights;
 mod socket;
-mod strict;
+mod strict_tables;
+mod table_spec;
 mod time;
 
-pub use declare::{FRAGMENTS_REMOVED, TableSpec};
 pub use password::Password;
+pub use table_spec::{FRAGMENTS_REMOVED, TableSpec};

@@ -18,19 +18,19 @@ use tombolo::backup::{
 use tombolo_platform::task;
 use tombolo_redis::DATABASES;
 
-use super::idle::Connection;
-use super::params::query_of;
-use super::response::{self, ApiError, ApiResult, bad};
-use super::rights::Caller;
-use super::stream::stream;
-use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
+use super::access::Caller;
+use super::connection::Connection;
+use super::request::query_of;
+use super::request::{RestoreQuery, TableQuery};
+use super::response::{self, ApiError, ApiResult, bad, stream};
+use super::view::{RestoreView, RestoringView};
+use crate::admin::{self, AdminFailure};
 use crate::databases::{
     NUMBERS, SETTINGS, USERS, default_name, default_number, table_name, table_names,
 };
-use crate::declare::TableSpec;
-use crate::operate::{self, AdminFailure};
-use crate::resp::{self, create::create_exactly};
-use crate::strict;
+use crate::resp::table_creation::create_exactly;
+use crate::table_spec::TableSpec;
+use crate::{resp, strict_tables};
 
 /// Bytes of a backup by which the progress of its restore advances.
 const PROGRESS_STEP_BYTES: usize = 32 << 10;
@@ -44,10 +44,10 @@ pub(super) async fn backup(
     let query: TableQuery = query_of(request.uri())?;
     let advance = progress_of(&request);
     // A backup of an unknown table would be an empty file.
-    let only = query.table.as_ref().map(|name| operate::table(&state.node, name)).transpose()?;
+    let only = query.table.as_ref().map(|name| admin::table(&state.node, name)).transpose()?;
     let permit = state.backups.take()?;
     if only.is_none_or(|table| table.is_strict()) {
-        strict::record_numbers(&state.node).await?;
+        strict_tables::record_numbers(&state.node).await?;
     }
     let backup = state.node.backup(query.table.as_deref()).await;
     let backup = backup.map_err(backup_error)?;
@@ -128,7 +128,7 @@ pub(super) async fn restore(
         // A restore goes on if it has itself replaced its user.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
         share.set_bytes(restore.held());
-        overruled.extend(strict::overruled(&state.node).filter(|_| !dry_run));
+        overruled.extend(strict_tables::overruled(&state.node).filter(|_| !dry_run));
     }
     if !is_replaced {
         caller.follow_user()?;
@@ -185,7 +185,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
                     let config = restored.declaration();
                     create_exactly(node, settings, name, &config, Some(number)).await
                 }
-                None => strict::check_free(node, number, name),
+                None => strict_tables::check_free(node, number, name),
             };
             if let Err(error) = assigned {
                 warnings.push(format!(
@@ -243,9 +243,9 @@ pub(super) async fn restores(Extension(caller): Extension<Caller>) -> ApiResult 
 
 /// Makes sure that a restore cannot take a number from a strict table: the log must have them all.
 async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
-    (1..DATABASES).try_for_each(|number| operate::check_not_strict(node, number))?;
-    for (number, table) in strict::unlogged(node) {
-        strict::log_number(node, &table, number).await?;
+    (1..DATABASES).try_for_each(|number| admin::check_not_strict(node, number))?;
+    for (number, table) in strict_tables::unlogged(node) {
+        strict_tables::log_number(node, &table, number).await?;
     }
     Ok(())
 }

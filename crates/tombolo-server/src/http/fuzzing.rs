@@ -8,8 +8,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
 
-use super::accept::{SPARE_LIMITS, serve_connection};
 use super::access::ClientAddress;
+use super::connection::{SPARE_LIMITS, serve_connection};
 use super::{Access, ApiState, Settings, router};
 use crate::resp::fuzzing::SecretRecord;
 

@@ -1,30 +1,44 @@
 //! Metrics in Prometheus text format 0.0.4. Written by hand, because the available registry
 //! crates want to own the counters, which here belong to the library.
 
+use std::collections::VecDeque;
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
-use tombolo::Status;
+use axum::body::Bytes;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tombolo::status::{
     CertificateStatus, ClockStatus, ClusterState, Freshness, Latencies, LinkStatus, MemoryStatus,
     NodeState, SiteStatus, StrictStatus, TableStatus,
 };
+use tombolo::{Node, Status};
+use tombolo_platform::task;
 
+use super::view::{ClientsSample, Sample};
+use crate::lock::lock;
 use crate::resp::ServerMetrics;
-use crate::resp::shared::ServerState;
-use crate::resp::statistics::Statistics;
+use crate::resp::server::ServerState;
+use crate::resp::statistics::{Histogram, Statistics};
 use crate::time::millis;
 
 /// Largest integer up to which a double, the value type of Prometheus, represents every integer.
 const MAX_EXACT_INTEGER: u64 = (1 << 53) - 1;
 
+/// Number of buckets of command durations with a finite limit: from 2 µs to 8.6 s.
+const COMMAND_BUCKETS: usize = 23;
+
+/// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
+const HISTORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const SAMPLES: usize = 120;
+/// Ratio of the pause to the time of a sample, which is taken even without a viewer.
+const SAMPLE_PAUSE_FACTOR: u32 = 1_000;
+
 /// Error codes that have a sample before their first reply. Prometheus computes no increase for the
 /// first sample of a series, so an alert would miss the first errors.
 const WATCHED_ERRORS: [&str; 4] = ["NOACK", "OOM", "TRYAGAIN", "UNCERTAIN"];
-
-/// Number of buckets of command durations with a finite limit: from 2 µs to 8.6 s.
-const COMMAND_BUCKETS: usize = 23;
 
 /// All metrics of a node and its Redis server. `applied` has the times for applying peers' writes.
 pub(super) fn render(status: &Status, activity: &ServerMetrics, applied: &Latencies) -> String {
@@ -528,9 +542,130 @@ fn escaped(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
+// MERGED: Shared rendering of the metrics. The endpoint is public, so its cost must not grow with the
+// number of clients.
+
+/// The most recently rendered metrics text.
+#[derive(Default)]
+pub(super) struct MetricsCache(tokio::sync::Mutex<Option<RenderedMetrics>>);
+
+struct RenderedMetrics {
+    text: Bytes,
+    began: Instant,
+    ended: Instant,
+}
+
+impl MetricsCache {
+    /// Returns metrics that were rendered after this call began. Concurrent calls share one
+    /// rendering.
+    pub(super) async fn text(&self, make: impl FnOnce() -> String) -> Bytes {
+        let requested = Instant::now();
+        let mut latest = self.0.lock().await;
+        if let Some(rendered) = &*latest {
+            // Another call rendered the metrics while this call waited for the lock.
+            if rendered.began > requested {
+                return rendered.text.clone();
+            }
+            // Pause for three times the last rendering time, so that other work gets 75% of the
+            // thread.
+            let rested = rendered.ended + (rendered.ended - rendered.began) * 3;
+            if rested > requested {
+                sleep_until(rested).await;
+            }
+        }
+        let began = Instant::now();
+        let text = Bytes::from(make());
+        *latest = Some(RenderedMetrics { text: text.clone(), began, ended: Instant::now() });
+        text
+    }
+}
+
+// MERGED: Figures of the last minutes, for the charts of the dashboard.
+
+/// Samples of the last minutes, oldest first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct History(Arc<Mutex<VecDeque<Sample>>>);
+
+impl History {
+    pub(super) fn samples(&self) -> Vec<Sample> {
+        lock(&self.0).iter().copied().collect()
+    }
+
+    fn add(&self, sample: Sample) {
+        let mut samples = lock(&self.0);
+        if samples.len() == SAMPLES {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+
+    /// Takes samples until `shutdown`.
+    pub(super) async fn record(
+        self,
+        node: Node,
+        activity: Arc<ServerMetrics>,
+        shutdown: CancellationToken,
+    ) {
+        let mut sampler = Sampler::default();
+        loop {
+            let began = Instant::now();
+            let sampled = node.clone();
+            // Compute the status on a blocking thread, because this thread serves all clients.
+            let status = task::spawn_blocking(move || sampled.status());
+            if let Ok(status) = status.await {
+                self.add(sampler.take(&status, &activity));
+            }
+            let pause = HISTORY_SAMPLE_INTERVAL.max(began.elapsed() * SAMPLE_PAUSE_FACTOR);
+            if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+                return;
+            }
+        }
+    }
+}
+
+/// A source of consecutive samples.
+#[derive(Default)]
+pub(super) struct Sampler {
+    /// Durations of all commands at the last sample.
+    durations: Option<Histogram>,
+}
+
+impl Sampler {
+    pub(super) fn take(&mut self, status: &Status, activity: &ServerMetrics) -> Sample {
+        Sample {
+            at: millis(status.now),
+            changes: status.tables.iter().map(changes).sum(),
+            lag_ops: status.links.iter().map(|link| link.lag_ops).max().unwrap_or_default(),
+            memory: status.memory.used,
+            clients: self.clients(activity),
+        }
+    }
+
+    fn clients(&mut self, activity: &ServerMetrics) -> Option<ClientsSample> {
+        let server = activity.server()?;
+        let (durations, _) = server.statistics.durations();
+        let recent = self.durations.as_ref().map(|earlier| durations.since(earlier));
+        self.durations = Some(durations);
+        let counters = &server.counters;
+        Some(ClientsSample {
+            connected: server.registry.len() as u64,
+            commands: counters.commands.load(Relaxed),
+            reads: counters.hits.load(Relaxed) + counters.misses.load(Relaxed),
+            errors: server.statistics.errors().values().sum(),
+            // The percentile of no calls is 0.
+            p99_micros: recent.map(|recent| recent.percentile(0.99)).filter(|it| *it > 0.0),
+        })
+    }
+}
+
+pub(super) fn changes(table: &TableStatus) -> u64 {
+    table.seen.iter().map(|(_, count)| count).sum()
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{MetricsCache, *};
+    use std::time::Duration;
 
     #[test]
     fn labels_are_escaped() {
@@ -538,5 +673,20 @@ mod tests {
         text.sample("a", &[("b", &"x\"y\\z\nw"), ("c", &1)], 2.5);
         text.sample("a", &[], 3);
         assert_eq!(text.0, "a{b=\"x\\\"y\\\\z\\nw\",c=\"1\"} 2.5\na 3\n");
+    }
+
+    #[tokio::test]
+    async fn calls_that_wait_together_share_a_text_and_later_ones_get_a_new_one() {
+        let metrics_cache = MetricsCache::default();
+        // Holding the lock stands for a text that is being made.
+        let making = metrics_cache.0.lock().await;
+        let over = async {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            drop(making);
+        };
+        let text = |text: &'static str| metrics_cache.text(|| text.to_owned());
+        let (one, other, ()) = tokio::join!(text("one"), text("other"), over);
+        assert_eq!(one, other);
+        assert_eq!(text("later").await, "later");
     }
 }

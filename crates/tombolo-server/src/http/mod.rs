@@ -7,55 +7,42 @@
 //! No handler can forget the rights or the budget. Each row of `routes` names the command that it
 //! stands for, `params` checks the table that a request names, and `budget` counts every response.
 
-mod accept;
 mod access;
 mod backup;
 mod budget;
-mod collection;
-mod conflicts;
-mod convergence;
-mod drills;
+mod connection;
+mod dashboard;
 #[cfg(fuzzing)]
 pub mod fuzzing;
-mod given;
-mod health;
-mod history;
-mod idle;
-mod leases;
-mod live;
-mod members;
 mod metrics;
-mod page;
-mod params;
+mod operations;
 mod records;
+mod request;
 mod response;
-mod rights;
-mod routes;
-mod scrapes;
-mod settings;
-mod slow_log;
 mod state;
-mod stream;
-mod tables;
+mod status;
 pub mod view;
 mod watch;
-mod writes;
 
-#[cfg(test)]
-mod tests;
+pub use state::{Access, Settings};
 
 use std::io;
 use std::sync::Arc;
 
-use tombolo_platform::net::Listener;
-
+use axum::Router;
+use axum::handler::Handler;
+use axum::http::{StatusCode, Uri};
+use axum::middleware::from_fn_with_state;
+use axum::routing::{self, MethodRouter};
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
-
-use routes::router;
-pub use settings::{Access, Settings};
-use state::ApiState;
+use tombolo_platform::net::Listener;
 use tombolo_platform::task;
+
+use crate::resp::commands::TABLE;
+use access::RouteAccess::{self, Everything, Login, Nothing};
+use response::ApiError;
+use state::ApiState;
 
 /// Serves HTTP on `listener` until `shutdown`, then ends the open connections.
 ///
@@ -75,5 +62,115 @@ pub async fn run(
     // viewer.
     let activity = Arc::clone(&state.settings.activity);
     task::spawn(state.history.clone().record(state.node.clone(), activity, shutdown.clone()));
-    accept::serve(listener.into(), state.node.clone(), router(state), tls, limit, shutdown).await
+    connection::serve(listener.into(), state.node.clone(), router(state), tls, limit, shutdown)
+        .await
 }
+
+// MERGED: The table of routes. A handler is reached only through the check of its row's rights.
+
+fn routes() -> Vec<Route> {
+    vec![
+        get("/", Login, dashboard::index),
+        get("/login", Login, access::log_in),
+        get("/dashboard.js", Login, dashboard::script),
+        get("/dashboard.css", Login, dashboard::style),
+        get("/health", Nothing, status::health),
+        get("/ready", Nothing, status::ready),
+        get("/metrics", Nothing, status::scrape),
+        get("/api/v1/status", same_as("tombolo|status"), status::status),
+        get("/api/v1/status/live", same_as("tombolo|status"), status::live),
+        get("/api/v1/slowlog", same_as("slowlog|get"), status::list_slow_commands),
+        get("/api/v1/record", same_as("get"), records::get_record),
+        get("/api/v1/record/members", same_as("get"), records::collection_page),
+        get("/api/v1/records", same_as("scan"), records::search),
+        post("/api/v1/records/set", same_as("set"), records::set),
+        post("/api/v1/records/delete", same_as("del"), records::delete),
+        get("/api/v1/watch", same_as("scan"), watch::watch),
+        get("/api/v1/tables", same_as("tombolo|tables"), operations::list_tables),
+        post("/api/v1/tables/create", same_as("tombolo|create"), operations::create_table),
+        post("/api/v1/tables/alter", same_as("tombolo|alter"), operations::alter_table),
+        post("/api/v1/tables/drop", same_as("tombolo|drop"), operations::drop_table),
+        post("/api/v1/tables/approve", same_as("tombolo|approve"), operations::approve),
+        post("/api/v1/tables/choose", same_as("tombolo|choose"), operations::choose),
+        post("/api/v1/nodes/forget", same_as("tombolo|forget"), operations::forget_node),
+        post("/api/v1/nodes/remove", same_as("tombolo|remove"), operations::remove_node),
+        post("/api/v1/upgrade/finish", Everything, operations::finish_upgrade),
+        post("/api/v1/strict/recover", Everything, operations::recover),
+        get("/api/v1/conflicts", same_as("tombolo|conflicts"), operations::list_conflicts),
+        post("/api/v1/conflicts/resolve", same_as("tombolo|resolve"), operations::resolve),
+        post("/api/v1/conflicts/undo", same_as("tombolo|undo"), operations::undo),
+        get("/api/v1/leases", same_as("tombolo|leases"), operations::list_leases),
+        post("/api/v1/leases/revoke", same_as("tombolo|revoke"), operations::revoke_leases),
+        get("/api/v1/converged", same_as("tombolo|converged"), operations::converged),
+        get("/api/v1/digest", same_as("tombolo|fingerprint"), operations::digest),
+        get("/api/v1/backup", Everything, backup::backup),
+        post("/api/v1/restore", Everything, backup::restore),
+        get("/api/v1/restores", Everything, backup::restores),
+        post("/api/v1/fault-injection/cut", Everything, operations::cut),
+        post("/api/v1/fault-injection/heal", Everything, operations::heal),
+        post("/api/v1/fault-injection/rehearse", Everything, operations::rehearse),
+    ]
+}
+
+struct Route {
+    method: &'static str,
+    path: &'static str,
+    needs: RouteAccess,
+    handler: MethodRouter<Arc<ApiState>>,
+}
+
+fn get<T: 'static>(
+    path: &'static str,
+    needs: RouteAccess,
+    run: impl Handler<T, Arc<ApiState>>,
+) -> Route {
+    Route { method: "GET", path, needs, handler: routing::get(run) }
+}
+
+fn post<T: 'static>(
+    path: &'static str,
+    needs: RouteAccess,
+    run: impl Handler<T, Arc<ApiState>>,
+) -> Route {
+    Route { method: "POST", path, needs, handler: routing::post(run) }
+}
+
+fn same_as(command: &str) -> RouteAccess {
+    RouteAccess::Command(
+        TABLE.named(command.as_bytes()).expect("a route names a command that exists"),
+    )
+}
+
+fn router(state: Arc<ApiState>) -> Router {
+    let checked = |needs| from_fn_with_state((Arc::clone(&state), needs), access::check);
+    let mut router = Router::new().fallback(unknown_path.layer(checked(Login)));
+    for Route { method, path, needs, handler } in routes() {
+        let wrong_method = move || async move {
+            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} accepts only {method}"))
+        };
+        let handler: MethodRouter<Arc<ApiState>> =
+            handler.fallback(wrong_method).layer(checked(needs));
+        if let Some(old) = old_path(path) {
+            router = router.route(&old, handler.clone());
+        }
+        router = router.route(path, handler);
+    }
+    router.with_state(state)
+}
+
+/// Returns the path that a route had up to 0.3.0, if it differs. The old path still works, but is
+/// not listed.
+fn old_path(path: &str) -> Option<String> {
+    let renamed = [("/nodes/", "/members/"), ("/fault-injection/", "/drills/")];
+    let (new, old) = renamed.into_iter().find(|(new, _)| path.contains(new))?;
+    Some(path.replace(new, old))
+}
+
+async fn unknown_path(uri: Uri) -> ApiError {
+    let all: Vec<_> = routes().iter().map(|it| format!("{} {}", it.method, it.path)).collect();
+    let error = format!("there is no path {}. The routes are: {}", uri.path(), all.join(", "));
+    ApiError::new(StatusCode::NOT_FOUND, error)
+}
+
+#[cfg(test)]
+mod tests;

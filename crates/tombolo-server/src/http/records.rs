@@ -2,24 +2,29 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::Kind;
-use tombolo::raw::{RawRecord, RawTable};
-use tombolo_data::{Aspect, Members};
+use serde::ser::SerializeStruct;
+use serde::{Serialize, Serializer};
+use tombolo::raw::{AtomicOp, Edit, Expiry, RawRecord, RawTable};
+use tombolo::{Ack, Kind, Receipt};
+use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
+use super::access::Caller;
 use super::budget::{MemoryShare, OverBudget};
-use super::given::{KeyOrValue, one_of};
-use super::params::{Authorized, decoded};
+use super::request::{Authorized, KeyOrValue, decoded, one_of, required};
+use super::request::{DeleteQuery, MembersQuery, RecordQuery, RecordsQuery, SetQuery};
 use super::response::{self, ApiError, ApiResult, bad};
-use super::rights::Caller;
-use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
-use crate::collections::collection_at;
-use crate::operate;
-use crate::rights::{key_name_of, name_of, subject_of};
+use super::view::{RecordView, RecordsView};
+use crate::admin::{self, AdminFailure};
+use crate::collections::{collection_at, length};
+use crate::permissions::{key_name_of, name_of, subject_of};
+use crate::table_spec::ADMIN_TIMEOUT;
+use crate::time::{moment, unix_millis};
 
 /// Default number of records on a page. `MAX_PAGE_RECORDS` is the maximum.
 const DEFAULT_PAGE_RECORDS: usize = 100;
@@ -38,12 +43,19 @@ const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
+/// Number of members on a page.
+const ELEMENTS_PER_PAGE: usize = 50;
+/// Number of leading bytes that are shown of a name or a value.
+const MAX_CELL_BYTES: usize = 1_000;
+/// Number of names and values that are shown of an entry of a stream.
+const MAX_STREAM_FIELDS: usize = 64;
+
 pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) -> ApiResult {
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_RECORDS);
     if !(1..=MAX_PAGE_RECORDS).contains(&limit) {
         return Err(bad(format!("limit must be a number from 1 to {MAX_PAGE_RECORDS}")));
     }
-    let table = operate::table_to_read(caller.node(), &query.table).await?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = task::spawn_blocking(move || {
@@ -68,7 +80,7 @@ pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) 
 }
 
 pub(super) async fn get_record(Authorized(caller, query): Authorized<RecordQuery>) -> ApiResult {
-    let table = operate::table_to_read(caller.node(), &query.table).await?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "this table is a bag, so a key can have several values; list them with \
                     /api/v1/records?match=KEY, or with `tombolo scan KEY --values`";
@@ -261,4 +273,150 @@ fn key_and_value<'r>(
     record: RawRecord<'r>,
 ) -> (std::borrow::Cow<'r, [u8]>, &'r [u8]) {
     table.object_at(id, record).unwrap_or((id.into(), record.value))
+}
+
+// MERGED: The members of one collection, in pages.
+
+#[derive(Serialize)]
+struct CollectionPage {
+    columns: &'static [&'static str],
+    rows: Vec<Vec<Cell>>,
+    members: usize,
+    next: Option<String>,
+}
+
+/// The beginning of a name or a value, with its whole size.
+struct Cell {
+    shown: Vec<u8>,
+    bytes: usize,
+}
+
+impl Serialize for Cell {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut cell = serializer.serialize_struct("Cell", 3)?;
+        cell.serialize_field("text", &String::from_utf8_lossy(&self.shown))?;
+        cell.serialize_field("base64", &BASE64_STANDARD.encode(&self.shown))?;
+        cell.serialize_field("bytes", &self.bytes)?;
+        cell.end()
+    }
+}
+
+fn cell(bytes: impl AsRef<[u8]>) -> Cell {
+    let bytes = bytes.as_ref();
+    Cell { shown: bytes[..bytes.len().min(MAX_CELL_BYTES)].to_vec(), bytes: bytes.len() }
+}
+
+pub(super) async fn collection_page(
+    Authorized(caller, query): Authorized<MembersQuery>,
+) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let (_, key) = caller.locate(&query.table, key, name_of)?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
+    let Some(members) = collection_at(&table, &key) else {
+        let error = format!("table {:?} has no collection under this key", query.table);
+        return Err(ApiError::new(StatusCode::NOT_FOUND, error));
+    };
+    caller.check_elements(&table, &key, members.of())?;
+    let cursor = query.cursor.as_deref();
+    let page = match members.of() {
+        CollectionType::Stream => of_stream(&members.into(), cursor),
+        _ => by_rank(&members, cursor),
+    };
+    let page = page.ok_or_else(|| {
+        bad("the cursor does not belong to this collection; start again without a cursor")
+    })?;
+    let mut share = caller.budget.share(0);
+    share.reserve(page.rows.iter().flatten().map(|cell| &cell.shown[..]))?;
+    Ok(share.work(|| response::ok(&page)))
+}
+
+/// Returns the page that begins at the rank `cursor`, or `None` if that is no number.
+fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
+    let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
+    let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
+    let row = |(member, rank): (Member<'_>, usize)| match members.of() {
+        CollectionType::List => vec![cell(rank.to_string()), cell(member.value())],
+        CollectionType::Set => vec![cell(member.name())],
+        CollectionType::SortedSet => vec![cell(member.name()), cell(member.score().to_string())],
+        _ => vec![cell(member.name()), cell(member.value())],
+    };
+    let columns: &[&str] = match members.of() {
+        CollectionType::List => &["index", "element"],
+        CollectionType::Set => &["member"],
+        CollectionType::SortedSet => &["member", "score"],
+        _ => &["field", "value"],
+    };
+    let ranked = members.range(first..end).zip(first..);
+    let rows = ranked.filter(|(member, _)| members.shows(member)).map(row).collect();
+    let next = (end < members.ranks()).then(|| end.to_string());
+    Some(CollectionPage { columns, rows, members: length(members), next })
+}
+
+/// Returns the page that begins at the id `cursor`, or `None` if that is no id.
+fn of_stream(stream: &Stream, cursor: Option<&str>) -> Option<CollectionPage> {
+    let (ms, seq) = cursor.unwrap_or("0-0").split_once('-')?;
+    let first = StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? };
+    let mut entries = stream.range(first..=StreamId::MAX);
+    let row = |entry: StreamEntry<'_>| {
+        let fields = entry.fields().take(MAX_STREAM_FIELDS).map(cell);
+        [cell(entry.id.to_string())].into_iter().chain(fields).collect::<Vec<_>>()
+    };
+    let rows = entries.by_ref().take(ELEMENTS_PER_PAGE).map(row).collect();
+    let next = entries.next().map(|entry| entry.id.to_string());
+    Some(CollectionPage { columns: &["id", "fields"], rows, members: stream.len(), next })
+}
+
+// MERGED: Writes of single records, for people and scripts. Programs use the Redis protocol.
+
+/// Writes a record. In a bag it adds the value to the objects of the key.
+pub(super) async fn set(Authorized(caller, query): Authorized<SetQuery>) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let value = required(query.value, query.value_base64, "value")?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
+    let value = value.value(&table, &key)?;
+    if query.keep_ttl && (query.ttl_ms.is_some() || table.kind() == Kind::Bag) {
+        return Err(bad(
+            "keep_ttl cannot be combined with ttl_ms, or used in a bag; omit keep_ttl",
+        ));
+    }
+
+    let receipt = match table.kind() {
+        // A bag has no single value that could be replaced.
+        Kind::Bag => {
+            let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
+            Some(table.insert_object(&key, &value, expires).map_err(AdminFailure::from)?)
+        }
+        Kind::Set | Kind::OrderedSet => {
+            let otherwise = if query.keep_ttl { Expiry::Keep } else { Expiry::Default };
+            let expiry = query.ttl_ms.map(Duration::from_millis).map_or(otherwise, Expiry::In);
+            write(&table, key, Edit::Put { value: value.into(), expiry }).await?
+        }
+    };
+    written(&table, receipt)
+}
+
+/// Deletes a record. In a bag it deletes all objects of the key.
+pub(super) async fn delete(Authorized(caller, query): Authorized<DeleteQuery>) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
+    let receipt = match table.kind() {
+        Kind::Bag => table.remove(&key).map_err(AdminFailure::from)?,
+        Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,
+    };
+    written(&table, receipt)
+}
+
+/// Changes a key, through the leader unless the table is `eventual`.
+async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
+    let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, ADMIN_TIMEOUT).await;
+    Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)
+}
+
+/// Responds with the receipt of a write. There is none only after the delete of a missing key.
+pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> ApiResult {
+    let nothing = || {
+        let error = format!("table {:?} has no such key, so nothing was deleted", table.name());
+        ApiError::new(StatusCode::NOT_FOUND, error)
+    };
+    Ok(response::field("receipt", receipt.ok_or_else(nothing)?))
 }

@@ -3,26 +3,24 @@
 //! Most of it is the status model of the library, such as [`tombolo::Status`]. The types here are
 //! those that only HTTP has: wrappers, small responses and parameters.
 
-mod change;
-mod convergence;
-mod live;
-mod record;
-mod request;
-
-pub use change::{ChangeView, ChangedRecord};
-pub use convergence::{DigestPartView, DigestView, KeyChecksumView};
-pub use live::{ClientsSample, LiveTable, LiveView, Sample, UserView};
-pub use record::{RecordView, RecordsView};
-pub(super) use request::{
-    ConflictsQuery, CutQuery, DeleteQuery, DigestQuery, LeaseIds, LeasesQuery, MembersQuery,
-    NameQuery, Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery,
-    RestoreQuery, RevokeQuery, SetQuery, TableConfigQuery, TableQuery, UndoQuery, WatchQuery,
-};
-
-pub use crate::conflicts::ConflictsView;
+pub use crate::admin::ConflictsView;
 pub use crate::leases::{LeaseView, LeasesView};
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tombolo::backup::RestoredTable;
+use tombolo::raw::{Digest, RawTable};
+use tombolo::status::{NodeConvergence, TableStatus};
+use tombolo::{Status, WatchEvent};
+use tombolo_data::{Aspect, Member, Members, Stream, StreamPart, Subject};
+
+use super::budget::{MemoryShare, OverBudget};
+use crate::collections::{collection_at, fields_of, length, to_json, type_name, value_of};
+use crate::time::millis;
 
 /// Serialisation of a view to JSON.
 pub trait Json: Serialize {
@@ -84,4 +82,353 @@ pub struct ErrorView {
 pub struct RecoveredView {
     /// Description of the recovery, and of the writes that may be lost.
     pub recovered: String,
+}
+
+// MERGED: Readable form of a table's records.
+
+/// `/api/v1/records`: one page of a search through a table.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RecordsView {
+    /// Records that match.
+    pub records: Vec<RecordView>,
+    /// Cursor of the next page; `None` at the end of the table.
+    pub next: Option<String>,
+    /// Number of records that were compared with the pattern for this page.
+    pub searched: usize,
+}
+
+/// A record, or an object of a bag.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RecordView {
+    /// Name of the record for `/api/v1/record`, in base64.
+    pub id: String,
+    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub key: String,
+    /// The exact bytes of the key.
+    pub key_base64: String,
+    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub value: String,
+    /// The exact bytes of the value.
+    pub value_base64: String,
+    /// Full size of the value in bytes. `value` and `value_base64` may hold only its beginning.
+    /// For a collection that is not shown whole, it is the approximate memory.
+    pub bytes: usize,
+    /// Number of members, if the record is a collection.
+    pub members: Option<usize>,
+    /// Time at which the record expires, in milliseconds since the Unix epoch.
+    pub expires: Option<u64>,
+    /// Redis type name if the record is a collection, and `json` in a typed table.
+    /// The value is then JSON.
+    #[serde(rename = "type")]
+    pub collection: Option<String>,
+}
+
+impl RecordView {
+    /// The type of the records of a typed table.
+    pub const JSON: &str = "json";
+
+    /// Shows a record with at most `most` bytes of its value.
+    pub(super) fn new(
+        share: &mut MemoryShare,
+        table: &RawTable,
+        id: &[u8],
+        key: &[u8],
+        value: &[u8],
+        expires: Option<SystemTime>,
+        limit: usize,
+    ) -> Result<RecordView, OverBudget> {
+        let shown = &value[..value.len().min(limit)];
+        share.reserve([key, shown])?;
+        // The id of an object of a bag may hold all of it.
+        share.reserve(id.get(key.len()..))?;
+        Ok(share.work(|| RecordView {
+            id: BASE64_STANDARD.encode(id),
+            key: table.show_key(key),
+            key_base64: BASE64_STANDARD.encode(key),
+            value: table.show_value(value, limit),
+            value_base64: BASE64_STANDARD.encode(shown),
+            bytes: value.len(),
+            members: None,
+            expires: expires.map(millis),
+            collection: table.is_typed().then(|| RecordView::JSON.to_owned()),
+        }))
+    }
+
+    /// Shows a collection with about `most` bytes of members.
+    pub(super) fn of_collection(
+        share: &mut MemoryShare,
+        table: &RawTable,
+        key: &[u8],
+        members: &Members,
+        limit: usize,
+    ) -> Result<RecordView, OverBudget> {
+        let (json, is_complete) = to_json(members, limit);
+        let expires = members.expires();
+        let view = RecordView::new(share, table, key, key, json.as_bytes(), expires, json.len())?;
+        let name = type_name(members.of()).to_owned();
+        // Clients recognise a part of a value by a size that exceeds it.
+        let bytes = if is_complete { view.bytes } else { members.bytes().max(view.bytes + 1) };
+        Ok(RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view })
+    }
+}
+
+// MERGED: Changes of a table's records.
+
+/// One event of `/api/v1/watch`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ChangeView {
+    /// Name of the event: insert, update, delete, hidden, shown, conflict, reset or current.
+    pub change: String,
+    /// The record; `None` for reset and current.
+    #[serde(flatten)]
+    pub record: Option<ChangedRecord>,
+}
+
+/// The changed record. For a delete, this is the record as it was before.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ChangedRecord {
+    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub key: String,
+    /// The exact bytes of the key.
+    pub key_base64: String,
+    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub value: String,
+    /// The exact bytes of the value.
+    pub value_base64: String,
+    /// Time at which the record expires, in milliseconds since the Unix epoch.
+    pub expires: Option<u64>,
+    /// The changed field or member of a collection. `value` then holds this member's value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+}
+
+impl ChangeView {
+    /// Describes a change to a collection's member. Returns `None` for a change of the collection's
+    /// lifetime, and of a stream's groups.
+    pub(super) fn of_element(
+        share: &mut MemoryShare,
+        table: &RawTable,
+        subject: Subject<'_>,
+    ) -> Result<Option<ChangeView>, OverBudget> {
+        let (Aspect::Member(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
+            return Ok(None);
+        };
+        share.reserve([subject.key, name])?;
+        // Report the member's current state. If it has changed since this event, another event
+        // follows.
+        let found = collection_at(table, subject.key).filter(|found| found.of() == of);
+        let view = |name, member| Some(ChangeView::with_element(subject.key, name, member));
+        match subject.stream_part() {
+            None => {
+                let member = found.as_ref().and_then(|found| found.get(name));
+                share.reserve(member.as_ref().map(Member::value))?;
+                let name = String::from_utf8_lossy(name).into_owned();
+                Ok(share.work(|| view(name, member.map(|member| value_of(of, member)))))
+            }
+            Some(StreamPart::Entry(id)) => {
+                let stream = found.map(Stream::from);
+                let entry = stream.as_ref().and_then(|stream| stream.get(id));
+                share.reserve(entry.iter().flat_map(|entry| entry.fields()))?;
+                Ok(share.work(|| view(id.to_string(), entry.map(fields_of))))
+            }
+            Some(_) => Ok(None),
+        }
+    }
+
+    fn with_element(key: &[u8], name: String, member: Option<Value>) -> ChangeView {
+        let change = if member.is_some() { "update" } else { "delete" };
+        let value = match member {
+            Some(Value::String(text)) => text,
+            None | Some(Value::Null) => String::new(),
+            Some(other) => other.to_string(),
+        };
+        let record = ChangedRecord {
+            key: String::from_utf8_lossy(key).into_owned(),
+            key_base64: BASE64_STANDARD.encode(key),
+            value_base64: BASE64_STANDARD.encode(&value),
+            value,
+            expires: None,
+            member: Some(name),
+        };
+        ChangeView { change: change.to_owned(), record: Some(record) }
+    }
+
+    /// Describes an event of a record, or of the watch itself.
+    pub(super) fn new(
+        share: &mut MemoryShare,
+        table: &RawTable,
+        event: &WatchEvent,
+    ) -> Result<ChangeView, OverBudget> {
+        let (change, key, value, expires) = match event {
+            WatchEvent::Insert { key, value, expires } => ("insert", key, value, *expires),
+            WatchEvent::Update { key, value, expires } => ("update", key, value, *expires),
+            WatchEvent::Shown { key, value, expires } => ("shown", key, value, *expires),
+            WatchEvent::Conflict { key, value, expires } => ("conflict", key, value, *expires),
+            WatchEvent::Delete { key, value, .. } => ("delete", key, value, None),
+            WatchEvent::Hidden { key, value } => ("hidden", key, value, None),
+            WatchEvent::Current => {
+                return Ok(ChangeView { change: "current".into(), record: None });
+            }
+            // Report unknown event types as a reset, which makes the client read the table again.
+            _ => return Ok(ChangeView { change: "reset".into(), record: None }),
+        };
+        share.reserve([&key[..], value])?;
+        let record = share.work(|| ChangedRecord {
+            key: table.show_key(key),
+            key_base64: BASE64_STANDARD.encode(key),
+            value: table.show_value(value, usize::MAX),
+            value_base64: BASE64_STANDARD.encode(value),
+            expires: expires.map(millis),
+            member: None,
+        });
+        Ok(ChangeView { change: change.to_owned(), record: Some(record) })
+    }
+}
+
+// MERGED: Events of the live status.
+
+/// One event of `/api/v1/status/live`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LiveView {
+    /// True if the node allows drills.
+    pub fault_injection: bool,
+    /// True while the node refuses the connections of Redis clients because it has no majority,
+    /// for example with the setting `require-majority`.
+    pub refuses_clients: bool,
+    /// The number of nodes that must acknowledge a Redis client's write, including this node.
+    /// `None` unless the setting `ack` is a number.
+    pub required_acks: Option<usize>,
+    /// User that the request came from.
+    pub user: UserView,
+    /// The node's status, without its tables.
+    pub status: Status,
+    /// Tables that have changed since the last event. The first event lists all tables.
+    pub tables: Vec<LiveTable>,
+    /// Names of the tables that are gone since the last event.
+    pub gone: Vec<String>,
+    /// The current sample. In the first event, the samples of the last minutes precede it.
+    pub samples: Vec<Sample>,
+}
+
+/// A user, and what its ACL permissions allow on the dashboard.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct UserView {
+    /// Name of the user.
+    pub name: String,
+    /// What the user may do: any of `read`, `set`, `delete`, `slowlog`, `write`, `operate` and
+    /// `inject_faults`.
+    pub permissions: Vec<String>,
+}
+
+/// A table in an event.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LiveTable {
+    /// Status of the table. The lists `seen` and `other_nodes` are empty, because their length is
+    /// the number of nodes.
+    #[serde(flatten)]
+    pub status: TableStatus,
+    /// Number of keys. A collection is one key, and so is each object of a bag.
+    pub keys: usize,
+    /// Writes of all nodes that this node has taken in. Two events give the rate.
+    pub changes: u64,
+    /// Members whose table is not known to equal this node's.
+    pub behind: Vec<NodeConvergence>,
+}
+
+/// Figures of a node at one moment, for charts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Sample {
+    /// Time of the sample, in milliseconds since the Unix epoch.
+    pub at: u64,
+    /// Writes of all nodes that this node has taken in, in all tables.
+    pub changes: u64,
+    /// Writes of this node that the slowest peer has not acknowledged.
+    pub lag_ops: u64,
+    /// Bytes of memory that this node uses.
+    pub memory: u64,
+    /// Figures of the Redis clients. `None` if the node does not serve the Redis protocol.
+    pub clients: Option<ClientsSample>,
+}
+
+/// Figures of a node's Redis clients. The counts run from the start, or from `CONFIG RESETSTAT`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClientsSample {
+    /// Clients that are connected now.
+    pub connected: u64,
+    /// Commands that were executed.
+    pub commands: u64,
+    /// Keys that commands have read, found or not.
+    pub reads: u64,
+    /// Error replies.
+    pub errors: u64,
+    /// Microseconds within which 99 % of the commands since the last sample were executed. `None`
+    /// without such commands.
+    pub p99_micros: Option<f64>,
+}
+
+// MERGED: Checksums for comparing a table between nodes: as a whole, by part and by key.
+
+/// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct DigestView {
+    /// Version vector of the table: the number of writes taken in, by the process that made them
+    /// (16 hexadecimal digits).
+    pub seen: BTreeMap<String, u64>,
+    /// Checksum of all live records, 16 hexadecimal digits.
+    pub fingerprint: String,
+    /// Checksum of each of the 256 parts that the keys are divided into, without the records that
+    /// expire before `lasting`.
+    pub parts: Vec<String>,
+    /// True if no write arrived while the checksums were computed, so that they describe one
+    /// moment.
+    pub at_rest: bool,
+}
+
+impl DigestView {
+    pub(crate) fn new(digest: &Digest) -> Self {
+        let seen = digest.seen.iter();
+        Self {
+            seen: seen.map(|(origin, up_to)| (format!("{origin:016x}"), *up_to)).collect(),
+            // Many JSON readers round integers above 2^53, so checksums are text.
+            fingerprint: format!("{:016x}", digest.fingerprint),
+            parts: digest.parts.iter().map(|checksum| format!("{checksum:016x}")).collect(),
+            at_rest: digest.at_rest,
+        }
+    }
+}
+
+/// `/api/v1/digest?table=T&part=N`: checksums of the keys of one part.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct DigestPartView {
+    /// The keys, in ascending order.
+    pub keys: Vec<KeyChecksumView>,
+}
+
+impl DigestPartView {
+    pub(super) fn new(
+        share: &mut MemoryShare,
+        keys: &[(Vec<u8>, u64)],
+    ) -> Result<Self, OverBudget> {
+        share.reserve(keys.iter().map(|(key, _)| &key[..]))?;
+        Ok(Self { keys: keys.iter().map(|(key, sum)| KeyChecksumView::new(key, *sum)).collect() })
+    }
+}
+
+/// A key with the checksum of its records.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct KeyChecksumView {
+    /// The key as text. Bytes that are not UTF-8 are replaced.
+    pub key: String,
+    /// The exact bytes of the key.
+    pub key_base64: String,
+    /// The checksum, 16 hexadecimal digits.
+    pub sum: String,
+}
+
+impl KeyChecksumView {
+    fn new(key: &[u8], sum: u64) -> Self {
+        let text = String::from_utf8_lossy(key).into_owned();
+        let key_base64 = BASE64_STANDARD.encode(key);
+        Self { key: text, key_base64, sum: format!("{sum:016x}") }
+    }
 }

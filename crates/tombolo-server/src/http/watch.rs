@@ -13,14 +13,14 @@ use tombolo_data::Aspect;
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
+use super::access::{Caller, HTTP_USER_POLL_INTERVAL};
 use super::budget::OverBudget;
-use super::params::Authorized;
-use super::response::{self, ApiResult, bad};
-use super::rights::{Caller, HTTP_USER_POLL_INTERVAL};
-use super::stream::{Sender, stream};
-use super::view::{ChangeView, ErrorView, WatchQuery};
-use crate::operate;
-use crate::rights::{name_of, subject_of, type_of};
+use super::request::Authorized;
+use super::request::WatchQuery;
+use super::response::{self, ApiResult, Sender, bad, stream};
+use super::view::{ChangeView, ErrorView};
+use crate::admin;
+use crate::permissions::{name_of, subject_of, type_of};
 
 /// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
 /// cursor.
@@ -34,7 +34,7 @@ pub(super) async fn watch(
     headers: HeaderMap,
     Authorized(caller, query): Authorized<WatchQuery>,
 ) -> ApiResult {
-    let table = operate::table_to_read(caller.node(), &query.table).await?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();

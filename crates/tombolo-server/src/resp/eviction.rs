@@ -13,11 +13,11 @@ use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::own_tables::internal_table;
-use super::shared::ServerState;
+use super::internal_tables::internal_table;
+use super::server::ServerState;
+use crate::admin::AdminFailure;
 use crate::databases::{SETTINGS, default_name};
-use crate::declare::TableSpec;
-use crate::operate::AdminFailure;
+use crate::table_spec::TableSpec;
 
 /// Name of the setting.
 pub(crate) const POLICY: &str = "maxmemory-policy";

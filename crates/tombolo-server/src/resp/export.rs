@@ -28,7 +28,7 @@ use tombolo_redis::protocol::Failure;
 use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 
 use super::libraries::{LIBRARIES, LoadedLibrary};
-use super::shared::{ServerState, random_id};
+use super::server::{ServerState, random_id};
 
 /// Number of keys after which the next table has its turn.
 const KEYS_PER_TURN: usize = 512;

@@ -6,7 +6,7 @@ use tombolo::raw::{RawTable, TransactionError};
 use tombolo::{AckTimeout, CreateError, Refused, WriteError};
 use tombolo_redis::protocol::Failure;
 
-use crate::operate::AdminFailure;
+use crate::admin::AdminFailure;
 
 pub(crate) fn of_write(error: WriteError) -> Failure {
     match error {

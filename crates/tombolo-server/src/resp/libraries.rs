@@ -12,9 +12,9 @@ use tombolo_redis::lua::{Library, LibraryFunction, sha1_of};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
 use tombolo_redis::spec::Done;
 
+use super::failure;
+use super::internal_tables::{check_synced, internal_table, script_memory_limit};
 use crate::lock::lock;
-use crate::resp::failure;
-use crate::resp::own_tables::{check_synced, internal_table, script_memory_limit};
 
 /// Table of the libraries, by their names.
 pub(crate) const LIBRARIES: &str = "tombolo:functions";

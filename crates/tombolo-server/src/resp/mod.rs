@@ -8,38 +8,34 @@
 //! transaction that is editing the same key.
 
 pub mod acl;
-mod activity;
-mod clients;
+pub(crate) mod clients;
 pub(crate) mod commands;
+mod config_drift;
+pub(crate) mod conflict_functions;
 mod connection;
-pub(crate) mod create;
-mod data;
-mod declared_tables;
 mod dispatch;
-mod events;
 mod eviction;
+mod execute;
 mod export;
+mod failover;
 mod failure;
-mod fencing;
 #[cfg(fuzzing)]
 pub mod fuzzing;
-mod kill;
+mod internal_tables;
 mod libraries;
-mod master;
+mod node_events;
 mod notify;
-mod numbering;
-mod overruled;
-mod own_tables;
-mod pending_tables;
-pub(crate) mod policies;
-mod sentinel;
-mod session;
+pub(crate) mod risky_uses;
+mod scripts;
+pub(crate) mod server;
+pub(crate) mod session;
 mod settings;
-pub(crate) mod shared;
-mod sources;
 pub(crate) mod statistics;
-mod tuning;
-pub(crate) mod uses;
+pub(crate) mod table_creation;
+
+pub use failover::{Address, SentinelPort};
+pub use server::ServerMetrics;
+pub use settings::Settings;
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -57,28 +53,20 @@ use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
 use tombolo::{CreateError, Node};
 use tombolo_platform::net::{Keepalive, Listener, Stream};
-use tombolo_platform::task;
-use tombolo_platform::task::TaskSet;
+use tombolo_platform::task::{self, TaskSet};
 use tombolo_redis::{Errand, PROCEDURE, Portions, Waiters};
 
-use self::acl::{AclFile, AclFileError};
-use self::clients::order::in_order;
-use self::clients::registry::ClientInfo;
-use self::commands::TABLE;
-use self::connection::Connection;
-use self::fencing::Fencing;
-use self::master::Candidacy;
-use self::own_tables::keep_saved;
-use self::sentinel::Sentinel;
-use self::shared::ServerState;
-use crate::accept::{AcceptBacklog, AcceptFailures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
-use crate::socket::Socket;
-
-pub use activity::ServerMetrics;
-pub use sentinel::{Address, SentinelPort};
-pub use settings::Settings;
+use crate::socket::{AcceptBacklog, AcceptFailures, Socket};
+use acl::{AclFile, AclFileError};
+use clients::ClientInfo;
+use clients::scheduling::in_order;
+use commands::TABLE;
+use connection::Connection;
+use failover::{Candidacy, Fencing, Sentinel};
+use internal_tables::keep_saved;
+use server::ServerState;
 
 /// Time that connections have to finish their work when the server stops.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -137,11 +125,11 @@ pub fn run(
 fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
     // The node owns its procedures, so they must not keep it running.
     let weak = Arc::downgrade(node);
-    node.set_interpreter(policies::LuaInterpreter::new(Arc::downgrade(node)));
+    node.set_interpreter(conflict_functions::LuaInterpreter::new(Arc::downgrade(node)));
     let waiters = Arc::<Waiters>::default();
     let [for_calls, for_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
     node.set_procedure(PROCEDURE, move |transaction, call| {
-        data::procedure(&weak, &TABLE, &for_calls, transaction, call)
+        execute::procedure(&weak, &TABLE, &for_calls, transaction, call)
     });
     node.set_procedure(Errand::PROCEDURE, move |at, errand| for_errands.run(errand, at.now()));
     node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
@@ -193,7 +181,7 @@ async fn listen(
                 }
             }
             Some(event) = events.next() => {
-                events::publish(&server.node, &event);
+                node_events::publish(&server.node, &event);
                 // Another node may have created a database.
                 if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
                     server.notifier.refresh();
@@ -236,7 +224,7 @@ async fn create_declared_tables(
         let server = Arc::clone(server);
         tasks.spawn(async move {
             let ServerState { node, settings, pending_tables, .. } = &*server;
-            declared_tables::create_declared(node, settings, pending_tables, &spec).await;
+            table_creation::create_declared(node, settings, pending_tables, &spec).await;
         });
     }
     let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables.wait_for_all());
@@ -293,11 +281,11 @@ async fn follow_cluster(server: Arc<ServerState>) {
             server.notifier.refresh();
         }),
         keep_saved(&server.node, USERS, || {}),
-        keep_saved(&server.node, policies::TEXTS, || {}),
+        keep_saved(&server.node, conflict_functions::TEXTS, || {}),
         keep_saved(&server.node, SETTINGS, || server.notifier.refresh()),
-        overruled::warn(&server),
+        config_drift::warn(&server),
         keep_revoking_leases(&server),
-        sources::prepare_for_sites(&server.node),
+        scripts::prepare_for_sites(&server.node),
         server.follow_strict_tables(),
     );
 }

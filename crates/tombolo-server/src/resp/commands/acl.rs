@@ -7,14 +7,14 @@ use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
 
-use super::row::{CommandEntry, boxed, help, later, now};
+use super::entry::{CommandEntry, boxed, help, later, now};
 use crate::databases::USERS;
-use crate::declare::ADMIN_TIMEOUT;
 use crate::resp::acl::log::AclLogEntry;
 use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
-use crate::resp::own_tables;
+use crate::resp::internal_tables;
+use crate::resp::server::ServerState;
 use crate::resp::session::Session;
-use crate::resp::shared::ServerState;
+use crate::table_spec::ADMIN_TIMEOUT;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -281,7 +281,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let server = Arc::clone(&session.server);
     let file = server.users.file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // At a start the snapshot overrules the file, so it must not be the older one.
-    own_tables::save(&server.node, USERS).await?;
+    internal_tables::save(&server.node, USERS).await?;
     on_the_disk(move || server.users.save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
@@ -316,6 +316,6 @@ async fn change_users<R>(
     }
     // Exempt the calling connection, which must stay open for the reply.
     session.server.enforce_permissions(Some(session.client.id));
-    own_tables::save(&session.server.node, USERS).await?;
+    internal_tables::save(&session.server.node, USERS).await?;
     Ok(result)
 }

@@ -10,15 +10,15 @@ use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
 
 use super::acl::apply_rules;
-use super::row::{CommandEntry, boxed, help, later, now};
-use crate::declare::in_any_case;
-use crate::operate::AdminFailure;
+use super::entry::{CommandEntry, boxed, help, later, now};
+use crate::admin::AdminFailure;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::eviction::POLICY;
+use crate::resp::internal_tables;
 use crate::resp::notify::{EventClasses, MAX_TRACKED_KEYS, NOTIFY};
-use crate::resp::own_tables;
 use crate::resp::session::Session;
-use crate::resp::tuning::IgnoredSettings;
+use crate::resp::settings::IgnoredSettings;
+use crate::table_spec::in_any_case;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -262,7 +262,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if let Some(classes) = notifications {
         let (table, receipt) = session.server.notifier.set_classes(classes).await?;
         session.writes.wrote(&table, receipt);
-        own_tables::save(&session.server.node, table.name()).await?;
+        internal_tables::save(&session.server.node, table.name()).await?;
     }
     reply.ok();
     Ok(())

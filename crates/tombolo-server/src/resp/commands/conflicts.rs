@@ -5,9 +5,8 @@ use tombolo::status::{Conflict, KeyEvent, Unresolved};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 
-use super::row::{CommandEntry, boxed, later, now};
-use crate::operate;
-use crate::operate::{AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
+use super::entry::{CommandEntry, boxed, later, now};
+use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
@@ -51,8 +50,8 @@ async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login.is_unrestricted;
     let name = options.table.as_deref();
-    let tables = operate::tables_in_conflict(&session.server.node, name, is_unrestricted)?;
-    let listing = operate::conflicts(&tables, options.limit, session.record_permissions()).await;
+    let tables = admin::tables_in_conflict(&session.server.node, name, is_unrestricted)?;
+    let listing = admin::conflicts(&tables, options.limit, session.record_permissions()).await;
     reply.map(4);
     reply.field("conflicts").each(&listing.conflicts, conflict);
     reply.field("unresolved").each(&listing.unresolved, unresolved);
@@ -154,14 +153,13 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
 
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (choice, expected) = parse_choice(args)?;
-    let table = operate::table(&session.server.node, &whole_name(args.at(2)))?;
+    let table = admin::table(&session.server.node, &whole_name(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }
     let Settings { ack, ack_timeout, .. } = session.server.settings;
-    match operate::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await
-    {
+    match admin::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await {
         Err(AdminFailure::Outdated(_)) => reply.null(),
         resolved => {
             session.writes.settled(&table, resolved?);
@@ -173,10 +171,10 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 
 async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_unrestricted = session.login.is_unrestricted;
-    let tables = operate::tables_in_conflict(&session.server.node, None, is_unrestricted)?;
+    let tables = admin::tables_in_conflict(&session.server.node, None, is_unrestricted)?;
     let Settings { ack, ack_timeout, .. } = session.server.settings;
     let id = quoted(args.at(2), 64);
-    let (table, receipt) = operate::undo(&tables, &id, ack, ack_timeout).await?;
+    let (table, receipt) = admin::undo(&tables, &id, ack, ack_timeout).await?;
     session.writes.settled(&table, receipt);
     reply.ok();
     Ok(())
@@ -185,7 +183,7 @@ async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 #[cfg(test)]
 mod tests {
     use super::{DEFAULT_LIST_LIMIT, ListOptions, parse_choice};
-    use crate::resp::commands::row::with_args;
+    use crate::resp::commands::entry::with_args;
 
     #[test]
     fn options_select_conflicts() {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
 
-use super::row::{CommandEntry, help, now};
+use super::entry::{CommandEntry, help, now};
 use crate::resp::session::Session;
 use crate::resp::statistics::SlowLogEntry;
 

@@ -1,10 +1,11 @@
 //! INFO: server statistics, with Redis's sections and field names.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
+use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::UNIX_EPOCH;
-use std::{fmt, process};
+use std::time::{SystemTime, UNIX_EPOCH};
 
+use tombolo::Kind;
 use tombolo::raw::RawTable;
 use tombolo::status::StrictStatus;
 use tombolo_platform::disk;
@@ -12,14 +13,13 @@ use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
 
-use super::census::KeyspaceStats;
-use super::row::{CommandEntry, now};
+use super::entry::{CommandEntry, now};
 use super::sentinel;
+use crate::resp::scripts::ScriptStore;
+use crate::resp::server::ServerState;
 use crate::resp::session::Session;
-use crate::resp::session::listening::SubscriptionKind;
-use crate::resp::shared::ServerState;
-use crate::resp::sources::ScriptStore;
-use crate::time::unix_millis;
+use crate::resp::session::subscriptions::SubscriptionKind;
+use crate::time::{millis, unix_millis};
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -354,4 +354,71 @@ fn keyspace(Session { server, .. }: &Session, text: &mut String) -> fmt::Result 
         }
     }
     Ok(())
+}
+
+// MERGED: Number and expiry of a table's keys, for INFO.
+
+/// Number of keys in one step of a scan.
+const KEYS_PER_SAMPLE_STEP: usize = 1024;
+/// Maximum number of steps. A census of fewer keys is exact.
+const MAX_SAMPLE_STEPS: usize = 4;
+
+/// Number and expiry of a table's keys. In a bag every object counts.
+///
+/// For a large table the figures are estimates: expired keys count until they are swept, and
+/// expiries come from a sample.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeyspaceStats {
+    pub(crate) keys: usize,
+    /// Number of keys that will expire.
+    pub(crate) expires: usize,
+    /// Average remaining time to live of the expiring keys, in milliseconds.
+    pub(crate) average_ttl: u64,
+}
+
+impl KeyspaceStats {
+    pub(crate) fn of(table: &RawTable) -> KeyspaceStats {
+        let now = unix_millis();
+        let mut sample = KeyspaceStats::default();
+        let mut left = 0u64;
+        let mut add_sample = |expires: Option<SystemTime>| {
+            sample.keys += 1;
+            sample.expires += usize::from(expires.is_some());
+            left = left.saturating_add(expires.map_or(0, millis).saturating_sub(now));
+        };
+        let has_all_strings = scan_sample(|cursor| {
+            table.scan(cursor, KEYS_PER_SAMPLE_STEP, |_, it| add_sample(it.expires))
+        });
+        let mut expiries = Vec::new();
+        let has_all_collections = table.look(|at| {
+            expiries.clear();
+            scan_sample(|cursor| {
+                at.survey(cursor, KEYS_PER_SAMPLE_STEP, |_, members| {
+                    expiries.push(members.expires())
+                })
+            })
+        });
+        expiries.into_iter().for_each(add_sample);
+        sample.average_ttl = left / sample.expires.max(1) as u64;
+        if has_all_strings && has_all_collections {
+            return sample;
+        }
+        // Keys are scanned in the order of their hashes, so that the first ones are a fair sample.
+        let keys = if !table.is_typed() && table.kind() != Kind::Bag {
+            table.look(|at| at.keys())
+        } else {
+            table.len()
+        };
+        let share = sample.expires as f64 / sample.keys.max(1) as f64;
+        KeyspaceStats { keys, expires: (share * keys as f64) as usize, ..sample }
+    }
+}
+
+/// Takes the first steps of a scan. Returns true if it has reached its end.
+fn scan_sample(mut step: impl FnMut(u64) -> u64) -> bool {
+    let mut cursor = 0;
+    (0..MAX_SAMPLE_STEPS).any(|_| {
+        cursor = step(cursor);
+        cursor == 0
+    })
 }

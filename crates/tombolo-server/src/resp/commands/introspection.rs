@@ -6,8 +6,7 @@ use tombolo_redis::spec::{
     ADMIN, Category, Done, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
 };
 
-use super::matching::keep_matching;
-use super::row::{CommandEntry, help, now};
+use super::entry::{CommandEntry, help, keep_matching, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]

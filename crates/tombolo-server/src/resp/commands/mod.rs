@@ -2,65 +2,56 @@
 //! in the file of its group. The commands on data are in `tombolo_redis`.
 
 mod acl;
-mod census;
-mod clients;
+mod admin;
+mod all_databases;
+mod client;
 mod config;
 mod conflicts;
+mod connection;
 mod diagnostics;
-mod filters;
-mod flush;
-mod functions;
-mod greeting;
+pub(crate) mod entry;
 mod info;
 mod introspection;
-mod leases;
-mod matching;
 pub(super) mod multi;
-mod ordered;
-mod pause;
 mod pubsub;
-mod receipts;
-pub(super) mod row;
-mod scripts;
+mod range;
+mod scripting;
 mod sentinel;
-mod sync;
-mod tables;
-mod tracking;
 mod wait;
+
+pub(super) use connection::select;
+pub(super) use sentinel::check_on_sentinel;
 
 use std::sync::LazyLock;
 
-use tombolo_redis::spec::Spec;
-use tombolo_redis::{CommandTable, spec};
+use tombolo_redis::CommandTable;
+use tombolo_redis::spec::{self, Spec};
 
-use self::row::{CommandEntry, Handler, boxed, help_text};
-
-pub(super) use greeting::select;
-pub(super) use sentinel::check_on_sentinel;
+use entry::{CommandEntry, Handler, boxed, help_text};
 
 /// The rows of all files. Subcommands must follow their command.
 static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
     let groups = [
-        greeting::COMMANDS,
-        clients::COMMANDS,
+        connection::COMMANDS,
+        client::COMMANDS,
         multi::COMMANDS,
-        scripts::SCRIPT_COMMANDS,
-        functions::FUNCTION_COMMANDS,
+        scripting::SCRIPT_COMMANDS,
+        scripting::FUNCTION_COMMANDS,
         pubsub::COMMANDS,
         wait::COMMANDS,
-        flush::FLUSH_COMMANDS,
-        sync::SYNC_COMMANDS,
+        all_databases::FLUSH_COMMANDS,
+        all_databases::SYNC_COMMANDS,
         info::COMMANDS,
         introspection::COMMANDS,
         config::COMMANDS,
         acl::COMMANDS,
         diagnostics::COMMANDS,
-        tables::COMMANDS,
-        pause::PAUSE_COMMANDS,
+        admin::COMMANDS,
+        admin::PAUSE_COMMANDS,
         conflicts::COMMANDS,
-        leases::LEASE_COMMANDS,
-        receipts::RECEIPT_COMMANDS,
-        ordered::COMMANDS,
+        admin::LEASE_COMMANDS,
+        wait::RECEIPT_COMMANDS,
+        range::COMMANDS,
         sentinel::COMMANDS,
     ];
     groups.into_iter().flatten().collect()
@@ -87,8 +78,8 @@ pub(super) fn handler_of(spec: &Spec) -> Handler {
         }
         spec::Run::Server(position) => COMMANDS[position].run,
         spec::Run::Help => Handler::Now(help_text),
-        spec::Run::Ping => Handler::Now(greeting::ping),
-        spec::Run::Select => Handler::Later(boxed!(greeting::select)),
+        spec::Run::Ping => Handler::Now(connection::ping),
+        spec::Run::Select => Handler::Later(boxed!(connection::select)),
         spec::Run::Publish { .. } => Handler::Now(pubsub::publish),
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
-use super::row::{CommandEntry, exec, multi, now};
+use super::entry::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;
-use crate::resp::session::watches::WatchedKeys;
+use crate::resp::session::multi::WatchedKeys;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[

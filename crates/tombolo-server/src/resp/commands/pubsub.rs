@@ -4,13 +4,11 @@
 use std::collections::BTreeMap;
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec;
-use tombolo_redis::spec::{Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{self, Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
 
-use super::matching::keep_matching;
-use super::row::{CommandEntry, help, now};
+use super::entry::{CommandEntry, help, keep_matching, now};
 use crate::resp::session::Session;
-use crate::resp::session::listening::{SubscriptionKind, check_channel};
+use crate::resp::session::subscriptions::{SubscriptionKind, check_channel};
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[

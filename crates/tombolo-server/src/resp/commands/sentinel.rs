@@ -6,8 +6,8 @@ use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::spec::{Done, Group, Spec, WHILE_JOINING};
 
-use super::row::{CommandEntry, help, now};
-use crate::resp::sentinel::{Address, Sentinel, SentinelCandidate};
+use super::entry::{CommandEntry, help, now};
+use crate::resp::failover::{Address, Sentinel, SentinelCandidate};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]

@@ -10,37 +10,37 @@
 //! sender as much as several commands. So a connection lets the other ready connections execute
 //! before it sends. The first one after an idle moment sends at once, so a lone client never waits.
 
-mod confirming;
 mod input;
-mod output;
-mod read_buffer;
-mod stall;
-mod waiting;
-mod waking;
 
 use std::cell::Cell;
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::{aside, has_stayed_busy};
-use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, RequestBatch};
+use tombolo_platform::current;
+use tombolo_redis::protocol::{
+    Advance, Args, Command, Failure, Limits, Outcome, Parser, Protocol, Reply, RequestBatch,
+};
+use tombolo_redis::spec::Done;
+use tombolo_redis::{Answer, Yields};
 
-use self::input::poll_receive;
-use self::read_buffer::ReadBuffer;
-use self::stall::StallTimer;
-use super::clients::registry::ClientInfo;
-use super::dispatch;
-use super::dispatch::Step;
+use super::clients::ClientInfo;
+use super::commands::entry::AsyncHandler;
+use super::dispatch::{self, CallOutcome, CallResults, Pipeline, ReceivedCommand, Step};
+use super::execute::{BlockedCommand, RunLength, WaiterBackoff, execute_long, parse_call_result};
+use super::server::{BlockedClients, ServerState};
 use super::session::Session;
-use super::shared::ServerState;
+use super::session::subscriptions::{PendingConfirmations, missed};
 use crate::socket::Socket;
+use input::{MAX_READ_AHEAD, ReadBuffer, StallTimer, hung_up, poll_receive, read_ahead};
 
 /// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
 /// run. So a client that does not read cannot fill the server's memory.
@@ -59,6 +59,18 @@ const OVER_BUDGET: &[u8] =
       commands and transactions\r\n";
 /// Time that a client has to read the last reply before its connection is closed.
 const CLOSE_LINGER: Duration = Duration::from_secs(1);
+
+/// Bytes of input behind a command that may travel with it. The read buffer can have far more.
+const MAX_GATHERED_BYTES: usize = 256 << 10;
+/// Bytes of that input for which a pipeline reserves memory at once. Not all of it may join.
+const PREALLOCATED_BYTES: usize = 16 << 10;
+
+/// Time without a read after which a client is taken to wait for the end of its own write.
+const NOT_READING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after which messages begin to overtake a confirmation. Healthy nodes answer sooner, so that
+/// the messages of one publisher keep their order even across old and new channels.
+const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(20);
 
 thread_local! {
     /// The memory for the batches that this thread parses. No batch outlasts a wait, so connections
@@ -489,6 +501,584 @@ impl Connection {
         let _ = timeout(CLOSE_LINGER, drain).await;
         Ok(())
     }
+
+    // MERGED: The rest of a command that has to wait: for a pause, for the leader, or for an element.
+    //
+    // The command stays at the front of the read buffer until it has ended. Only a blocking
+    // command is copied.
+
+    /// Takes the current command from `step` to its end, and consumes its `size` bytes.
+    ///
+    /// This future is moved to the heap for every wait, such as that of each `BRPOP`. So the steps
+    /// that need large futures have boxes of their own.
+    async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
+        // The time of the earlier commands ends here.
+        self.session.meter.read_clock(&self.session.server.statistics);
+        let mut pop = None;
+        let mut blocked = None;
+        let mut behind = WaiterBackoff::default();
+        loop {
+            if !matches!(step, Step::Done) && self.may_be_stale() {
+                Box::pin(self.wait_out_process_pause()).await?;
+            }
+            let args = self.parser.args(self.read_buffer.unread());
+            // A blocking command joins the line before it asks the leader, so it misses no element
+            // that comes while the answer is on its way.
+            if matches!(step, Step::Call | Step::NoElement | Step::BehindWaiters)
+                && pop.is_none()
+                && let Ok(Some(wait)) = self.session.spec().wait(args)
+            {
+                let joined = BlockedCommand::join(&mut self.session, wait, args)
+                    .map_err(io::Error::other)?;
+                self.pinned = Some(pop.insert(joined).command());
+                step = self.retry(false);
+            }
+            step = match (step, &mut pop) {
+                (Step::Done, _) => break,
+                (Step::FollowNumber, _) => Box::pin(self.after_following()).await?,
+                (Step::Paused, _) => Box::pin(self.after_pause(&mut blocked)).await?,
+                (Step::NoElement, Some(pop)) => self.after_arrival(pop, &mut blocked).await?,
+                (Step::NoElement, None) => unreachable!("only a blocking command finds nothing"),
+                (Step::Call, _) => match Box::pin(self.forward(size, RunLength::Short)).await {
+                    Step::Done => return Ok(()),
+                    step => step,
+                },
+                (Step::Long, _) if self.session.queue.is_some() => {
+                    match Box::pin(self.forward(size, RunLength::Long)).await {
+                        Step::Done => return Ok(()),
+                        step => step,
+                    }
+                }
+                (Step::Congested, _) => {
+                    self.session.table.decongested().await;
+                    self.retry(!self.session.table.is_paused())
+                }
+                (Step::BehindWaiters, pop) => {
+                    behind.wait(&mut self.session).await;
+                    if pop.is_some() {
+                        self.check_connected().await?;
+                    }
+                    self.retry(false)
+                }
+                (Step::Barrier, _) => Box::pin(self.after_barrier()).await,
+                (Step::Long, _) => Box::pin(self.run_long()).await,
+                (Step::BehindMessages, _) => {
+                    self.send().await?;
+                    self.retry(false)
+                }
+                (Step::Later(run), _) => {
+                    let start = self.reply.begin(self.session.server.max_server_reply());
+                    let args = self.parser.args(self.read_buffer.unread());
+                    let done = run(&mut self.session, args, &mut self.reply).await;
+                    self.finish_attempt(done, start)
+                }
+                (Step::Waits(run), _) => Box::pin(self.run_unless_disconnected(run)).await?,
+            };
+        }
+        if self.session.export.chunks.is_some() {
+            Box::pin(self.send_export()).await?;
+        }
+        self.end(size, true);
+        Ok(())
+    }
+
+    async fn run_long(&mut self) -> Step {
+        let start = self.reply.begin(usize::MAX);
+        let received = self.parser.args(self.read_buffer.unread());
+        let args = self.pinned.as_deref().map_or(received, Command::args);
+        let executed = execute_long(&mut self.session, args, &mut self.reply).await;
+        dispatch::finish_attempt(
+            &mut self.session,
+            executed.map(Step::from),
+            start,
+            &mut self.reply,
+        )
+    }
+
+    /// Sends the file if SYNC has begun one, with nothing in between. The connection closes then.
+    async fn send_export(&mut self) -> io::Result<()> {
+        let Some(mut chunks) = self.session.export.chunks.take() else { return Ok(()) };
+        self.send().await?;
+        while let Some(chunk) = chunks.recv().await {
+            let args = self.parser.args(self.read_buffer.unread());
+            let session = &mut self.session;
+            if !session.refresh_user() || session.permits(session.spec(), args).is_err() {
+                return Err(io::Error::other(
+                    "the client's ACL permissions were revoked during an export",
+                ));
+            }
+            self.reply.begin(usize::MAX);
+            self.reply.raw(&chunk?);
+            self.write_reply().await?;
+        }
+        self.session.meter.restart();
+        self.session.closes = true;
+        // Clients look for the mark at the very end, so no push message may follow it.
+        self.stream.shutdown().await
+    }
+
+    fn finish_attempt(&mut self, done: Done, start: usize) -> Step {
+        dispatch::finish_attempt(
+            &mut self.session,
+            done.map(|()| Step::Done),
+            start,
+            &mut self.reply,
+        )
+    }
+
+    /// Counts the current command, and consumes it.
+    fn end(&mut self, size: usize, is_last: bool) {
+        let Connection { session, parser, read_buffer, .. } = self;
+        dispatch::record_command(session, || first_command(parser, read_buffer.unread()), is_last);
+        self.read_buffer.consume(size);
+        self.pinned = None;
+        self.session.ticket = None;
+        self.session.yields = Yields::ToAll;
+        if is_last {
+            self.session.touch();
+            self.session.meter.report(&self.session.server.counters);
+        }
+    }
+
+    fn retry(&mut self, has_turn: bool) -> Step {
+        let received = self.parser.args(self.read_buffer.unread());
+        let args = self.pinned.as_deref().map_or(received, Command::args);
+        dispatch::retry(&mut self.session, args, has_turn, &mut self.reply)
+    }
+
+    /// Selects the connection's database number again, and begins the current command anew.
+    async fn after_following(&mut self) -> io::Result<Step> {
+        let followed = self.session.follow_number().await;
+        if self.session.closes || !self.session.refresh_user() {
+            return Err(io::Error::other("the selected database is another table now"));
+        }
+        self.session.meter.restart();
+        if let Err(failure) = followed {
+            dispatch::refuse_unread(&mut self.session, failure, &mut self.reply);
+            return Ok(Step::Done);
+        }
+        let args = self.parser.args(self.read_buffer.unread());
+        Ok(dispatch::begin(&mut self.session, args, &mut self.reply))
+    }
+
+    async fn after_barrier(&mut self) -> Step {
+        // The session keeps the result, and the next attempt reports a failure.
+        let _ = self.session.pass_barrier(&self.session.table.clone()).await;
+        // The way to the leader is not the command's run time.
+        self.session.meter.restart();
+        self.retry(false)
+    }
+
+    async fn after_pause(&mut self, blocked: &mut Option<BlockedClients>) -> io::Result<Step> {
+        let pause = dispatch::ActivePause::blocking(
+            &self.session,
+            self.parser.args(self.read_buffer.unread()),
+        );
+        let turn = self.block(pin!(pause.ended()), blocked).await?;
+        Ok(self.retry(turn.is_some()))
+    }
+
+    async fn after_arrival(
+        &mut self,
+        pop: &mut BlockedCommand,
+        blocked: &mut Option<BlockedClients>,
+    ) -> io::Result<Step> {
+        // From now on, `close_renumbered` sees that the client is blocked.
+        if self.session.has_moved() {
+            return Err(io::Error::other("the selected database is another table now"));
+        }
+        pop.keep_ticket(self.session.ticket);
+        let woken = self.block(pin!(pop.wait()), blocked).await?;
+        if let Ok(true) = woken {
+            self.check_connected().await?;
+            pop.begin_attempt();
+            return Ok(self.retry(false));
+        }
+        let start = self.reply.begin(usize::MAX);
+        // Redis answers every blocking command that has timed out with a null array, even BLMOVE.
+        let done = woken.map(|_| self.reply.null_array());
+        Ok(self.finish_attempt(done, start))
+    }
+
+    /// Fails if the client has left. An element that has come meanwhile must stay in its list.
+    async fn check_connected(&mut self) -> io::Result<()> {
+        let Connection { stream, read_buffer, session, .. } = self;
+        let Session { client, server, .. } = session;
+        tokio::select! {
+            biased;
+            error = hung_up(stream, read_buffer, client, server) => Err(error),
+            () = ready(()) => Ok(()),
+        }
+    }
+
+    /// Waits for something that other clients have to do. Fails if the client leaves meanwhile.
+    async fn block<T>(
+        &mut self,
+        mut until: Pin<&mut impl Future<Output = T>>,
+        blocked: &mut Option<BlockedClients>,
+    ) -> io::Result<T> {
+        let result = loop {
+            // The client may need the earlier replies to produce what this command waits for.
+            self.send().await?;
+            self.session.barrier.expire();
+            let Connection { stream, read_buffer, session, reply, .. } = self;
+            let Session { server, client, subscriptions, .. } = session;
+            let left = async {
+                blocked.get_or_insert_with(|| server.blocked.enter());
+                hung_up(stream, read_buffer, client, server).await
+            };
+            let pushed = poll_fn(|context| match client.invalidations.poll_any(context) {
+                Poll::Ready(()) => Poll::Ready(Ok(())),
+                Poll::Pending => subscriptions.poll_write(context, reply),
+            });
+            tokio::select! {
+                // Polled first, so that the client counts as blocked only once it has its place in
+                // line.
+                biased;
+                result = &mut until => break result,
+                error = left => return Err(error),
+                pushed = pushed => pushed?,
+            }
+        };
+        // The writes before the element are invalidated before the reply.
+        self.session.write_invalidations(&mut self.reply);
+        self.session.meter.restart();
+        self.charge_memory()?;
+        if self.may_be_stale() {
+            Box::pin(self.wait_out_process_pause()).await?;
+        }
+        Ok(result)
+    }
+
+    /// Runs a command that waits for as long as the client likes. Fails if the client leaves.
+    async fn run_unless_disconnected(&mut self, run: AsyncHandler) -> io::Result<Step> {
+        self.send().await?;
+        self.session.barrier.expire();
+        let Connection { stream, read_buffer, parser, session, reply, .. } = self;
+        let command: Command = parser.args(read_buffer.unread()).from(0).collect();
+        let server = Arc::clone(&session.server);
+        let client = Arc::clone(&session.client);
+        let _blocked = server.blocked.enter();
+        let start = reply.begin(server.max_server_reply());
+        let done = tokio::select! {
+            biased;
+            done = run(session, command.args(), reply) => done,
+            error = hung_up(stream, read_buffer, &client, &server) => return Err(error),
+        };
+        self.session.meter.restart();
+        Ok(self.finish_attempt(done, start))
+    }
+
+    /// Sends the current command to the leader, with those behind it that may join. If the result
+    /// is [`Step::Done`], all commands that have run are consumed.
+    ///
+    /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
+    async fn forward(&mut self, size: usize, length: RunLength) -> Step {
+        let (bytes, behind) = self.read_buffer.unread().split_at(size);
+        let first = ReceivedCommand { args: self.parser.args(bytes), bytes };
+        let may_gather = self.forward_singly == 0 && length == RunLength::Short;
+        let behind = &behind[..if may_gather { behind.len().min(MAX_GATHERED_BYTES) } else { 0 }];
+        let mut pipeline =
+            Pipeline::new(&mut self.session, first, behind.len().min(PREALLOCATED_BYTES));
+        if !behind.is_empty() {
+            gather(&mut pipeline, &self.session, &mut self.parser, behind);
+        }
+        self.has_forwarded = true;
+        self.forward_singly = self.forward_singly.saturating_sub(1);
+        let sent = pipeline.send(&mut self.session, self.reply.protocol, length).await;
+        // The way to the leader is not the commands' run time.
+        self.session.meter.restart();
+        let failure = match sent {
+            CallOutcome::Replied(result) => match parse_call_result(&mut self.session, &result) {
+                Ok(result) => {
+                    pipeline.apply_notes(&mut self.session, &result.notes).await;
+                    return self
+                        .end_forwarded_commands(
+                            pipeline,
+                            CallResults::Replies(result.replies.peekable()),
+                        )
+                        .await;
+                }
+                Err(failure) if failure.asks_for_long_run() && length == RunLength::Short => {
+                    pipeline.restore_transaction(&mut self.session);
+                    self.parse_again();
+                    return Step::Long;
+                }
+                Err(Failure::Behind) => {
+                    pipeline.restore_transaction(&mut self.session);
+                    self.parse_again();
+                    return Step::BehindWaiters;
+                }
+                // The commands behind the one that failed have not run, and may still succeed.
+                Err(failure) if Answer::has_failed(&result) => {
+                    return self
+                        .end_forwarded_commands(pipeline, CallResults::First(Some(failure)))
+                        .await;
+                }
+                Err(failure) => failure,
+            },
+            CallOutcome::Idle => {
+                return self.end_forwarded_commands(pipeline, CallResults::First(None)).await;
+            }
+            CallOutcome::NoEffect(failure) if pipeline.len() == 1 => {
+                return self
+                    .end_forwarded_commands(pipeline, CallResults::First(Some(failure)))
+                    .await;
+            }
+            CallOutcome::NoEffect(_) => return self.split_pipeline(pipeline),
+            CallOutcome::Failed(failure) => failure,
+        };
+        self.end_forwarded_commands(pipeline, CallResults::All(failure.to_string())).await
+    }
+
+    /// Parses the first command in the read buffer once more. Returns its size.
+    fn parse_again(&mut self) -> usize {
+        let advance = self.parser.advance(self.read_buffer.unread(), true);
+        advance.expect("the command was parsed before").used
+    }
+
+    /// Lets the commands of a pipeline that has had no effect travel alone. Each may still succeed,
+    /// for example a delete while the memory is full.
+    fn split_pipeline(&mut self, pipeline: Pipeline) -> Step {
+        self.forward_singly = pipeline.len();
+        pipeline.restore_transaction(&mut self.session);
+        let size = self.parse_again();
+        let step = self.retry(false);
+        if let Step::Done = step {
+            self.end(size, true);
+        }
+        step
+    }
+
+    /// Ends the first commands in the read buffer. `ran` has the results of those on data.
+    async fn end_forwarded_commands(
+        &mut self,
+        mut pipeline: Pipeline,
+        mut results: CallResults<'_>,
+    ) -> Step {
+        let mut index = 0;
+        loop {
+            let size = pipeline.size_of(index);
+            let Connection { session, reply, parser, read_buffer, .. } = self;
+            let input = read_buffer.unread();
+            match pipeline
+                .end_command(session, index, || first_command(parser, input), &mut results, reply)
+                .await
+            {
+                Step::Done => index += 1,
+                step => {
+                    self.parse_again();
+                    return step;
+                }
+            }
+            let is_last = !pipeline.has_reached(session, index, &mut results);
+            self.end(size, is_last);
+            if is_last {
+                assert!(self.session.queue.is_none(), "a transaction travels with its EXEC");
+                return Step::Done;
+            }
+        }
+    }
+
+    // MERGED: Commands that a pause of the process has delayed.
+    //
+    // A client that has given up may have sent a newer command to another node. Its old one must not
+    // run after that.
+
+    /// Returns true if [`Connection::wait_out_process_pause`] must come before the next command runs.
+    #[inline]
+    fn may_be_stale(&mut self) -> bool {
+        let now = current().steady();
+        self.session.server.node.may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
+    }
+
+    /// Waits until the node has caught up. Fails if the client has left.
+    async fn wait_out_process_pause(&mut self) -> io::Result<()> {
+        let Connection { stream, read_buffer, session, .. } = self;
+        session.barrier.expire();
+        tokio::select! {
+            biased;
+            () = session.server.node.wait_while_behind() => {}
+            // Reading on also finds an end that waits behind a long pipeline.
+            error = hung_up(stream, read_buffer, &session.client, &session.server) => {
+                return Err(error);
+            }
+        }
+        if stream.tcp().has_input_ended() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        session.meter.restart();
+        self.input_seen_at = Some(current().steady());
+        self.charge_memory()
+    }
+
+    /// Writes the reply buffer to the socket, and empties it.
+    async fn write_reply(&mut self) -> io::Result<()> {
+        self.charge_memory()?;
+        let mut sent = 0;
+        let mut writing = BlockedWrite::default();
+        loop {
+            let rest = &self.reply.bytes()[sent..];
+            // TLS may still buffer written data, so flush after the last byte.
+            let written = if rest.is_empty() {
+                self.stream.try_flush().map(|()| 0)
+            } else {
+                self.stream.try_write(rest)
+            };
+            match written {
+                Ok(_) if rest.is_empty() => break,
+                Ok(written) => {
+                    sent += written;
+                    writing.blocked = None;
+                    writing.stall.moved(written);
+                    self.session.meter.moved(written);
+                }
+                // Boxed, so that idle connections have no room for it.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    Box::pin(self.wait_to_write(&mut writing)).await?;
+                }
+                Err(error) => return Err(error),
+            }
+            if sent < self.reply.len() {
+                self.session.yield_turn().await;
+            }
+        }
+        let counters = &self.session.server.counters;
+        counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
+        // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
+        self.reply.sent(2 * MAX_UNSENT_BYTES);
+        self.session.end_loan();
+        self.charge_memory()
+    }
+
+    /// Waits until the socket may take more bytes, or until some input was read.
+    async fn wait_to_write(&mut self, writing: &mut BlockedWrite) -> io::Result<()> {
+        let Connection { stream, read_buffer, session, .. } = self;
+        let server = &session.server;
+        let deadline = writing.stall.deadline(server.settings.stall_timeout);
+        let not_reading_at =
+            *writing.blocked.get_or_insert_with(Instant::now) + NOT_READING_TIMEOUT;
+        let is_not_reading = Instant::now() >= not_reading_at;
+        // A client that only sends faster than it reads is held back, and keeps its connection.
+        let is_little = read_buffer.unread().len() < read_ahead(server);
+        let reads = (is_little || is_not_reading)
+            && session.login.is_authenticated
+            && !writing.has_input_ended;
+        let ready = poll_fn(|context| match stream.tcp().poll_write_ready(context) {
+            writable if writable.is_ready() || !reads => writable.map_ok(|()| None),
+            _ => poll_receive(stream, read_buffer, &server.counters, context).map_ok(Some),
+        });
+        let due = session.loan_due;
+        let received = tokio::select! {
+            () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => {
+                session.end_loan();
+                Ok(None)
+            }
+            received = ready => received,
+            () = sleep_until(not_reading_at), if !is_not_reading => return Ok(()),
+            () = sleep_until(deadline) => Err(io::Error::other("the client does not read its \
+                replies")),
+            // A subscriber that does not read is disconnected as soon as its queue overflows.
+            error = session.subscriptions.cut_off() => Err(error),
+        };
+        match received? {
+            None => {}
+            // A client that has closed only its own direction still gets all replies.
+            Some(0) => writing.has_input_ended = true,
+            Some(bytes) => {
+                writing.stall.moved(bytes);
+                self.has_read_ahead = true;
+                self.note_input(bytes);
+            }
+        }
+        if self.read_buffer.unread().len() > MAX_READ_AHEAD {
+            let address = self.session.client.address;
+            tracing::warn!("closed the Redis connection of {address}: its pipeline is over 1 GiB");
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.charge_memory()
+    }
+
+    // MERGED: Delivers the messages of existing subscriptions while new subscriptions wait for other nodes.
+    //
+    // A subscription is confirmed only once the other nodes know it
+    // ([`Subscriber::settled`](tombolo::Subscriber::settled)). That takes most of a second if a node
+    // has just been suspended. A websocket server subscribes for each of its users on one connection,
+    // so the messages of all other users must not wait that long.
+    //
+    // Suppose that a client listens to `news`, and sends `SUBSCRIBE user:7`. The connection splits its
+    // reply buffer before the confirmation. It sends the first part, and then each message of `news`
+    // as that arrives. It appends the messages of `user:7` to the second part, which it sends last.
+    //
+    // Invariant: no message precedes the confirmation of its subscription, and the messages of each
+    // subscription keep their order.
+
+    /// Waits until the confirmations in the reply buffer may be sent.
+    async fn await_confirmation(
+        &mut self,
+        mut unconfirmed: Box<PendingConfirmations>,
+    ) -> io::Result<()> {
+        let ahead = std::mem::take(&mut unconfirmed.ahead);
+        self.reply.insert(unconfirmed.withheld_from, &ahead);
+        let withheld_from = unconfirmed.withheld_from + ahead.len();
+        drop(ahead);
+        let Some(settled) = self.session.subscriptions.settled() else { return Ok(()) };
+        let mut settled = pin!(settled);
+        if timeout(CONFIRMATION_OVERTAKE_DELAY, &mut settled).await.is_err() {
+            let mut withheld = Reply::new(self.reply.protocol);
+            withheld.raw(&self.reply.bytes()[withheld_from..]);
+            self.reply.truncate(withheld_from);
+            self.deliver_until(settled, &unconfirmed, &mut withheld).await?;
+            self.reply.raw(withheld.bytes());
+            self.session.release_command();
+        }
+        // The wait is not the run time of the next command.
+        self.session.meter.restart();
+        Ok(())
+    }
+
+    /// Sends the messages of confirmed subscriptions until `settled`. Appends the others to `held`.
+    async fn deliver_until(
+        &mut self,
+        mut settled: Pin<&mut impl Future<Output = ()>>,
+        unconfirmed: &PendingConfirmations,
+        withheld: &mut Reply,
+    ) -> io::Result<()> {
+        let max_withheld = withheld.len().saturating_add(self.session.server.settings.max_unread);
+        // A RESP2 client expects no message before its first confirmation, and an invalidation must
+        // not overtake the value that it concerns.
+        let expects_pushes = unconfirmed.was_subscribed || self.reply.protocol == Protocol::Resp3;
+        let sends_invalidations = expects_pushes && !unconfirmed.has_transaction;
+        loop {
+            if withheld.len() > max_withheld || !self.session.refresh_user() {
+                return Err(missed());
+            }
+            self.session.charge_memory(withheld.held()).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            self.reply.begin(usize::MAX);
+            if sends_invalidations {
+                self.session.client.invalidations.write(true, &mut self.reply);
+            }
+            self.write_reply().await?;
+            // A flood of messages would otherwise keep the thread.
+            tokio::task::yield_now().await;
+            let Connection { session: Session { client, subscriptions, .. }, reply, .. } = self;
+            let pushed = poll_fn(|context| {
+                let buffers = [&mut *reply, &mut *withheld];
+                match subscriptions.poll_partition(context, unconfirmed, buffers, MAX_UNSENT_BYTES)
+                {
+                    Poll::Pending if sends_invalidations => {
+                        client.invalidations.poll_any(context).map(Ok)
+                    }
+                    sorted => sorted,
+                }
+            });
+            tokio::select! {
+                biased;
+                () = &mut settled => return Ok(()),
+                pushed = pushed => pushed?,
+            }
+        }
+    }
 }
 
 /// Returns true if the replies have to be sent before another command runs.
@@ -517,4 +1107,38 @@ async fn after_ready_tasks() {
 #[inline]
 fn block_in_place_if_large<R>(size: usize, step: impl FnOnce() -> R) -> R {
     if size > LARGE_COMMAND_BYTES { aside(step) } else { step() }
+}
+
+/// Offers the complete commands in `input` to a pipeline, until it refuses one.
+fn gather(pipeline: &mut Pipeline, session: &Session, parser: &mut Parser, mut input: &[u8]) {
+    // Parse as authenticated, because the pipeline's first command has passed its checks.
+    while let Ok(Advance { used, outcome: Outcome::Command }) = parser.advance(input, true) {
+        let (bytes, rest) = input.split_at(used);
+        if !pipeline.offer(session, ReceivedCommand { args: parser.args(bytes), bytes }) {
+            return;
+        }
+        input = rest;
+    }
+    // The rest is parsed again in its turn, and an error is reported then.
+    parser.restart();
+}
+
+/// Parses the command at the beginning of `input` once more.
+fn first_command<'a>(parser: &'a mut Parser, input: &'a [u8]) -> Args<'a> {
+    parser.advance(input, true).expect("the command was parsed before");
+    parser.args(input)
+}
+
+// MERGED: Writing to a client, which may read nothing until it has sent a whole pipeline.
+//
+// While a write is blocked, the connection takes in further commands without executing them.
+// Otherwise client and node would wait for each other.
+
+/// The state of a write that may block.
+#[derive(Default)]
+struct BlockedWrite {
+    stall: StallTimer,
+    /// Time since which the socket has taken nothing.
+    blocked: Option<Instant>,
+    has_input_ended: bool,
 }

@@ -10,22 +10,20 @@ use std::mem::take;
 
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{Done, FLUSHES, Spec, WRITE};
-use tombolo_redis::{Answer, Call, Ended, Header, Notes, spec};
+use tombolo_redis::spec::{self, Done, FLUSHES, Spec, WRITE};
+use tombolo_redis::{Answer, Call, Ended, Header, Notes};
 
-use super::checks::{check, reads_strict_table};
-use super::ending::replace_if_failed;
-use super::results::CallResults;
+use super::pipeline::CallResults;
+use super::{check, reads_strict_table, replace_if_failed};
+use crate::resp::commands::entry::Handler;
 use crate::resp::commands::handler_of;
-use crate::resp::commands::row::Handler;
-use crate::resp::data::{
-    RunLength, ScriptKeyWatches, WaiterBackoff, catch_up, execute_long, forward_call, with_batch,
+use crate::resp::execute::{
+    RunLength, ScriptKeyWatches, WaiterBackoff, catch_up, execute_long, forward_call,
+    parse_call_result, read, relay_reply, script_header, transfer, with_batch,
 };
-use crate::resp::data::{parse_call_result, read, relay_reply, script_header, transfer};
+use crate::resp::scripts::{StoredScript, cache_script};
 use crate::resp::session::Session;
-use crate::resp::session::queue::{MultiQueue, QueuedCommand};
-use crate::resp::session::watches::WatchedKeys;
-use crate::resp::sources::{StoredScript, cache_script};
+use crate::resp::session::multi::{MultiQueue, QueuedCommand, WatchedKeys};
 
 /// A transaction from its EXEC to its reply.
 pub(super) struct ExecState {

@@ -12,25 +12,26 @@
 //! EXEC, and has only commands that could be forwarded alone. It is queued as any other once the
 //! call has been answered.
 
+use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
 use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
-use tombolo_redis::{Call, Header, Notes, spec};
+use tombolo_redis::spec::{self, AT_ONCE, Done, READ, Route, Spec, WRITE};
+use tombolo_redis::{Call, Ended, Header, Notes, Replies};
 
-use super::checks::{begins_long, is_client_paused};
-use super::ending::{Step, finish_attempt, set_current_command, show_to_monitors};
 use super::exec::ExecState;
-use super::queueing::{begin_transaction, queue_command};
-use super::results::CallResults;
+use super::{
+    Step, begin_transaction, begins_long, finish_attempt, is_client_paused, queue_command,
+    set_current_command, show_to_monitors,
+};
+use crate::resp::commands::entry::Handler;
 use crate::resp::commands::handler_of;
-use crate::resp::commands::row::Handler;
-use crate::resp::data::{RunLength, forward_call, header, read, relay_reply, script_header};
+use crate::resp::execute::{RunLength, forward_call, header, read, relay_reply, script_header};
+use crate::resp::risky_uses::RiskyUse;
+use crate::resp::scripts::{StoredScript, check_function_synced, writes};
 use crate::resp::session::Session;
-use crate::resp::sources::{StoredScript, check_function_synced, writes};
-use crate::resp::uses::RiskyUse;
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
 const MAX_COMMANDS: usize = 512;
@@ -410,5 +411,47 @@ impl Pipeline {
             }),
         };
         finish_attempt(session, ended, start, reply)
+    }
+}
+
+// MERGED: The results of a call, which its commands on data take one by one.
+
+/// The results that no command has taken yet.
+pub(crate) enum CallResults<'a> {
+    /// The replies of the commands that have run.
+    Replies(Peekable<Replies<'a>>),
+    /// The failure of the first command or transaction, if any. Those behind it have not run.
+    First(Option<Failure>),
+    /// The error that each command gets, because the client expects one reply for each.
+    All(String),
+}
+
+impl<'a> CallResults<'a> {
+    /// Takes the failure of the next command or transaction, if it has failed as a whole.
+    pub(super) fn check(&mut self) -> Done {
+        match self {
+            CallResults::Replies(_) => Ok(()),
+            CallResults::First(failure) => failure.take().map_or(Ok(()), Err),
+            CallResults::All(error) => Err(Failure::other(&**error)),
+        }
+    }
+
+    /// Takes the reply of the next command. `None` if it is a blocking one that has found nothing.
+    pub(super) fn take(&mut self) -> Option<&'a [u8]> {
+        let CallResults::Replies(replies) = self else { return None };
+        match replies.next()? {
+            Ended::Replied(replied) => Some(replied),
+            Ended::Nothing => None,
+        }
+    }
+
+    /// Returns true if a further command has a reply. One that has found nothing gets a turn of its
+    /// own, and waits then.
+    pub(super) fn has_more(&mut self) -> bool {
+        match self {
+            CallResults::Replies(replies) => matches!(replies.peek(), Some(Ended::Replied(_))),
+            CallResults::First(_) => false,
+            CallResults::All(_) => true,
+        }
     }
 }

@@ -9,13 +9,12 @@ use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tombolo::Node;
-use tombolo::Receipt;
 use tombolo::raw::{Account, RawTable};
+use tombolo::{Node, Receipt};
 
 use crate::lock::lock;
-use crate::resp::clients::registry::ClientRegistry;
-use crate::resp::clients::stale::InvalidationQueue;
+use crate::resp::clients::ClientRegistry;
+use crate::resp::clients::invalidations::InvalidationQueue;
 
 /// Default and maximum number of tracked keys per table. Redis has the same default.
 pub(crate) const MAX_TRACKED_KEYS: usize = 1_000_000;

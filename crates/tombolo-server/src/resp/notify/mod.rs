@@ -9,8 +9,10 @@
 //! program, are told by their effects.
 
 mod caches;
-mod endings;
-mod notices;
+mod keyspace;
+
+pub(crate) use caches::{MAX_TRACKED_KEYS, TrackedKeys, TrackingClients};
+pub(crate) use keyspace::{EventClasses, KeyspacePublisher};
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -25,17 +27,13 @@ use tombolo_data::{Announcement, Aspect, Subject};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
-use self::caches::ChangedKey;
-use self::endings::KeyEndTracker;
-use self::notices::EventName;
-use super::clients::registry::ClientRegistry;
+use super::clients::ClientRegistry;
 use super::failure;
-use super::own_tables::internal_table;
+use super::internal_tables::internal_table;
 use crate::databases::{SETTINGS, table_names};
 use crate::lock::lock;
-
-pub(crate) use caches::{MAX_TRACKED_KEYS, TrackedKeys, TrackingClients};
-pub(crate) use notices::{EventClasses, KeyspacePublisher};
+use caches::ChangedKey;
+use keyspace::{EventName, KeyEndTracker};
 
 /// Maximum number of changes that are reported before yielding to other tasks.
 const MAX_BATCH_CHANGES: usize = 256;
@@ -411,7 +409,7 @@ impl FollowedTable {
         let database = self.database.load(Ordering::Relaxed);
         for it in Announcement::all_in(announced).filter(|_| database != UNNUMBERED) {
             if endings.was_emptied(&it) {
-                notifier.publisher.publish(&notifier.node, database, notices::DELETED, it.key);
+                notifier.publisher.publish(&notifier.node, database, keyspace::DELETED, it.key);
             }
             notifier.publisher.publish(&notifier.node, database, &[(it.class, it.name)], it.key);
         }
@@ -464,7 +462,7 @@ impl FollowedTable {
         let subject = Subject::of(key);
         let is_element = subject.aspect != Aspect::String;
         let is_freed = match event {
-            WatchEvent::Delete { .. } => notices::is_removal_record(subject, event),
+            WatchEvent::Delete { .. } => keyspace::is_removal_record(subject, event),
             WatchEvent::Hidden { .. } => is_element,
             _ => false,
         };
@@ -472,7 +470,7 @@ impl FollowedTable {
         if is_freed {
             return;
         }
-        if notices::is_compaction(&self.table, subject, event) {
+        if keyspace::is_compaction(&self.table, subject, event) {
             return;
         }
         // Clients know a collection only by its key, not by the record keys of its members.
@@ -514,7 +512,7 @@ impl FollowedTable {
     ) {
         if let Some(key) = endings.emptied(&self.table, next) {
             let database = self.database.load(Ordering::Relaxed);
-            notifier.publisher.publish(&notifier.node, database, notices::DELETED, &key);
+            notifier.publisher.publish(&notifier.node, database, keyspace::DELETED, &key);
         }
     }
 }

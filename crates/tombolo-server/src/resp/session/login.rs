@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tombolo_redis::acl::User;
 
 use crate::resp::acl::DEFAULT_USER;
-use crate::resp::shared::ServerState;
+use crate::resp::server::ServerState;
 
 /// The user that a connection acts as.
 pub(crate) struct Login {

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use tombolo::Receipt;
 use tombolo::raw::RawTable;
 use tombolo_redis::protocol::{Args, Failure, parse_i64};
-use tombolo_redis::spec;
-use tombolo_redis::spec::{FLUSHES, READ, Spec, WRITE};
+use tombolo_redis::spec::{self, FLUSHES, READ, Spec, WRITE};
 
-use crate::resp::clients::stale::CommandKeys;
+use crate::resp::clients::invalidations::CommandKeys;
 use crate::resp::notify::{FollowedTable, Notifier};
 
 /// Server-side state of a connection that has CLIENT TRACKING on.

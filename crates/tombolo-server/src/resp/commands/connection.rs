@@ -1,0 +1,247 @@
+//! Connection commands: PING, AUTH, HELLO, SELECT and the like.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
+use tombolo_redis::spec::{
+    ADMIN, AT_ONCE, Done, FAST, Group, LISTENING, NO_AUTH, Spec, WHILE_JOINING,
+};
+use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
+
+use super::client::check_name;
+use super::entry::{CommandEntry, boxed, later, now};
+use crate::databases::SelectedTable;
+use crate::resp::acl::DEFAULT_USER;
+use crate::resp::session::login::Login;
+use crate::resp::session::multi::WatchedKeys;
+use crate::resp::session::subscriptions::Subscriptions;
+use crate::resp::session::{ReplyMode, Session};
+
+#[rustfmt::skip]
+pub(super) const COMMANDS: &[CommandEntry] = &[
+    later(boxed!(hello), Spec::server("hello", -1, FAST | NO_AUTH | WHILE_JOINING,
+        Group::Connection, "[protover [AUTH username password] [SETNAME clientname]]",
+        "Selects the RESP version, and optionally authenticates.")).secret_from(|_| Some(2)),
+    later(boxed!(auth), Spec::server("auth", -2, FAST | NO_AUTH | WHILE_JOINING,
+        Group::Connection, "[username] password", "Authenticates the connection."))
+        .secret_from(|_| Some(1)),
+    now(quit, Spec::server("quit", -1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+        Group::Connection, "", "Closes the connection.")),
+    now(reset, Spec::server("reset", 1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+        Group::Connection, "", "Resets the connection to its initial state.")),
+    now(role, Spec::server("role", 1, FAST | ADMIN | WHILE_JOINING, Group::Server, "",
+        "Always returns master, because every node accepts writes.")),
+];
+
+pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    if session.subscriptions.restricts(reply.protocol) && args.len() <= 2 {
+        // A subscribed RESP2 client expects the reply to PING in the form of a message.
+        reply.array(2);
+        reply.text("pong");
+        reply.bulk(args.get(1).unwrap_or_default());
+        return Ok(());
+    }
+    pong(args, reply)
+}
+
+/// Replies as a master without replicas, because every node takes writes.
+fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    if let Some(sentinel) = session.sentinel() {
+        reply.array(2);
+        reply.text("sentinel");
+        reply.strings(sentinel.names.iter());
+        return Ok(());
+    }
+    reply.array(3);
+    reply.text("master");
+    reply.integer(0);
+    reply.array(0);
+    Ok(())
+}
+
+fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.ok();
+    session.closes = true;
+    Ok(())
+}
+
+fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let server = Arc::clone(&session.server);
+    session.login = Login::new(&server, session.client.address);
+    session.select(SelectedTable { table: server.default_table(), number: Some(0) });
+    session.reply_mode = ReplyMode::All;
+    session.monitoring = None;
+    // Dropping the connection's pauses ends them.
+    session.pauses.clear();
+    session.subscriptions = Subscriptions::default();
+    session.note_subscriptions();
+    session.tracking = None;
+    session.queue = None;
+    session.watches = WatchedKeys::default();
+    let mut details = session.client.details();
+    details.name.clear();
+    details.user.clone_from(&session.login.name);
+    details.user_id = None;
+    details.protocol = Protocol::Resp2;
+    details.cache = None;
+    reply.protocol = Protocol::Resp2;
+    reply.simple("RESET");
+    Ok(())
+}
+
+async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (user, password) = match args.len() {
+        2 if session.server.users.default_user().needs_no_password() => {
+            return Err(Failure::other(
+                "ERR AUTH <password> called without any password configured for the default \
+                 user. Are you sure your configuration is correct?",
+            ));
+        }
+        // The old form of AUTH has only a password, that of the user `default`.
+        2 => (DEFAULT_USER.as_bytes(), args.at(1)),
+        3 => (args.at(1), args.at(2)),
+        _ => return Err(Failure::Syntax),
+    };
+    log_in(session, args.at(0), user, password).await?;
+    reply.ok();
+    Ok(())
+}
+
+/// Delay after a wrong password, which limits a connection to ten guesses per second.
+// A fuzzer would spend all its time in this pause.
+const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+
+/// Authenticates the client. A wrong password is logged, and refused after a delay.
+async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {
+    let done = session.log_in(command, user, password);
+    if let Err(Failure::WrongPassword) = done {
+        session.server.settings.refusals.warn_of_wrong_password(session.client.address);
+        tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
+    }
+    done
+}
+
+/// Options of HELLO after the protocol version.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct HelloOptions<'a> {
+    credentials: Option<(&'a [u8], &'a [u8])>,
+    name: Option<&'a [u8]>,
+}
+
+impl<'a> HelloOptions<'a> {
+    fn parse(args: Args<'a>) -> Result<HelloOptions<'a>, Failure> {
+        let mut options = HelloOptions::default();
+        let mut words = args.from(2);
+        while let Some(word) = words.next() {
+            // An option that lacks its values is reported like an unknown option.
+            if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
+                options.credentials = words.next().zip(words.next());
+            } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
+                options.name = words.next();
+            } else {
+                let word = quoted(word, 128);
+                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{word}'")));
+            }
+        }
+        Ok(options)
+    }
+}
+
+async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let protocol = match args.get(1).map(parse_i64) {
+        None => None,
+        Some(Some(2)) => Some(Protocol::Resp2),
+        Some(Some(3)) => Some(Protocol::Resp3),
+        Some(Some(_)) => return Err(Failure::other("NOPROTO unsupported protocol version")),
+        Some(None) => {
+            let text = "ERR Protocol version is not an integer or out of range";
+            return Err(Failure::other(text));
+        }
+    };
+    let options = HelloOptions::parse(args)?;
+    // Every option is checked before anything changes, so that a refused HELLO has no effect.
+    options.name.map_or(Ok(()), |name| check_name(name, "Client names"))?;
+    if let Some((user, password)) = options.credentials {
+        log_in(session, args.at(0), user, password).await?;
+    }
+    if !session.login.is_authenticated {
+        return Err(Failure::other(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+             HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
+             select the RESP protocol version at the same time",
+        ));
+    }
+    let mut details = session.client.details();
+    if let Some(name) = options.name {
+        details.name = String::from_utf8_lossy(name).into_owned();
+    }
+    if let Some(protocol) = protocol {
+        details.protocol = protocol;
+        reply.protocol = protocol;
+    }
+    write_hello_reply(session, reply);
+    Ok(())
+}
+
+/// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
+/// and version.
+fn write_hello_reply(session: &Session, reply: &mut Reply) {
+    let is_sentinel = session.client.is_sentinel;
+    reply.map(if is_sentinel { 6 } else { 7 });
+    reply.field("server").text("redis");
+    reply.field("version").text(REDIS_VERSION);
+    let version = reply.protocol.number();
+    reply.field("proto").integer(version.into());
+    reply.field("id").integer(session.client.id as i64);
+    // In cluster mode, clients would ask for slots and for the addresses of other nodes.
+    reply.field("mode").text(if is_sentinel { "sentinel" } else { "standalone" });
+    if !is_sentinel {
+        reply.field("role").text("master");
+    }
+    reply.field("modules").array(0);
+}
+
+/// Selects a table by its name, or by its number. A numbered table is created if it is missing.
+pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let server = &session.server;
+    let number = parse_i64(args.at(1)).map(|number| {
+        let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
+        known.ok_or_else(|| Failure::other("ERR DB index is out of range"))
+    });
+    let number = number.transpose()?;
+    let table = match number {
+        Some(number) => server.select_number(number).await?,
+        None => server.select_name(&quoted(args.at(1), 256)).await?,
+    };
+    if let Some(number) = number {
+        session.note_opened(&table, number);
+    }
+    session.select(SelectedTable { table, number });
+    match session.queue {
+        None => reply.ok(),
+        // Inside MULTI, EXEC selects the table again and sends the real reply.
+        Some(_) => reply.simple("QUEUED"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HelloOptions;
+    use crate::resp::commands::entry::with_args;
+
+    #[test]
+    fn hello_takes_a_name_and_credentials() {
+        with_args("hello 3 setname n AUTH u p", |args| {
+            let name = Some(b"n".as_slice());
+            let credentials = Some((b"u".as_slice(), b"p".as_slice()));
+            assert_eq!(HelloOptions::parse(args).unwrap(), HelloOptions { credentials, name });
+        });
+        for (line, word) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
+            let refusal =
+                with_args(line, |args| HelloOptions::parse(args).unwrap_err().to_string());
+            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{word}'"));
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! A command that has proved to take long. It runs on a thread of its own.
+
+use std::collections::{BTreeSet, HashMap};
+
+use tombolo::raw::{self, KeyWatch, RawTable};
+use tombolo::{Refused, WriteError};
+use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::spec::{self, Done, FLUSHES, READ, Run, ScriptKind, Spec, WRITE};
+use tombolo_redis::{
+    Announces, Answer, Call, Ended, Executed, Header, Notes, Portions, check_flush_mode,
+};
+
+use super::{
+    RunLength, call_leader, catch_up, execute_at_leader, forward_call, parse_call_result, read,
+    relay_reply, script_header,
+};
+use crate::databases::SelectedTable;
+use crate::resp::scripts::{StoredScript, cache_script, writes};
+use crate::resp::session::Session;
+use crate::resp::session::multi::KEY_WATCH_OVERHEAD;
+
+/// Number of keys that a step of a scan looks at, and bytes of keys from which a portion is full.
+const FLUSH_PORTION: (usize, usize) = (256, 256 << 10);
+
+/// Executes the current command as a call of its own.
+pub(crate) async fn execute_long(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Executed, Failure> {
+    let spec = session.spec();
+    // Store a script before it runs, so that EVALSHA works once the client has the reply.
+    if let spec::Run::Script(ScriptKind::Text) = spec.run {
+        cache_script(session, args.at(1)).await?;
+    }
+    if spec.has(FLUSHES) {
+        check_flush_mode(args)?;
+        flush(session, &session.table.clone()).await?;
+        reply.ok();
+        return Ok(Executed::Replied);
+    }
+    let home = session.selected();
+    let done = match attempt_long(session, home.number, args, reply).await {
+        // A script has selected another database before its first access. It runs again there.
+        Err(Failure::Elsewhere(number)) => {
+            // Opening the database would create it.
+            session.authorize_database(number)?;
+            let table = session.server.open_database(number).await?;
+            session.note_opened(&table, number);
+            session.select(SelectedTable { table, number: Some(number) });
+            attempt_long(session, home.number, args, reply).await
+        }
+        done => return done,
+    };
+    session.select(home);
+    done
+}
+
+/// Runs the command in the selected table. `selected` is the database that a script begins in.
+async fn attempt_long(
+    session: &mut Session,
+    selected: Option<u8>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Executed, Failure> {
+    let spec = session.spec();
+    if spec.has(READ | WRITE) {
+        session.check_not_typed()?;
+    }
+    session.charge_memory(args.size())?;
+    let stored = StoredScript::named_by(&session.server, spec, args);
+    let rights = session.encoded_permissions();
+    let header =
+        script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::source));
+    let mut call = Call::new(&Header { selected, manners: session.manners(), ..header });
+    call.push(args);
+    let mut declared = ScriptKeyWatches::default();
+    declared.add(session, spec, args)?;
+    let table = session.table.clone();
+    let result = if writes(spec, args, stored.as_ref()) {
+        let result = forward_call(session, &table, &call, RunLength::Long, &[]).await;
+        let is_too_large = matches!(result, Err(WriteError::Refused(Refused::TooLarge)));
+        if is_too_large && spec.has_portions() && !table.is_strict() {
+            return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
+        }
+        result.map_err(|error| session.server.failure_of(error))?
+    } else {
+        read(session, &table, call, RunLength::Long).await?
+    };
+    let Answer { mut replies, notes } = parse_call_result(session, &result)?;
+    declared.track(session, &notes);
+    let Some(Ended::Replied(replied)) = replies.next() else { return Ok(Executed::Nothing) };
+    relay_reply(session, spec, replied, reply);
+    Ok(Executed::Replied)
+}
+
+/// Executes a removal as several transactions. A node that lacks the memory for one needs it most.
+async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.table.clone();
+    let mut portions = Portions::new(args);
+    let mut has_begun = false;
+    while let Some(argument) = portions.next_call() {
+        let procedure = Portions::PROCEDURE;
+        let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
+        let done = match call_leader(session, &table, call).await {
+            Ok(result) => portions.answered(&result, reply),
+            Err(error) => Err(session.server.failure_of(error)),
+        };
+        // The usual errors invite the client to repeat the command, which could remove too much.
+        done.map_err(|failure| match has_begun {
+            true => Failure::Other(format!(
+                "UNCERTAIN only a part of the range was removed; read the key before retrying. \
+                 Removing the next part failed with: {failure}"
+            )),
+            false => failure,
+        })?;
+        has_begun = true;
+    }
+    Ok(())
+}
+
+// MERGED: Emptying a table, for FLUSHDB and FLUSHALL.
+
+/// Deletes all keys in one transaction. A node that lacks the memory for it needs the flush most,
+/// so the keys then go in portions. Those of a strict table never do.
+pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
+    session.server.notifier.flushes(table);
+    if let Some(tracking) = &mut session.tracking {
+        tracking.command.flushes = true;
+    }
+    match execute_at_leader(session, table, &[b"flushdb"], Announces::Nothing, &[]).await {
+        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) if !table.is_strict() => {}
+        flushed => return flushed.map_err(|error| session.server.failure_of(error))?,
+    }
+    catch_up(session, table, &[]).await?;
+    let mut cursor = 0;
+    loop {
+        let mut keys: Vec<Vec<u8>> = Vec::new();
+        cursor = table.look(|at| {
+            keys.clear();
+            at.show_sets();
+            at.scan_stored(cursor, FLUSH_PORTION.0, |key| keys.push(key.to_vec()))
+        });
+        while !keys.is_empty() {
+            let mut words = vec![b"del".to_vec()];
+            let mut bytes = 0;
+            while bytes < FLUSH_PORTION.1
+                && let Some(key) = keys.pop()
+            {
+                bytes += key.len();
+                words.push(key);
+            }
+            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+            let deleted = execute_at_leader(session, table, &words, Announces::Nothing, &[]).await;
+            deleted.map_err(|error| session.server.failure_of(error))??;
+        }
+        if cursor == 0 {
+            return Ok(());
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
+// MERGED: The keys that the scripts of a client with a cache read.
+
+/// The keys that scripts name. Only the end of a script reveals which keys it has read, so these
+/// are watched meanwhile.
+#[derive(Default)]
+pub(crate) struct ScriptKeyWatches {
+    watches: HashMap<Vec<u8>, KeyWatch>,
+    /// Memory of the watches, in bytes.
+    held: usize,
+}
+
+impl ScriptKeyWatches {
+    /// Watches the keys of a command that is about to run, if it is a script whose result the
+    /// client caches.
+    pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> Done {
+        let caches = session.tracking.as_ref().is_some_and(|tracking| tracking.caches());
+        if !caches || !matches!(spec.run, Run::Script(_)) {
+            return Ok(());
+        }
+        self.held +=
+            spec.keys_of(args).map(|key| 3 * key.len() + KEY_WATCH_OVERHEAD).sum::<usize>();
+        session.charge_memory(args.size() + self.held)?;
+        for key in spec.keys_of(args) {
+            self.watches.entry(key.to_vec()).or_insert_with(|| session.table.watch_keys([key]));
+        }
+        Ok(())
+    }
+
+    /// Tracks the keys that the scripts have read. One that they did not name may have changed
+    /// unseen, so it is invalidated at once.
+    pub(crate) fn track(self, session: &mut Session, notes: &Notes) {
+        let Some(tracking) = &mut session.tracking else { return };
+        for key in notes.read.iter().collect::<BTreeSet<_>>() {
+            tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
+        }
+    }
+}

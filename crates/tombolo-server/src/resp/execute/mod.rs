@@ -1,0 +1,566 @@
+//! The way of a command on data to the table. Its row says which way it takes.
+//!
+//! - A read runs here, without the table's lock (`here`). In a strict table it passes a barrier
+//!   first.
+//! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
+//!   together with the commands behind it (`calls`), where the same code runs it.
+//! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
+//!   call, on a thread of its own (`long`). One that only reads stays on this node.
+//! - A blocking command takes the way of a write again whenever one of its keys gains an element
+//!   (`pop`), or a pending entry that it may claim becomes idle (`claim`).
+//! - MOVE and COPY to another database are several such steps (`transfer`).
+
+mod blocking;
+mod long;
+mod transfer;
+
+pub(super) use blocking::{BlockedCommand, WaiterBackoff};
+pub(super) use long::{ScriptKeyWatches, execute_long, flush};
+pub(super) use transfer::transfer;
+
+use std::sync::{Arc, Weak};
+
+use tokio::time::Instant;
+use tombolo::raw::{self, ForwardReason, KeyWatch, LocalOutcome, RawTable, TransactionBatch};
+use tombolo::{Node, Refused, WriteError};
+use tombolo_data::{Allowance, Meter, Order, Transaction};
+use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
+use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::{
+    Announces, Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
+    PROCEDURE, Source, Waiters, serve,
+};
+
+use super::failure;
+use super::scripts::{KillSignal, text_of};
+use super::server::ServerState;
+use super::session::Session;
+use super::settings::Settings;
+use super::statistics::RedactedArgs;
+
+/// Units of work after which a batch releases the table's lock before its next command. That is an
+/// eighth of [`Allowance::SHORT`], so that each command has almost the entire allowance.
+const MAX_WORK_UNDER_LOCK: u64 = {
+    let (Allowance::Fixed(units) | Allowance::Proportional(units)) = Allowance::SHORT;
+    units / 8
+};
+
+/// Number of copies of a call on its way to the leader: the call, its request, and their frame.
+const CALL_COPIES: usize = 3;
+
+// MERGED: Short commands on this node's copy of the selected table.
+//
+// Everything that the commands of a batch have in common is set up once, by [`with_batch`]: the
+// executor with its header, and the table's [`TransactionBatch`], which keeps the lock from the
+// first write on. [`LocalBatch::execute`] then runs each command as a transaction of its own.
+//
+// Invariant: the commands under one hold of the lock do no more work together than
+// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
+// batch than for one command.
+
+/// Reason why a transaction has written nothing. The errors are boxed, because the result of every
+/// command is moved through several layers.
+enum TransactionFailure {
+    Refused(Box<WriteError>),
+    Failed(Box<Failure>),
+}
+
+impl From<WriteError> for TransactionFailure {
+    #[cold]
+    fn from(error: WriteError) -> TransactionFailure {
+        TransactionFailure::Refused(Box::new(error))
+    }
+}
+
+impl From<Failure> for TransactionFailure {
+    #[cold]
+    fn from(failure: Failure) -> TransactionFailure {
+        TransactionFailure::Failed(Box::new(failure))
+    }
+}
+
+/// The state that consecutive commands of one connection share.
+pub(crate) struct LocalBatch<'b> {
+    host: &'b Host<'b>,
+    executor: Executor<'b>,
+    transactions: MeteredTransactions<'b>,
+}
+
+/// The transactions of a batch, with the limit on the time for which they hold the lock.
+struct MeteredTransactions<'b> {
+    batch: TransactionBatch<'b>,
+    /// Units of work since the lock was taken. Meaningless while `batch` is not locked.
+    work_under_lock: u64,
+}
+
+/// Calls `run` with a batch for the selected table, and releases the table's lock afterwards.
+///
+/// `run` must not change the session's table, user or protocol.
+#[inline]
+pub(crate) fn with_batch<R>(
+    session: &mut Session,
+    protocol: Protocol,
+    run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
+) -> R {
+    let handles = Arc::clone(&session.handles);
+    let server = &*handles.server;
+    let text_of = &|reference: &[u8]| text_of(&server.node, reference);
+    let host = Host { text_of, waiters: Some(&server.waiters), ..Host::new(server.commands) };
+    let header = Header { manners: session.manners(), ..header(session, protocol) };
+    let mut batch = LocalBatch {
+        host: &host,
+        executor: Executor::new(&host, &header),
+        transactions: MeteredTransactions {
+            batch: handles.table.transactions(),
+            work_under_lock: 0,
+        },
+    };
+    run(session, &mut batch)
+}
+
+impl LocalBatch<'_> {
+    /// Releases the table's lock until the next write. Call this before anything that may wait, or
+    /// that takes a lock which others hold while they use a table.
+    #[inline]
+    pub(crate) fn unlock(&mut self) {
+        self.transactions.batch.unlock();
+    }
+
+    /// Executes a command, and writes its reply. `order` is `None` for a command that only reads.
+    /// Returns `None`, and does nothing, if the command has to be forwarded to the leader.
+    ///
+    /// # Errors
+    ///
+    /// The error of the command. [`Failure::Long`] or [`Failure::Elsewhere`] if the command has to
+    /// run again as a long one.
+    #[inline]
+    pub(crate) fn execute(
+        &mut self,
+        session: &mut Session,
+        spec: &Spec,
+        order: Option<Order>,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Option<Executed>, Failure> {
+        self.transactions.execute(session, &mut self.executor, spec, order, args, reply)
+    }
+
+    /// Does the same as [`LocalBatch::execute`] for a command that needs another header than the
+    /// rest of the batch, such as a script.
+    pub(crate) fn execute_with_header(
+        &mut self,
+        session: &mut Session,
+        header: &Header<'_>,
+        spec: &Spec,
+        order: Option<Order>,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Option<Executed>, Failure> {
+        let mut executor = Executor::new(self.host, header);
+        self.transactions.execute(session, &mut executor, spec, order, args, reply)
+    }
+}
+
+/// A command with all that its transaction needs. The transaction may run more than once, for
+/// example if another thread has changed its keys.
+struct MeteredCommand<'c, 'e> {
+    session: &'c mut Session,
+    executor: &'c mut Executor<'e>,
+    spec: &'c Spec,
+    args: Args<'c>,
+    reply: &'c mut Reply,
+    reply_start: usize,
+    /// Units of work that were done before the next run, under the same hold of the lock.
+    earlier_work: u64,
+    /// Units of work of all runs so far.
+    work: u64,
+}
+
+impl MeteredCommand<'_, '_> {
+    // Out of line, because reads, direct transactions and staged ones each call it.
+    #[inline(never)]
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
+        let Session { server, meter, .. } = &mut *self.session;
+        self.reply.truncate(self.reply_start);
+        meter.allow(transaction, server.scheduler.allowance_after(self.earlier_work));
+        let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
+        let executed = executed.map_err(TransactionFailure::from);
+        self.work += meter.count_work(transaction);
+        executed
+    }
+}
+
+impl MeteredTransactions<'_> {
+    // Out of line, so that the instruction cache has one copy of the way of every command.
+    #[inline(never)]
+    fn execute(
+        &mut self,
+        session: &mut Session,
+        executor: &mut Executor<'_>,
+        spec: &Spec,
+        order: Option<Order>,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Option<Executed>, Failure> {
+        let earlier_work = if self.batch.is_locked() { self.work_under_lock } else { 0 };
+        let mut command = MeteredCommand {
+            reply_start: reply.len(),
+            earlier_work,
+            work: 0,
+            session,
+            executor,
+            spec,
+            args,
+            reply,
+        };
+        let outcome = match order {
+            None => {
+                self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
+            }
+            Some(order) => self.batch.write(order, |at| {
+                // The runs of a write may share a hold of the lock. Those of a read never do.
+                command.earlier_work = earlier_work + command.work;
+                command.run(at)
+            }),
+        };
+        let reply_start = command.reply_start;
+        self.work_under_lock = earlier_work + command.work;
+        self.unlock_if_due();
+        match outcome {
+            Ok(LocalOutcome::Committed(receipt, executed)) => {
+                if let Some(receipt) = receipt {
+                    session.writes.wrote_to_selected(&session.table, receipt);
+                }
+                match executor.has_rare_state() {
+                    true => self.apply_notes(session, executor),
+                    false => session.meter.looked_up(executor.notes()),
+                }
+                Ok(Some(executed))
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
+                reply.truncate(reply_start);
+                Ok(None)
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::Paused)) => Err(Failure::Paused),
+            Err(stop) => Err(self.fail(session, executor, stop)),
+        }
+    }
+
+    /// Returns the error of a command whose transaction has stopped.
+    #[cold]
+    fn fail(
+        &mut self,
+        session: &mut Session,
+        executor: &mut Executor<'_>,
+        stop: TransactionFailure,
+    ) -> Failure {
+        match stop {
+            TransactionFailure::Refused(error) => failure::of_write(*error),
+            TransactionFailure::Failed(failure) => {
+                let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
+                if !runs_again {
+                    self.apply_notes(session, executor);
+                }
+                *failure
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
+        if needs_other_locks(session, executor.notes()) {
+            self.batch.unlock();
+        }
+        apply_notes(session, executor.notes());
+    }
+
+    #[inline]
+    fn unlock_if_due(&mut self) {
+        if self.work_under_lock > MAX_WORK_UNDER_LOCK {
+            self.batch.unlock();
+        }
+    }
+}
+
+// MERGED: Calls: commands that run together as one transaction, on the leader or on a thread of this node.
+
+/// The time that a call may take.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RunLength {
+    /// Some milliseconds, on a thread that serves others too. Beyond that the call is undone.
+    Short,
+    /// As long as its data take, on a thread of its own.
+    Long,
+}
+
+/// Returns the header for commands in the selected table whose rights this node has checked.
+#[inline]
+pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
+    Header {
+        protocol,
+        here: session.number,
+        selected: session.number,
+        max_reply: session.server.settings.max_reply,
+        ..Header::default()
+    }
+}
+
+/// Returns the header for commands that may be scripts. `rights` are those of the client.
+pub(crate) fn script_header<'a>(
+    session: &Session,
+    protocol: Protocol,
+    rights: &'a [u8],
+    sources: impl Iterator<Item = Source<'a>>,
+) -> Header<'a> {
+    Header {
+        rights,
+        user: if rights.is_empty() { String::new() } else { session.login.name.clone() },
+        notes_reads: session.tracking.as_ref().is_some_and(|tracking| tracking.caches()),
+        shown: session.server.monitors.shown_of_script(),
+        time_limit: Some(session.server.script_time()),
+        sources: sources.collect(),
+        ..header(session, protocol)
+    }
+}
+
+/// The procedure by which a leader executes calls. Only a long call comes with a meter.
+pub(crate) fn procedure(
+    node: &Weak<Node>,
+    commands: &CommandTable,
+    waiters: &Waiters,
+    transaction: &mut Transaction<'_>,
+    call: &[u8],
+) -> Vec<u8> {
+    if let Some(meter) = transaction.meter() {
+        meter.begin(Allowance::LONG);
+    } else {
+        let meter = Meter::new(None);
+        meter.begin(Allowance::SHORT);
+        transaction.set_meter(meter);
+    }
+    let kill = KillSignal::default();
+    let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
+    let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
+    serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
+}
+
+/// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
+/// and the nodes that the server's settings ask for.
+pub(crate) async fn forward_call(
+    session: &mut Session,
+    table: &RawTable,
+    call: &Call,
+    length: RunLength,
+    unless_changed: &[&KeyWatch],
+) -> Result<Arc<[u8]>, WriteError> {
+    let argument = call.bytes();
+    let long = length == RunLength::Long;
+    let call = raw::Call { procedure: PROCEDURE, argument, long, unless_changed };
+    call_leader(session, table, call).await
+}
+
+/// Does the same as [`forward_call`], for any procedure.
+async fn call_leader(
+    session: &mut Session,
+    table: &RawTable,
+    call: raw::Call<'_>,
+) -> Result<Arc<[u8]>, WriteError> {
+    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    session.charge_memory(CALL_COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
+    let result = table.call(call, ack, ack_timeout).await;
+    let receipt = match &result {
+        Ok((acked, _)) => acked.receipt,
+        Err(WriteError::Timeout(lacking)) => lacking.receipt,
+        Err(_) => None,
+    };
+    session.writes.settled(table, receipt);
+    let (_, result) = result?;
+    if receipt.is_some() {
+        session.borrow_for_reply(result.len());
+    }
+    Ok(result)
+}
+
+/// Executes a call that only reads, on this node's copy of `table`. It passes the barrier of a
+/// strict table first.
+pub(crate) async fn read(
+    session: &mut Session,
+    table: &RawTable,
+    call: Call,
+    length: RunLength,
+) -> Result<Arc<[u8]>, Failure> {
+    session.charge_memory(call.len())?;
+    session.pass_barrier(table).await?;
+    if length == RunLength::Long {
+        return read_long(session, table, call).await;
+    }
+    let result = table.look(|at| {
+        session.meter.allow(at, session.server.scheduler.allowance());
+        let text_of = &|reference: &[u8]| text_of(&session.server.node, reference);
+        let host = Host { text_of, ..Host::new(session.server.commands) };
+        let result = serve(at, &host, call.bytes());
+        session.meter.count_work(at);
+        result
+    });
+    Ok(result.into())
+}
+
+/// Runs a long read on a thread, or on the leader if writers keep disturbing it here.
+async fn read_long(
+    session: &mut Session,
+    table: &RawTable,
+    call: Call,
+) -> Result<Arc<[u8]>, Failure> {
+    let server = Arc::clone(&session.server);
+    let here = table.clone();
+    let read = move || {
+        let kill = KillSignal::default();
+        let mut final_result = None;
+        let result = here.look_long(|at| {
+            if let Some(result) = final_result.take() {
+                return result;
+            }
+            let began = Instant::now();
+            at.meter().inspect(|meter| meter.begin(Allowance::LONG));
+            let is_killed = &|| kill.poll_killed(&server.node);
+            let result = serve(at, &Host { is_killed, ..Host::new(server.commands) }, call.bytes());
+            // A run that has hit a limit is not repeated, whatever it has read.
+            let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
+            let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
+            if has_halted || is_late && has_failed(&result) {
+                final_result = Some(result.clone());
+            }
+            result
+        });
+        result.or(final_result).map(Arc::from).ok_or(call)
+    };
+    match session.run_blocking(read).await? {
+        Ok(result) => Ok(result),
+        Err(call) => {
+            let result = forward_call(session, table, &call, RunLength::Long, &[]).await;
+            result.map_err(|error| session.server.failure_of(error))
+        }
+    }
+}
+
+fn has_failed(result: &[u8]) -> bool {
+    let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
+    Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
+}
+
+/// Parses an answer, and does what its commands have left to the client's node.
+pub(crate) fn parse_call_result<'a>(
+    session: &mut Session,
+    bytes: &'a [u8],
+) -> Result<Answer<'a>, Failure> {
+    // The replies are about to be copied.
+    session.charge_memory(2 * bytes.len())?;
+    let mut result = Answer::parse(bytes)?;
+    apply_notes(session, &mut result.notes);
+    Ok(result)
+}
+
+/// Counts and logs what commands have noted, and takes their messages.
+#[inline]
+fn apply_notes(session: &mut Session, notes: &mut Notes) {
+    session.meter.looked_up(notes);
+    if let Some(rank) = notes.rank
+        && let Some(ticket) = &mut session.ticket
+    {
+        ticket.rank = Some(rank);
+    }
+    if notes.has_more() {
+        apply_rare_notes(session, notes);
+    }
+}
+
+/// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
+/// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
+fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
+    let ServerState { commands, uses, .. } = &*session.server;
+    let is_news = |name: &str| {
+        let found = commands.named(name.as_bytes()).and_then(|spec| uses.detect_in_script(spec));
+        found.is_some_and(|found| !session.has_reported(found))
+    };
+    !notes.refused.is_empty()
+        || !notes.called.is_empty()
+        || !notes.messages.is_empty()
+        || notes.ran.iter().any(|(name, _)| is_news(name))
+}
+
+#[inline(never)]
+fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
+    let server = &session.server;
+    for refusal in &notes.refused {
+        session.was_refused(refusal);
+    }
+    for called in &notes.called {
+        let words = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
+        server.monitors.show(called.database, &"lua", &words);
+    }
+    let mut found = None;
+    for (name, calls) in &notes.ran {
+        // A leader of another version may know more commands.
+        if let Some(spec) = server.commands.named(name.as_bytes()) {
+            server.statistics.ran_in_script(spec.number, *calls);
+            found = found.or(server.uses.detect_in_script(spec));
+        }
+    }
+    if let Some(found) = found {
+        session.report_use(found);
+    }
+    session.outbox.extend(notes.messages.drain(..), session.writes.index_of_current());
+}
+
+/// Writes the reply that a command got in a call, and counts it if it is an error.
+pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
+    if let Some(error) = replied.strip_prefix(b"-") {
+        let statistics = &session.server.statistics;
+        session.meter.failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
+    }
+    reply.raw(replied);
+}
+
+/// Waits until this node has all writes that the leader of `table` has made, and lets that leader
+/// check watched keys. Returns false if one has changed. Costs a round trip.
+pub(crate) async fn catch_up(
+    session: &mut Session,
+    table: &RawTable,
+    unless_changed: &[&KeyWatch],
+) -> Result<bool, Failure> {
+    let nothing = Call::new(&Header::default());
+    match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
+        Ok(_) => Ok(true),
+        Err(WriteError::Refused(Refused::Changed)) => Ok(false),
+        Err(error) if error.is_undone() => Err(session.server.failure_of(error)),
+        // The usual texts would say that the client's command was executed, or may have been.
+        Err(_) => Err(Failure::other(
+            "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
+        )),
+    }
+}
+
+/// Lets the leader of any table execute one command, which may take long. It waits for no other
+/// client.
+pub(crate) async fn execute_at_leader(
+    session: &mut Session,
+    table: &RawTable,
+    words: &[&[u8]],
+    announces: Announces,
+    unless_changed: &[&KeyWatch],
+) -> Result<Done, WriteError> {
+    // The caller has the words, and they are copied twice here.
+    session
+        .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
+        .or(Err(Refused::TooLarge))?;
+    let mut call =
+        Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
+    call.push(words.iter().copied().collect::<Command>().args());
+    let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
+    Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
+        Some(Ended::Replied([b'-', error @ ..])) => {
+            Err(Failure::other(String::from_utf8_lossy(error).trim_end()))
+        }
+        _ => Ok(()),
+    }))
+}

@@ -1,0 +1,371 @@
+//! Chooses the master: the one node to which Sentinels and proxies send all clients.
+//!
+//! Every node accepts writes, but programs expect all their connections to reach one server. For
+//! example, `CLIENT TRACKING ON REDIRECT 7` names another connection of the same program.
+//!
+//! A node is a *candidate* while it is ready and has a majority. The candidate with the lowest name
+//! is the master, so all nodes on one side of a partition agree without a vote. With the failover
+//! scope `site`, only the candidates in the node's own site count. The [Sentinel](crate::resp::failover)
+//! and `/ready?master` both report this choice.
+//!
+//! A [`Candidacy`] is a subscription to a private topic, whose name describes the node. Linked
+//! nodes know each other's subscriptions, so a candidacy ends with its link or its process.
+//!
+//! Invariant: a node without a majority reports no master. [`MasterChoice::master`] checks the
+//! majority on every call, and does not wait for the next renewal of the candidacy.
+//!
+//! There are two exceptions to the lowest name. Nodes with a Sentinel port come before those
+//! without, because a Sentinel can only name the former. And a node that keeps losing its majority
+//! leaves the clients to the other nodes for a while.
+
+use std::fmt;
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tombolo::raw::LocalTopics;
+use tombolo::{Node, Subscriber};
+use tombolo_platform::net::Listener;
+
+use super::server::ServerState;
+use crate::lock::lock;
+
+/// Prefix of the topics of the candidates. The addresses, a tab and the node's name follow.
+const CANDIDATE_TOPICS: &str = "\0tombolo:master ";
+
+/// A node that loses its majority twice within this time is no candidate for the same time.
+const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
+
+/// Time for which a new master is named before it is announced. Clients that have lost their
+/// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
+const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+
+/// A node that can be the master.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub(crate) node: String,
+    /// The addresses that Sentinels tell their clients. Empty if the node has no Sentinel port.
+    pub(super) addresses: String,
+}
+
+impl Candidate {
+    fn topic(&self) -> String {
+        format!("{CANDIDATE_TOPICS}{}\t{}", self.addresses, self.node)
+    }
+
+    fn parse(topic: &[u8]) -> Option<Candidate> {
+        let text = str::from_utf8(topic).ok()?.strip_prefix(CANDIDATE_TOPICS)?;
+        let (addresses, node) = text.split_once('\t')?;
+        Some(Candidate { node: node.to_owned(), addresses: addresses.to_owned() })
+    }
+
+    fn has_sentinel_port(&self) -> bool {
+        !self.addresses.is_empty()
+    }
+}
+
+/// This node's view of the candidates.
+#[derive(Clone)]
+pub(crate) struct MasterChoice {
+    node: Node,
+    own: Candidate,
+}
+
+impl MasterChoice {
+    /// `addresses` are the [`Candidate::addresses`] of this node.
+    pub(super) fn new(node: &Node, addresses: String) -> MasterChoice {
+        let own = Candidate { node: node.name().to_owned(), addresses };
+        MasterChoice { node: node.clone(), own }
+    }
+
+    /// Returns the candidates among this node and its linked peers, the best first.
+    fn candidates(&self) -> Vec<Candidate> {
+        let topics = self.node.topics_beginning(CANDIDATE_TOPICS);
+        let mut all: Vec<_> = topics.keys().filter_map(|topic| Candidate::parse(topic)).collect();
+        if let Some(site) = self.node.failover_site() {
+            all.retain(|candidate| site.contains(&candidate.node));
+        }
+        all.sort_by_key(|candidate| (!candidate.has_sentinel_port(), candidate.node.clone()));
+        all.dedup_by(|one, other| one.node == other.node);
+        all
+    }
+
+    /// Returns the master, or the reason why this node knows none.
+    pub(crate) fn master(&self) -> Result<Candidate, String> {
+        self.node.lacks_majority().map_or(Ok(()), Err)?;
+        if let Some(best) = self.candidates().into_iter().next() {
+            return Ok(best);
+        }
+        // A node that has just become ready is a candidate only from its next renewal on.
+        match self.node.missing().first() {
+            None => Ok(self.own.clone()),
+            Some(why) => Err(format!("no node is ready; on this node, {why}")),
+        }
+    }
+
+    /// Returns the name of the node that `INFO` shows as the only master to a client that needs
+    /// exactly one. Unlike [`MasterChoice::master`], it names a node even without a majority.
+    ///
+    /// That node is the default leader, unless only other nodes can serve clients. For example, the
+    /// node with the lowest name may be a Rust application without a Redis port.
+    pub(crate) fn only_primary(&self) -> String {
+        let leader = self.node.leader();
+        let candidates = self.candidates();
+        if candidates.iter().any(|candidate| candidate.node == leader) {
+            return leader;
+        }
+        candidates.into_iter().next().map_or(leader, |best| best.node)
+    }
+}
+
+/// The state of this node's majority, as a renewal of its [`Candidacy`] has found it.
+pub(super) enum Majority {
+    Present,
+    /// The node has served since it last lacked a majority, and lacks one now, for this reason.
+    JustLost(String),
+    Absent,
+}
+
+/// This node's candidacy. It ends when the value is dropped.
+pub(super) struct Candidacy<'c> {
+    choice: &'c MasterChoice,
+    subscriber: Subscriber,
+    has_served: bool,
+    /// The time at which the node last lost its majority.
+    lost_at: Option<Instant>,
+    /// True if that loss came within [`FLAPPING_WINDOW`] of the loss before.
+    was_loss_repeated: bool,
+}
+
+impl<'c> Candidacy<'c> {
+    pub(super) fn new(choice: &'c MasterChoice) -> Candidacy<'c> {
+        let subscriber = choice.node.subscriber(0);
+        Candidacy { choice, subscriber, has_served: false, lost_at: None, was_loss_repeated: false }
+    }
+
+    /// Makes this node a candidate if it can be the master, and otherwise withdraws it.
+    pub(super) fn renew(&mut self) -> Majority {
+        let MasterChoice { node, own } = self.choice;
+        if self.subscriber.is_cut_off() {
+            self.subscriber = node.subscriber(0);
+        }
+        if let Some(why) = node.lacks_majority() {
+            self.subscriber.unsubscribe(own.topic());
+            if !std::mem::take(&mut self.has_served) {
+                return Majority::Absent;
+            }
+            self.was_loss_repeated = self.has_lost_recently();
+            self.lost_at = Some(Instant::now());
+            return Majority::JustLost(why);
+        }
+        if !node.missing().is_empty() {
+            self.subscriber.unsubscribe(own.topic());
+            return Majority::Present;
+        }
+        self.has_served = true;
+        let is_flapping = self.was_loss_repeated && self.has_lost_recently();
+        let can_replace = |other: &Candidate| other.has_sentinel_port() || !own.has_sentinel_port();
+        if !is_flapping || !self.choice.candidates().iter().any(can_replace) {
+            // A node without memory for the subscription tries again at the next renewal.
+            let _ = self.subscriber.subscribe(own.topic());
+        }
+        Majority::Present
+    }
+
+    fn has_lost_recently(&self) -> bool {
+        self.lost_at.is_some_and(|at| at.elapsed() < FLAPPING_WINDOW)
+    }
+}
+
+// MERGED: The node as a Redis Sentinel, which tells clients the address of the [master](crate::resp::failover).
+//
+// A client asks once, and then stays with its node. So the Sentinel also announces each change of
+// the master, and a node that loses its majority [disconnects its clients](crate::resp::failover), so
+// that they ask again.
+
+/// The port on which a node answers as a Redis Sentinel.
+#[derive(Debug)]
+pub struct SentinelPort {
+    /// The socket of the port.
+    pub listener: Listener,
+    /// Names under which clients ask for the master.
+    pub names: Vec<String>,
+    /// Address under which clients reach this node's data.
+    pub data: Address,
+    /// Address under which clients reach this port.
+    pub address: Address,
+    /// Time for which other Sentinels may still name this node after it has lost its majority.
+    pub named_after_loss: Duration,
+}
+
+/// An address that is told to clients.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Address {
+    /// A host name, or an IP address without brackets.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+}
+
+/// Writes the address as the messages of a Sentinel have it: `host port`.
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.host, self.port)
+    }
+}
+
+/// A candidate for the master that has a Sentinel port, with its addresses.
+#[derive(Clone, PartialEq)]
+pub(crate) struct SentinelCandidate {
+    pub(crate) node: String,
+    pub(crate) data: Address,
+    pub(crate) sentinel: Address,
+}
+
+impl SentinelCandidate {
+    /// Returns `None` for a candidate without a Sentinel port.
+    fn of(candidate: Candidate) -> Option<SentinelCandidate> {
+        let mut words = candidate.addresses.split(' ');
+        let mut address =
+            || Some(Address { host: words.next()?.to_owned(), port: words.next()?.parse().ok()? });
+        let data = address()?;
+        let sentinel = address()?;
+        Some(SentinelCandidate { node: candidate.node, data, sentinel })
+    }
+}
+
+/// The masters that a Sentinel has named.
+#[derive(Default)]
+struct ReportedMasters {
+    latest: Option<SentinelCandidate>,
+    /// The master before, and the time at which the change is to be announced.
+    replaced: Option<(SentinelCandidate, Instant)>,
+}
+
+/// The state of a node's Sentinel.
+pub(crate) struct Sentinel {
+    pub(super) choice: MasterChoice,
+    pub(crate) names: Vec<String>,
+    pub(crate) own: SentinelCandidate,
+    /// The channels of the port. Clients of the data can neither publish nor be heard here.
+    pub(crate) channels: LocalTopics,
+    /// See [`SentinelPort::named_after_loss`].
+    pub(super) named_after_loss: Duration,
+    named: Mutex<ReportedMasters>,
+}
+
+impl Sentinel {
+    pub(crate) fn new(node: &Node, port: SentinelPort) -> (Sentinel, Listener) {
+        let sentinel = Sentinel {
+            choice: MasterChoice::new(node, format!("{} {}", port.data, port.address)),
+            names: port.names,
+            own: SentinelCandidate {
+                node: node.name().to_owned(),
+                data: port.data,
+                sentinel: port.address,
+            },
+            channels: node.local_topics(),
+            named_after_loss: port.named_after_loss,
+            named: Mutex::default(),
+        };
+        (sentinel, port.listener)
+    }
+
+    /// Returns the candidates that have a Sentinel port, the best first.
+    pub(crate) fn sentinel_candidates(&self) -> Vec<SentinelCandidate> {
+        self.choice.candidates().into_iter().filter_map(SentinelCandidate::of).collect()
+    }
+
+    /// Returns the master, or the reason why there is none. Notes a change for its announcement.
+    pub(crate) fn master(&self) -> Result<SentinelCandidate, String> {
+        // Locked from the start, so that an older choice cannot be noted after a newer one.
+        let mut named = lock(&self.named);
+        let master = SentinelCandidate::of(self.choice.master()?);
+        let master = master.ok_or("no node with a Sentinel port is ready")?;
+        if let Some(old) = named.latest.replace(master.clone()).filter(|old| *old != master) {
+            named.replaced = Some((old, Instant::now() + MASTER_ANNOUNCE_DELAY));
+        }
+        Ok(master)
+    }
+
+    /// Announces the change of the master, if that is due.
+    fn announce_change(&self) {
+        let mut named = lock(&self.named);
+        let due = named.replaced.take_if(|(_, due)| *due <= Instant::now());
+        let Some(((old, _), new)) = due.zip(named.latest.clone()) else { return };
+        drop(named);
+        tracing::info!(
+            "the master that Sentinel reports is now {}, and was {}",
+            new.node,
+            old.node
+        );
+        let is_down = !self.sentinel_candidates().contains(&old);
+        for name in &self.names {
+            // node-redis does not listen to `+switch-master`.
+            if is_down {
+                self.channels.publish("+sdown", format!("master {name} {}", old.data));
+            }
+            self.channels.publish("+switch-master", format!("{name} {} {}", old.data, new.data));
+        }
+    }
+}
+
+// MERGED: Disconnects the Redis clients of a node that has lost its majority.
+//
+// Suppose that n3 is cut off from n1 and n2. A Sentinel or a Kubernetes Service then sends new
+// connections to n1, but cannot close those that a program has open on n3. The program would use
+// two nodes, also after the partition has healed. So the node closes the connections itself:
+//
+// - With a Sentinel port, the node disconnects its clients once, so that they ask for the master
+//   again. A former master also turns new clients away while other Sentinels may still name it.
+// - With [`require_majority`](crate::resp::Settings::require_majority), the node disconnects its clients
+//   and turns new ones away until it has a majority again.
+//
+// The task that renews the node's candidacy calls [`Fencing::follow`] after each renewal.
+//
+// Invariant: clients of the Sentinel port are never disconnected or turned away.
+
+/// What [`Fencing::follow`] remembers between its calls.
+#[derive(Default)]
+pub(super) struct Fencing {
+    /// True if this node is the last master that its Sentinel has named.
+    was_master: bool,
+    /// The time until which other Sentinels may name this node, although it has no majority.
+    named_until: Option<Instant>,
+}
+
+impl Fencing {
+    /// Disconnects the clients if `majority` calls for that, and sets [`ServerState::rejects_clients`].
+    pub(super) fn follow(&mut self, majority: &Majority, server: &ServerState) {
+        let sentinel = server.sentinel.as_ref();
+        let requires_majority = server.settings.require_majority;
+        let mut disconnects_once = false;
+        if let Majority::JustLost(why) = majority
+            && (sentinel.is_some() || requires_majority)
+        {
+            tracing::warn!(
+                "this node disconnects the clients of its Redis port, so that they fail over to \
+                 another node: {why}"
+            );
+            disconnects_once = true;
+            let of_master = sentinel.filter(|_| self.was_master);
+            self.named_until = of_master.map(|sentinel| Instant::now() + sentinel.named_after_loss);
+        }
+        let is_named = self.named_until.is_some_and(|until| Instant::now() < until);
+        let rejects_clients =
+            !matches!(majority, Majority::Present) && (requires_majority || is_named);
+        server.rejects_clients.store(rejects_clients, Ordering::Relaxed);
+        if rejects_clients || disconnects_once {
+            let clients = server.registry.clients();
+            clients.iter().filter(|client| !client.is_sentinel).for_each(|client| client.kill());
+        }
+        // The majority may be lost just now, and the next call must still know the master.
+        if let Some(sentinel) = sentinel
+            && let Ok(master) = sentinel.master()
+        {
+            self.was_master = master.node == sentinel.own.node;
+            sentinel.announce_change();
+        }
+    }
+}

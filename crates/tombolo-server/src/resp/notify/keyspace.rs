@@ -1,0 +1,482 @@
+//! Keyspace notifications: messages on channels that name a key or an event.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::SystemTime;
+
+use tombolo::raw::RawTable;
+use tombolo::{Kind, Node, WatchEvent};
+use tombolo_data::CollectionType::{self, Counter};
+use tombolo_data::{Announcement, Aspect, Stream, StreamPart, Subject};
+use tombolo_redis::{Manners, notification};
+
+use crate::collections::collection_at;
+/// Classes that the letter `A` stands for.
+const CLASSES_OF_A: u16 = (1 << 10) - 1;
+
+/// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
+/// for key-miss events.
+const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
+
+/// Set of classes of events, with the value of `notify-keyspace-events`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EventClasses(u16);
+
+impl EventClasses {
+    /// Parses the letters. Returns `None` if one is unknown.
+    pub(crate) fn parse(letters: &[u8]) -> Option<EventClasses> {
+        letters.iter().try_fold(EventClasses::default(), |EventClasses(all), letter| match letter {
+            b'A' => Some(EventClasses(all | CLASSES_OF_A)),
+            letter => Some(EventClasses(all | EventClasses::of(*letter)?.0)),
+        })
+    }
+
+    fn of(letter: u8) -> Option<EventClasses> {
+        let position = LETTERS.iter().position(|known| *known == letter)?;
+        Some(EventClasses(1 << position))
+    }
+
+    #[inline]
+    pub(crate) fn has(self, letter: u8) -> bool {
+        EventClasses::of(letter).is_some_and(|class| self.0 & class.0 != 0)
+    }
+
+    /// True if keyspace or keyevent channels are enabled.
+    pub(crate) fn any(self) -> bool {
+        self.has(b'K') || self.has(b'E')
+    }
+
+    /// The classes that need no announcement, for [`Manners::unwanted`].
+    pub(crate) fn unwanted(self) -> u64 {
+        // A `new` also shows that the expiry of its last field has deleted a key.
+        let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
+        let wanted = self.0 | new.0;
+        let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * Manners::bit_of(*class);
+        !LETTERS.iter().enumerate().map(bit).fold(0, |all, bit| all | bit)
+    }
+
+    /// The letters as Redis writes them.
+    pub(crate) fn letters(self) -> String {
+        let has_all = self.0 & CLASSES_OF_A == CLASSES_OF_A;
+        let rest = if has_all { EventClasses(self.0 & !CLASSES_OF_A) } else { self };
+        let letters = LETTERS.iter().filter(|letter| rest.has(**letter));
+        let all = has_all.then_some(&b'A');
+        all.into_iter().chain(letters).map(|letter| char::from(*letter)).collect()
+    }
+}
+
+/// The notifications that are enabled.
+#[derive(Default)]
+pub(crate) struct KeyspacePublisher(AtomicU16);
+
+impl KeyspacePublisher {
+    pub(crate) fn classes(&self) -> EventClasses {
+        EventClasses(self.0.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set(&self, classes: EventClasses) {
+        self.0.store(classes.0, Ordering::Relaxed);
+    }
+
+    /// Cuts off the subscribers on this node that may have missed a change of a database.
+    pub(super) fn report_gap(&self, node: &Node, database: u8) {
+        for (letter, form) in [(b'K', "keyspace"), (b'E', "keyevent")] {
+            if self.classes().has(letter) {
+                node.cut_off_subscribers(format!("__{form}@{database}__:"));
+            }
+        }
+    }
+
+    /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
+    pub(super) fn publish(&self, node: &Node, database: u8, names: &[(u8, &str)], key: &[u8]) {
+        let classes = self.classes();
+        let wanted = names.iter().filter(|(class, _)| classes.has(*class));
+        for (_, name) in wanted {
+            // Both forms may be on: one channel for each key, and one for each kind of event.
+            for form in [b'K', b'E'].into_iter().filter(|form| classes.has(*form)) {
+                let (channel, message) = notification(form, database, name, key);
+                node.publish_here(channel, message);
+            }
+        }
+    }
+}
+
+/// Class letter and Redis name of an event.
+pub(super) type EventName = (u8, &'static str);
+
+pub(super) const DELETED: &[EventName] = &[(b'g', "del")];
+const EXPIRED: &[EventName] = &[(b'x', "expired")];
+
+/// True if the event concerns a clear marker, or a counter record whose increments have all been
+/// cancelled.
+pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> bool {
+    let (WatchEvent::Insert { value, .. }
+    | WatchEvent::Update { value, .. }
+    | WatchEvent::Delete { value, .. }) = event
+    else {
+        return false;
+    };
+    matches!(subject.aspect, Aspect::Increments(..) | Aspect::Cleared) && subject.is_removal(value)
+}
+
+/// True if the event only moves increments of a member from one record to another.
+pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
+    let Aspect::Increments(_, name) = subject.aspect else { return false };
+    let is_left = || collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    match event {
+        WatchEvent::Update { value, .. } => subject.is_fold(value),
+        WatchEvent::Delete { value, .. } => subject.is_fold(value) && is_left(),
+        _ => false,
+    }
+}
+
+/// Returns the Redis event names for a change of a collection.
+fn names_of_element_change(
+    table: &RawTable,
+    subject: Subject<'_>,
+    event: &WatchEvent,
+) -> &'static [EventName] {
+    let is_gone = matches!(event, WatchEvent::Delete { .. }) || is_removal_record(subject, event);
+    let is_left =
+        |name| collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    let aspect = match subject.aspect {
+        // A member may consist of increments alone. If the member remains, it was overwritten, and
+        // that write has its own event.
+        Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Member(of, name),
+        aspect => aspect,
+    };
+    match (aspect, is_gone) {
+        (Aspect::Member(CollectionType::Hash, _), _) => names_of_field(table, event, is_gone),
+        (Aspect::Member(CollectionType::SortedSet, _), false) => &[(b'z', "zadd")],
+        (Aspect::Member(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
+        (Aspect::Member(CollectionType::Set, _), false) => &[(b's', "sadd")],
+        (Aspect::Member(CollectionType::Set, _), true) => &[(b's', "srem")],
+        (Aspect::Member(CollectionType::List, _), false) => names_of_list_element(subject, event),
+        (Aspect::Member(CollectionType::List, position), true) => {
+            names_of_removal(table, subject, position)
+        }
+        (Aspect::Member(CollectionType::Stream, _), _) => names_in_stream(table, subject, event),
+        (Aspect::Increments(CollectionType::Hash, _), false) => &[(b'h', "hincrby")],
+        (Aspect::Increments(CollectionType::SortedSet, _), false) => &[(b'z', "zincr")],
+        _ => &[],
+    }
+}
+
+/// Returns the event names for a change of a field of a hash.
+fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'static [EventName] {
+    match event {
+        WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => {
+            &[(b'h', "hexpired")]
+        }
+        _ if is_gone => &[(b'h', "hdel")],
+        // The value before is not known, so HSETEX and HEXPIRE look the same.
+        WatchEvent::Insert { expires: Some(_), .. }
+        | WatchEvent::Update { expires: Some(_), .. } => &[(b'h', "hset"), (b'h', "hexpire")],
+        _ => &[(b'h', "hset")],
+    }
+}
+
+/// Returns the event names for a written list element. The element's position reveals the command.
+fn names_of_list_element(subject: Subject<'_>, event: &WatchEvent) -> &'static [EventName] {
+    match (event, subject.was_pushed_right()) {
+        (WatchEvent::Update { .. }, _) => &[(b'l', "lset")],
+        (_, Some(true)) => &[(b'l', "rpush")],
+        (_, Some(false)) => &[(b'l', "lpush")],
+        (_, None) => &[(b'l', "linsert")],
+    }
+}
+
+/// Returns the event names for a removed list element, from its position relative to the others.
+fn names_of_removal(
+    table: &RawTable,
+    subject: Subject<'_>,
+    position: &[u8],
+) -> &'static [EventName] {
+    let list = collection_at(table, subject.key);
+    let left = list.as_ref();
+    let first = left.and_then(|left| left.range(0..1).next());
+    let last = left.and_then(|left| left.range_back(0..left.len()).next());
+    let is_right = match first.zip(last) {
+        Some((first, _)) if position < first.name() => false,
+        Some((_, last)) if position > last.name() => true,
+        Some(_) => return &[(b'l', "lrem")],
+        // The only element was at both ends. Assume a queue, which is popped opposite to where it
+        // is pushed.
+        None => subject.was_pushed_right() == Some(false),
+    };
+    if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
+}
+
+/// Returns the event names for a change of a record of a stream.
+fn names_in_stream(
+    table: &RawTable,
+    subject: Subject<'_>,
+    event: &WatchEvent,
+) -> &'static [EventName] {
+    let Some(part) = subject.stream_part() else { return &[] };
+    if let WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. } = event {
+        let is_new = matches!(event, WatchEvent::Insert { .. });
+        return match part {
+            StreamPart::Run if subject.sets_last_id(value) => &[(b't', "xsetid")],
+            StreamPart::Entry(_) => &[(b't', "xadd")],
+            StreamPart::Group(_) if is_new => &[(b't', "xgroup-create")],
+            StreamPart::Group(_) => &[(b't', "xgroup-setid")],
+            StreamPart::Consumer(_) if is_new => &[(b't', "xgroup-createconsumer")],
+            _ => &[],
+        };
+    }
+    // The delete of a whole stream is one event, and so is that of a whole group.
+    let left = table.look(|at| at.stream(subject.key));
+    let Some(left) = left.ok().filter(Stream::exists) else { return &[] };
+    match part {
+        StreamPart::Entry(id) if id <= left.max_trimmed_id() => &[(b't', "xtrim")],
+        StreamPart::Entry(_) => &[(b't', "xdel")],
+        StreamPart::Group(_) => &[(b't', "xgroup-destroy")],
+        StreamPart::Consumer(of) if left.group(of).is_some() => &[(b't', "xgroup-delconsumer")],
+        _ => &[],
+    }
+}
+
+/// True if the time of the table has reached `expires`.
+fn has_passed(table: &RawTable, expires: SystemTime) -> bool {
+    expires <= table.look(|at| at.now())
+}
+
+/// Returns the Redis event names for a change of a string.
+pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName] {
+    match event {
+        // A delete carries no reason, so a record that is past its expiry counts as expired.
+        WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => EXPIRED,
+        // Its lease has ended, or its node is down.
+        WatchEvent::Hidden { .. } => EXPIRED,
+        WatchEvent::Delete { .. } => DELETED,
+        WatchEvent::Insert { expires: Some(_), .. } => {
+            &[(b'n', "new"), (b'$', "set"), (b'g', "expire")]
+        }
+        WatchEvent::Insert { .. } => &[(b'n', "new"), (b'$', "set")],
+        // The value before is not known, so SET with an expiry and EXPIRE look the same.
+        WatchEvent::Update { expires: Some(_), .. } => &[(b'$', "set"), (b'g', "expire")],
+        _ => &[(b'$', "set")],
+    }
+}
+
+// MERGED: Keyspace notifications for collections that expire or become empty.
+//
+// The table reports only changes of single records. Clients expect one `del` or `expired` event
+// for the whole key.
+
+/// The collections of a table that are expiring or losing members.
+#[derive(Default)]
+pub(super) struct KeyEndTracker {
+    /// Keys that were reported as expired, and whose remaining records are not deleted yet.
+    expired: HashSet<Arc<[u8]>>,
+    /// Strings that were reported as expired, and of which nothing is left. The end of their
+    /// increments may be among the changes that are not read yet.
+    freed: HashSet<Arc<[u8]>>,
+    /// Key of the collection from which the latest events deleted records.
+    shrunk: Option<Arc<[u8]>>,
+    /// Such keys that still had members, which a write that is not read yet may have given them.
+    refilled: HashSet<Arc<[u8]>>,
+    /// Keys that were reported as expired, and that the present transaction has written since.
+    rewritten: HashSet<Arc<[u8]>>,
+    /// See [`KeyEndTracker::mark_next`].
+    is_marked: bool,
+}
+
+impl KeyEndTracker {
+    /// Returns the Redis event names for a change of `key`, or of the part of it that `subject`
+    /// names.
+    pub(super) fn names(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        subject: Subject<'_>,
+        event: &WatchEvent,
+    ) -> &'static [EventName] {
+        if subject.aspect == Aspect::Lifetime {
+            return self.names_of_ttl_record(table, key, subject, event);
+        }
+        if table.kind() == Kind::Bag {
+            return self.names_of_bag_value(key, event);
+        }
+        let is_string = subject.aspect == Aspect::String;
+        if let WatchEvent::Delete { expires, .. } = event {
+            let is_over = is_string && expires.is_some_and(|at| has_passed(table, at));
+            if self.expired.contains(key) {
+                return &[];
+            }
+            // The increments of a number that was set go after it.
+            if is_over && table.look(|at| at.has_remains(key)) {
+                self.expired.insert(Arc::clone(key));
+            } else if is_over {
+                self.freed.insert(Arc::clone(key));
+            }
+            if !is_string && !matches!(subject.aspect, Aspect::Increments(Counter, _)) {
+                self.shrunk = Some(Arc::clone(key));
+            }
+        } else {
+            self.written(key);
+            if is_removal_record(subject, event) {
+                self.shrunk = Some(Arc::clone(key));
+            }
+        }
+        match is_string {
+            true => names(table, event),
+            false => names_of_element_change(table, subject, event),
+        }
+    }
+
+    fn names_of_bag_value(&mut self, key: &Arc<[u8]>, event: &WatchEvent) -> &'static [EventName] {
+        match event {
+            WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => {
+                self.shrunk = Some(Arc::clone(key));
+                &[(b's', "srem")]
+            }
+            // As in Redis, a member that is added again is no event.
+            WatchEvent::Update { .. } => &[],
+            _ => &[(b's', "sadd")],
+        }
+    }
+
+    fn names_of_ttl_record(
+        &mut self,
+        table: &RawTable,
+        key: &Arc<[u8]>,
+        subject: Subject<'_>,
+        event: &WatchEvent,
+    ) -> &'static [EventName] {
+        // A sync brings back a freed lifetime if the peer has not swept its fields yet (rule 18).
+        if let WatchEvent::Insert { value, .. } = event
+            && table.look(|at| at.is_outlived(key, value))
+        {
+            return &[];
+        }
+        self.refilled.remove(key);
+        let was_reported = self.written(key);
+        let report = if was_reported { &[] } else { EXPIRED };
+        if matches!(event, WatchEvent::Shown { .. }) {
+            self.expired.insert(Arc::clone(key));
+            return report;
+        }
+        let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
+            return &[];
+        };
+        if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
+    }
+
+    /// Notes that a command has written `key`. Returns true if it was reported as expired.
+    fn written(&mut self, key: &[u8]) -> bool {
+        self.freed.remove(key) | self.expired.remove(key)
+    }
+
+    /// Notes that a transaction with announcements has written `key`.
+    pub(super) fn written_in_transaction(&mut self, key: &Arc<[u8]>) {
+        if self.written(key) {
+            self.rewritten.insert(Arc::clone(key));
+        }
+    }
+
+    /// Notes that the next change is no write of the present transaction, but the expiry of a
+    /// record that it replaces.
+    pub(super) fn mark_next(&mut self) {
+        self.is_marked = true;
+    }
+
+    /// Returns true if `event` is such an expiry, and `key` was not reported as expired.
+    pub(super) fn is_overtaken(
+        &mut self,
+        table: &RawTable,
+        key: &[u8],
+        event: &WatchEvent,
+    ) -> bool {
+        let is_marked = std::mem::take(&mut self.is_marked);
+        let WatchEvent::Delete { expires: Some(at), .. } = event else { return false };
+        is_marked && has_passed(table, *at) && !self.rewritten.contains(key)
+    }
+
+    /// Notes that all changes of a transaction with announcements were read.
+    pub(super) fn end_transaction(&mut self) {
+        self.rewritten = HashSet::new();
+        self.is_marked = false;
+    }
+
+    /// Returns the key whose last member the latest events have deleted. `next` is the key of the
+    /// event that follows them, if there is one.
+    pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
+        let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
+        let exists = table.look(|at| {
+            at.show_sets();
+            at.exists(&key)
+        });
+        if exists {
+            self.refilled.insert(key);
+            return None;
+        }
+        self.deleted(table, &key);
+        Some(key)
+    }
+
+    /// Notes that `key` is reported as deleted, because it has lost its last member.
+    pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
+        self.refilled.remove(key);
+        // A hash whose fields have all expired does not expire once more.
+        if table.look(|at| at.has_lifetime(key)) {
+            self.expired.insert(Arc::clone(key));
+        }
+    }
+
+    /// Returns true if this announcement shows that its key was emptied before.
+    pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
+        let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
+        (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"
+    }
+
+    /// Notes that all changes so far were read.
+    pub(super) fn caught_up(&mut self) {
+        self.refilled = HashSet::new();
+        self.freed = HashSet::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EventClasses, *};
+    use tombolo::{Consistency, Node, TableConfig};
+    use tombolo_data::encoding::Lifetime;
+    use tombolo_data::time::millis_at;
+
+    #[test]
+    fn classes_are_written_as_redis_does() {
+        let cases = [
+            ("", ""),
+            ("KEA", "AKE"),
+            ("Kx", "xK"),
+            ("EKdtexzhsl$g", "AKE"),
+            ("KEmn", "nKEm"),
+            ("lzst", "lszt"),
+        ];
+        for (given, written) in cases {
+            let classes = EventClasses::parse(given.as_bytes()).unwrap();
+            assert_eq!(classes.letters(), written, "{given}");
+            assert_eq!(classes.any(), given.contains(['K', 'E']), "{given}");
+        }
+        assert_eq!(EventClasses::parse(b"Kq"), None);
+    }
+
+    #[tokio::test]
+    async fn a_ttl_record_that_returns_after_its_collection_was_freed_is_no_event() {
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+        let config = TableConfig::database(Consistency::Eventual);
+        let table = node.raw_table_with("database", config).await.unwrap();
+        let now = millis_at(table.look(|at| at.now()));
+        let subject = Subject { key: b"k", aspect: Aspect::Lifetime };
+        for (deadline, names) in [(now, &[][..]), (now.plus(3_600_000), &[(b'g', "expire")])] {
+            let value = Lifetime { deadline, ..Lifetime::default() }.to_bytes()[..].into();
+            let event = WatchEvent::Insert { key: Arc::default(), value, expires: None };
+            let invalidated =
+                KeyEndTracker::default().names(&table, &subject.key.into(), subject, &event);
+            assert_eq!(invalidated, names);
+        }
+    }
+}

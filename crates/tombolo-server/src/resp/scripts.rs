@@ -1,0 +1,375 @@
+//! The texts that EVALSHA and FCALL name. They are records of replicated tables.
+//!
+//! A short call has only references to them. A long one brings the texts, so that it also succeeds
+//! on a leader that lacks them.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tombolo::raw::{RawTable, Value, cluster_time};
+use tombolo::{Ack, Node, Receipt, Subscriber};
+use tombolo_data::Allowance;
+use tombolo_redis::Source;
+use tombolo_redis::lua::{self, Limits};
+use tombolo_redis::protocol::{Args, Failure};
+use tombolo_redis::spec::{self, Done, Route, ScriptKind, Spec};
+
+use super::failure;
+use super::internal_tables::{check_synced, internal_table, script_memory_limit};
+use super::libraries::{self, LoadedLibrary};
+use super::server::ServerState;
+use super::session::Session;
+
+/// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
+const SCRIPTS: &str = "tombolo:scripts";
+/// Maximum number of loaded scripts.
+const MAX_LOADED: usize = 10_000;
+/// Maximum number of scripts of EVAL. Redis keeps 500.
+const MAX_CACHED: usize = 1_000;
+/// Time for which a script sent with EVAL is kept after its last use.
+const EVAL_CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Time for which a client of a zonal table waits until its site has a script.
+const SCRIPT_SITE_ACK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Memory of a stored script beside its text, in bytes.
+const SCRIPT_OVERHEAD: usize = 128;
+/// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
+const MAX_TOMBSTONES: usize = 4 * MAX_CACHED;
+
+/// Number of SHA1s that a thread remembers.
+const RECENT_SLOTS: usize = 127;
+
+const KILL_TOPIC: &[u8] = b"\0tombolo:kill";
+
+/// Bytes of messages that may wait for a script. More end it, too.
+const MAX_UNREAD_KILL_BYTES: usize = 4_096;
+
+/// Length of a SHA1 in hexadecimal digits.
+const SHA1_DIGITS: usize = 40;
+
+/// A script or a library, under the name by which a command has asked for it.
+pub(crate) struct StoredScript {
+    name: Vec<u8>,
+    text: Text,
+    /// [`Source::REFERENCE`], the SHA1 of the text, and for a library its version and name.
+    reference: Vec<u8>,
+    only_reads: bool,
+}
+
+enum Text {
+    Script(Value),
+    Library(Arc<LoadedLibrary>),
+}
+
+impl StoredScript {
+    /// Finds the text that a command names. `None` if it names none, or an unknown one.
+    pub(crate) fn named_by(
+        server: &ServerState,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Option<StoredScript> {
+        let (text, only_reads) = match spec.run {
+            spec::Run::Script(ScriptKind::Sha1) => {
+                let text = ScriptStore(&server.node).find(args.at(1))?;
+                let only_reads = lua::only_reads(&text);
+                (Text::Script(text), only_reads)
+            }
+            spec::Run::Script(ScriptKind::Function) => {
+                let (library, only_reads) = server.libraries.with_function(args.at(1))?;
+                (Text::Library(library), only_reads)
+            }
+            _ => return None,
+        };
+        let reference = match &text {
+            Text::Script(_) => [&[Source::REFERENCE], args.at(1)].concat(),
+            Text::Library(loaded) => {
+                let LoadedLibrary { library, sha1, version, .. } = &**loaded;
+                let version = version.to_be_bytes();
+                [&[Source::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()].concat()
+            }
+        };
+        Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
+    }
+
+    /// The source with a reference in the place of the text.
+    pub(crate) fn reference(&self) -> Source<'_> {
+        Source { text: &self.reference, ..self.source() }
+    }
+
+    /// The source with the whole text.
+    pub(crate) fn source(&self) -> Source<'_> {
+        let text: &[u8] = match &self.text {
+            Text::Script(text) => text,
+            Text::Library(library) => &library.source,
+        };
+        let is_library = matches!(self.text, Text::Library(_));
+        Source { name: &self.name, text, is_library, only_reads: self.only_reads }
+    }
+}
+
+/// Refuses the call of a function that may still be on its way to this node. A client loads a
+/// missing script again, but not a function.
+#[inline]
+pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Args<'_>) -> Done {
+    if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
+        return Ok(());
+    }
+    let filled = server.libraries.check_synced();
+    filled.or_else(|loading| server.libraries.with_function(args.at(1)).map(drop).ok_or(loading))
+}
+
+/// Returns the text that a reference names, if `node` has it. Takes no lock.
+pub(crate) fn text_of(node: &Node, reference: &[u8]) -> Option<Vec<u8>> {
+    match reference.get(1..)?.split_at_checked(SHA1_DIGITS)? {
+        (sha1, []) => ScriptStore(node).find(sha1).map(|text| text.to_vec()),
+        (sha1, library) => {
+            let loaded = libraries::read(node, library.get(size_of::<u64>()..)?);
+            loaded.filter(|it| it.sha1.as_bytes() == sha1).map(|it| it.source)
+        }
+    }
+}
+
+/// True if a command on data may write. `stored` is the text that it names.
+pub(crate) fn writes(spec: &Spec, args: Args<'_>, stored: Option<&StoredScript>) -> bool {
+    !matches!(spec.route(args), Route::Read) && !stored.is_some_and(|stored| stored.only_reads)
+}
+
+/// True if a command is a script that has to take the long way: its text is not stored yet, or its
+/// client has a cache.
+#[inline]
+pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    let spec::Run::Script(kind) = spec.run else { return false };
+    session.tracking.is_some()
+        || kind == ScriptKind::Text && !ScriptStore(&session.server.node).is_fresh(args.at(1))
+}
+
+// MERGED: The scripts of the cluster, in a replicated table under their SHA1.
+//
+// Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are
+// a cache with a room of its own, and have an expiry.
+
+thread_local! {
+    /// The SHA1s of the texts that EVAL has brought recently, each at the [slot](slot_of) of its
+    /// text. An entry is only a guess, which the comparison with the stored text confirms.
+    static RECENT_NAMES: RefCell<[[u8; SHA1_DIGITS]; RECENT_SLOTS]> =
+        const { RefCell::new([[0; SHA1_DIGITS]; RECENT_SLOTS]) };
+}
+
+/// Returns the index in [`RECENT_NAMES`] for a script. Its length tells most scripts apart.
+fn slot_of(text: &[u8]) -> usize {
+    let middle = text.get(text.len() / 2).copied().unwrap_or(0);
+    (text.len() + 31 * usize::from(middle)) % RECENT_SLOTS
+}
+
+/// The scripts, as a node knows them.
+pub(crate) struct ScriptStore<'n>(pub(crate) &'n Node);
+
+impl ScriptStore<'_> {
+    /// Number of scripts that the nodes keep.
+    pub(crate) fn count(&self) -> usize {
+        self.0.raw_table(SCRIPTS).map_or(0, |scripts| scripts.len())
+    }
+
+    pub(crate) fn find(&self, sha1: &[u8]) -> Option<Value> {
+        let mut sha1: [u8; SHA1_DIGITS] = sha1.try_into().ok()?;
+        sha1.make_ascii_lowercase();
+        self.0.raw_table(SCRIPTS)?.get(&sha1)
+    }
+
+    /// True if a script is stored, and needs no renewal: a write per call would cost more than most
+    /// scripts.
+    fn is_fresh(&self, text: &[u8]) -> bool {
+        let is_far = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
+        self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far))
+    }
+
+    /// Finds the script with this `text`, usually without computing its SHA1.
+    fn find_text(&self, text: &[u8]) -> Option<Value> {
+        RECENT_NAMES.with_borrow_mut(|names| {
+            let guess = &mut names[slot_of(text)];
+            self.find(guess).filter(|stored| **stored == *text).or_else(|| {
+                guess.copy_from_slice(lua::sha1_of(text).as_bytes());
+                self.find(guess)
+            })
+        })
+    }
+
+    /// Forgets all scripts, on all nodes. Returns the write, if there were any.
+    pub(crate) fn flush(&self) -> Result<Option<(RawTable, Receipt)>, Failure> {
+        check_synced(self.0, SCRIPTS)?;
+        let Some(table) = self.0.raw_table(SCRIPTS) else { return Ok(None) };
+        let mut names = Vec::new();
+        table.for_each(|sha1, _| names.push(sha1.to_vec()));
+        let batch = names.iter().fold(table.batch(), |batch, sha1| batch.remove(sha1));
+        let receipt = batch.write().map_err(failure::of_write)?;
+        Ok(receipt.map(|receipt| (table, receipt)))
+    }
+}
+
+/// Keeps a script on all nodes until SCRIPT FLUSH.
+pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
+    let max_bytes = script_memory_limit(&session.server.node);
+    let is_full = || {
+        Failure::Other(format!(
+            "OOM the cluster stores at most {MAX_LOADED} loaded scripts with {max_bytes} bytes in \
+             total; pass values as arguments instead of generating scripts, and remove the loaded \
+             scripts with SCRIPT FLUSH"
+        ))
+    };
+    if text.len() + SCRIPT_OVERHEAD > max_bytes {
+        return Err(is_full());
+    }
+    let table = table(&session.server.node).await?;
+    compile(session, &table, text).await?;
+    let sha1 = lua::sha1_of(text);
+    let mut count = 1;
+    let mut bytes = text.len() + SCRIPT_OVERHEAD;
+    table.for_each(|name, record| {
+        if record.expires.is_none() && name != sha1.as_bytes() {
+            count += 1;
+            bytes += record.value.len() + SCRIPT_OVERHEAD;
+        }
+    });
+    if count > MAX_LOADED || bytes > max_bytes {
+        return Err(is_full());
+    }
+    let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
+    let node = &session.server.node;
+    let Some(site) = node.site_members().filter(|_| session.table.declaration().is_zonal()) else {
+        session.writes.wrote(&table, receipt);
+        return Ok(());
+    };
+    // The nodes of this site answer first. If one does not, its clients load the script again.
+    let neighbours = table.info().other_nodes.into_iter().filter(|name| site.contains(name));
+    let _ = table
+        .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
+        .await;
+    session.writes.settled(&table, Some(receipt));
+    Ok(())
+}
+
+/// Creates the table of the scripts once the cluster has zonal tables and several sites. That waits
+/// for all sites, which the first script must not.
+pub(crate) async fn prepare_for_sites(node: &Node) {
+    while node.site_members().is_none() || !node.has_joined() || table(node).await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Keeps a script that came with EVAL, so that the client can use EVALSHA the next time. If it is
+/// not kept, EVALSHA is refused, and clients send the whole script again.
+///
+/// # Errors
+///
+/// If the script does not compile.
+pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
+    let node = &session.server.node;
+    let max_bytes = script_memory_limit(node);
+    if text.len() + SCRIPT_OVERHEAD > max_bytes || ScriptStore(node).is_fresh(text) {
+        return Ok(());
+    }
+    let Ok(table) = table(node).await else { return Ok(()) };
+    compile(session, &table, text).await?;
+    // Another client may have loaded it meanwhile, and it must not get an expiry then.
+    if table.tombstones() >= MAX_TOMBSTONES || ScriptStore(&session.server.node).is_fresh(text) {
+        return Ok(());
+    }
+    let mut cached: Vec<(SystemTime, Vec<u8>, usize)> = Vec::new();
+    table.for_each(|name, record| {
+        cached.extend(
+            record.expires.map(|at| (at, name.to_vec(), record.value.len() + SCRIPT_OVERHEAD)),
+        );
+    });
+    cached.sort_unstable_by(|one, other| other.cmp(one));
+    let mut bytes = text.len() + SCRIPT_OVERHEAD;
+    let mut batch = table.batch();
+    for (newer, (_, name, size)) in cached.iter().enumerate() {
+        bytes += size;
+        if newer + 1 >= MAX_CACHED || bytes > max_bytes {
+            batch = batch.remove(name);
+        }
+    }
+    let _ = batch
+        .insert(lua::sha1_of(text).as_bytes(), text, Some(cluster_time() + EVAL_CACHE_TTL))
+        .write();
+    Ok(())
+}
+
+async fn table(node: &Node) -> Result<RawTable, Failure> {
+    let table = internal_table(node, SCRIPTS).await?;
+    // The table has its own limits, and a script may be what frees memory.
+    table.accept_writes_when_full();
+    Ok(table)
+}
+
+/// Compiles a script under the limits of one that runs.
+async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
+    session.charge_memory(text.len())?;
+    let server = Arc::clone(&session.server);
+    let table = table.clone();
+    let text = text.to_vec();
+    let compile = move || {
+        let kill = KillSignal::default();
+        let is_killed = || kill.poll_killed(&server.node);
+        table.look_long(|at| {
+            let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
+            lua::check(&text, &Limits::new(meter, Some(server.script_time()), &is_killed))
+        })
+    };
+    session.run_blocking(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
+}
+
+// MERGED: SCRIPT KILL: a message on a private topic, to which every long script on any node listens.
+
+/// Ends the scripts that run on any linked node. Returns false if there is none.
+pub(crate) fn kill_scripts(node: &Node) -> bool {
+    node.publish(KILL_TOPIC, b"").is_ok_and(|scripts| scripts > 0)
+}
+
+/// The ear of a script. It subscribes at its first use, which most scripts do not live to see.
+#[derive(Default)]
+pub(crate) struct KillSignal {
+    subscriber: RefCell<Option<Subscriber>>,
+    was_killed: Cell<bool>,
+}
+
+impl KillSignal {
+    /// Returns true if SCRIPT KILL was sent since the first call.
+    pub(crate) fn poll_killed(&self, node: &Node) -> bool {
+        let mut subscriber = self.subscriber.borrow_mut();
+        let subscriber = subscriber.get_or_insert_with(|| node.subscriber(MAX_UNREAD_KILL_BYTES));
+        // A node without room for the subscription is asked again at the next call.
+        let _ = subscriber.subscribe(KILL_TOPIC);
+        self.was_killed
+            .set(self.was_killed() || subscriber.try_next().is_some() || subscriber.is_cut_off());
+        self.was_killed()
+    }
+
+    /// Returns what [`KillSignal::poll_killed`] has returned last.
+    pub(crate) fn was_killed(&self) -> bool {
+        self.was_killed.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::internal_tables::internal_table;
+
+    #[tokio::test]
+    async fn references_name_their_texts() {
+        let any_port = "127.0.0.1:0".parse().unwrap();
+        let node = Node::builder().name("n1").listen(any_port).start().await.unwrap();
+        let text = b"return 1";
+        let sha1 = lua::sha1_of(text);
+        let scripts = internal_table(&node, "tombolo:scripts").await.unwrap();
+        scripts.insert(sha1.as_bytes(), text, None).unwrap();
+        let reference = [&[Source::REFERENCE], sha1.as_bytes()].concat();
+        assert_eq!(text_of(&node, &reference).unwrap(), text);
+
+        let functions = internal_table(&node, libraries::LIBRARIES).await.unwrap();
+        functions.insert(b"lib", b"*1\r\n$8\r\nreturn 1\r\n", None).unwrap();
+        let of_library = [&reference[..], &7_u64.to_be_bytes(), b"lib"].concat();
+        assert_eq!(text_of(&node, &of_library).unwrap(), text);
+    }
+}

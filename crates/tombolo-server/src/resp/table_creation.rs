@@ -1,0 +1,404 @@
+//! The one way to create a table, for `TOMBOLO CREATE`, for HTTP and for the configuration.
+//!
+//! A program may create its tables at each start. So a create never changes an existing table, and
+//! succeeds if the table has the requested settings. It can still give such a table a number.
+//!
+//! The number may belong to a *placeholder*: a default table such as `db4` that clients have
+//! selected, but never written to. For example, clients are connected to database 4 on nodes A and
+//! B, and A gets `TOMBOLO CREATE rooms INDEX 4`:
+//!
+//! 1. A checks that `db4` is unwritten, and creates `rooms`.
+//! 2. A records the number, and waits until all linked nodes have that record. From then on, each
+//!    connection moves to `rooms` before its next command (see `session/provisional.rs`).
+//! 3. A checks `db4` again, because a write on B may have raced with step 2. B makes the same check
+//!    before it replies to that write.
+//!
+//! Invariant: if writes wait for all nodes, then either the create or the racing write fails.
+//!
+//! `db4` is not dropped, because a node that is cut off may have written to it. A strict `db4` is
+//! dropped, because it has its number in the Raft log, which orders the drop with all writes.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo::{Ack, Consistency, Node, TableConfig};
+use tombolo_redis::protocol::Failure;
+
+use super::conflict_functions;
+use super::internal_tables::save;
+use super::settings::Settings;
+use crate::admin::{AdminFailure, check_not_strict};
+use crate::databases::{
+    NUMBERS, TABLE_POLL_INTERVAL, default_name, is_placeholder, knows_numbers, table_name,
+    wait_for_numbers,
+};
+use crate::lock::lock;
+use crate::strict_tables;
+use crate::table_spec::{ADMIN_TIMEOUT, TableSpec, declare, internal_table_config};
+
+/// Number of times that a strict placeholder is dropped. A `SELECT` may create it again.
+const MAX_DROPS: usize = 3;
+
+/// Interval between two attempts to create a table.
+const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval at which a table checks whether its Lua function has been loaded.
+const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The reason why a table is pending before the first attempt, and while the node joins.
+const JOINING: &str = "this node is joining its cluster";
+
+/// Creates a table unless it exists, and gives it its number. The caller checks permissions and
+/// free memory.
+pub(crate) async fn create(
+    node: &Node,
+    settings: &Settings,
+    spec: &TableSpec,
+) -> Result<(), AdminFailure> {
+    let first = prepared(node, spec).await?;
+    let Err(error) = create_exactly(node, settings, spec.name(), &first, spec.number()).await
+    else {
+        return Ok(());
+    };
+    // Another client may have created the table meanwhile, with another text of its Lua library.
+    match prepared(node, spec).await {
+        Ok(second) if second != first => {
+            create_exactly(node, settings, spec.name(), &second, spec.number()).await
+        }
+        _ => Err(error),
+    }
+}
+
+/// Returns the declaration of `spec`, in which a Lua function has the digest of its library.
+async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, AdminFailure> {
+    let mut config = spec.config().clone();
+    conflict_functions::prepare_create(node, spec.name(), &mut config.policy).await?;
+    Ok(config)
+}
+
+/// Does the same as [`create`] for a declaration whose policy needs no further preparation.
+pub(crate) async fn create_exactly(
+    node: &Node,
+    settings: &Settings,
+    name: &str,
+    config: &TableConfig,
+    number: Option<u8>,
+) -> Result<(), AdminFailure> {
+    let request = CreateRequest { node, settings, name, config };
+    let Some(number) = number else { return request.without_number().await };
+    if !wait_for_numbers(node).await {
+        let why = "this node has not received the database numbers from its cluster yet; try again";
+        return Err(AdminFailure::retry_later(why.to_owned()));
+    }
+    if table_name(node, number) == name {
+        return match config.is_strict() {
+            true => strict_tables::create(node, name, config, Some(number)).await,
+            false => request.without_number().await,
+        };
+    }
+    settings.check_fixed(number, config.is_strict())?;
+    if let Some(table) = request.placeholder(number) {
+        // `check_free` reports an initial sync that takes longer.
+        let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
+    }
+    for _ in 0..MAX_DROPS {
+        let strict_placeholder = || request.placeholder(number).filter(RawTable::is_strict);
+        if let Some(table) = strict_placeholder() {
+            node.admin().drop_unwritten(&table).await?;
+        }
+        let created = request.with_number(number).await;
+        if strict_placeholder().is_none() {
+            return created.and_then(|()| request.confirm(number));
+        }
+    }
+    Err(AdminFailure::retry_later(format!(
+        "cannot assign database number {number}, because clients keep selecting it, which creates \
+         a strict table with that number; try again"
+    )))
+}
+
+/// A table that is being created.
+struct CreateRequest<'a> {
+    node: &'a Node,
+    settings: &'a Settings,
+    name: &'a str,
+    config: &'a TableConfig,
+}
+
+impl CreateRequest<'_> {
+    /// Returns true if any node may create a strict table under a number without asking the others.
+    fn is_fixed(&self, number: u8) -> bool {
+        self.settings.consistency_of(number) == Consistency::Strict
+            || self.node.admin().is_kept_strict(number)
+    }
+
+    /// Returns the placeholder from which the table would take a number.
+    fn placeholder(&self, number: u8) -> Option<RawTable> {
+        let owner = self.node.raw_table(&table_name(self.node, number))?;
+        (owner.name() != self.name && is_placeholder(&owner, number)).then_some(owner)
+    }
+
+    async fn without_number(&self) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, config, .. } = *self;
+        if config.is_strict() {
+            return strict_tables::create(node, name, config, None).await;
+        }
+        strict_tables::check_name(node, name, config, |number| self.is_fixed(number))?;
+        declare(node, name, config.clone(), ADMIN_TIMEOUT).await?;
+        Ok(())
+    }
+
+    async fn with_number(&self, number: u8) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, config, .. } = *self;
+        if config.is_strict() {
+            return strict_tables::create(node, name, config, Some(number)).await;
+        }
+        strict_tables::check_free(node, number, name)?;
+        check_not_strict(node, number)?;
+        let _reserved = match self.is_fixed(number) {
+            true => Some(strict_tables::reserve(node, number, name).await?),
+            false => None,
+        };
+        self.without_number().await?;
+        record_number(node, number, name, self.settings.ack_timeout).await
+    }
+
+    /// Checks that the table has got the number, and that the number hides no write.
+    fn confirm(&self, number: u8) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, .. } = *self;
+        let owner = table_name(node, number);
+        if owner != name {
+            return Err(taken(number, &owner));
+        }
+        let default = default_name(number);
+        if node.raw_table(&default).is_some_and(|it| it.was_written()) {
+            // The number is not taken back, because clients may have written to the new table.
+            return Err(AdminFailure::Conflict(format!(
+                "{name} is database {number} now, but a client wrote to that database in the \
+                 meantime; those keys are in the table {default}; read them after `SELECT \
+                 {default}`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Records the number of a table that is not strict, on all linked nodes.
+async fn record_number(
+    node: &Node,
+    number: u8,
+    name: &str,
+    timeout: Duration,
+) -> Result<(), AdminFailure> {
+    let numbers = declare(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
+    numbers.accept_writes_when_full();
+    let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
+    let key = number.to_string().into_bytes();
+    // Atomic, so that two clients on different nodes cannot both take the number.
+    let op = AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) };
+    let reply = numbers.write_atomic(op, Ack::All, timeout).await;
+    match reply.map_err(|error| AdminFailure::of_request(error, timeout))? {
+        (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
+            Err(taken(number, &String::from_utf8_lossy(&other)))
+        }
+        _ => save(node, NUMBERS).await.map_err(|failure| {
+            AdminFailure::Conflict(failure.to_string().trim_start_matches("ERR ").to_owned())
+        }),
+    }
+}
+
+fn taken(number: u8, owner: &str) -> AdminFailure {
+    AdminFailure::Conflict(format!(
+        "the table exists, but did not get its database number, because database {number} is the \
+         table {owner}; choose another number, or run `tombolo drop {owner}` if nobody needs its \
+         keys"
+    ))
+}
+
+// MERGED: The tables of the configuration, which a node creates at its start.
+//
+// Without them, a client could send `SELECT 4` and write before anybody has created the table that
+// should have the number 4. That happens on a new cluster, and after each restart of a cluster
+// without data directories.
+//
+// The configuration is a list of creates that the node runs once it has joined its cluster. So the
+// state of the cluster wins over the file: a table that exists is never altered, and a number is
+// never taken from a table that has data. `overruled.rs` warns of such differences.
+//
+// Invariant: while a table is pending, this node gives its clients no default table under that
+// table's number. They wait, and get `LOADING` with the reason if that takes too long.
+
+/// Creates one declared table, for as long as that takes. Each table has its own task, so that a
+/// strict table without a majority delays no other table.
+pub(super) async fn create_declared(
+    node: &Node,
+    settings: &Settings,
+    pending: &PendingTables,
+    spec: &TableSpec,
+) {
+    let name = spec.name();
+    loop {
+        match try_create(node, settings, spec).await {
+            Ok(()) => break,
+            Err(AdminFailure::Bad(reason)) => {
+                tracing::error!(
+                    "cannot create the table {name} from the setting `tables`: {reason}"
+                );
+                break;
+            }
+            Err(error) => pending.postpone(name, error.to_string()),
+        }
+        // The cluster has a strict table that this node cannot load yet. That is an outage of the
+        // strict tables, which must not keep the node from serving all others.
+        if node.has_joined() && node.may_lack(Some(name)).is_some() {
+            node.admin().waive_table(name);
+        }
+        sleep(CREATE_RETRY_INTERVAL).await;
+    }
+    pending.finish(name);
+    if let Some(table) = node.raw_table(name) {
+        // This fails if the table is dropped first, and then there is nothing to wait for.
+        let _ = table.writable().await;
+    }
+    node.admin().waive_table(name);
+    bind_function(node, name).await;
+}
+
+async fn try_create(
+    node: &Node,
+    settings: &Settings,
+    spec: &TableSpec,
+) -> Result<(), AdminFailure> {
+    let name = spec.name();
+    let existing = node.raw_table(name).map(|table| table.declaration());
+    // This comes first, so that a restart needs neither a leader nor a majority.
+    if existing.is_some() && spec.number().is_none_or(|number| table_name(node, number) == name) {
+        return Ok(());
+    }
+    if !knows_numbers(node) {
+        return Err(AdminFailure::retry_later(JOINING.to_owned()));
+    }
+    if let Some(why) = node.may_lack(Some(name)) {
+        return Err(AdminFailure::retry_later(why));
+    }
+    let config = match existing.clone() {
+        Some(config) => config,
+        None => match prepared(node, spec).await {
+            // The conflict function may be missing: libraries are loaded through a node that
+            // serves, and Rust programs join later.
+            Err(AdminFailure::Bad(_)) => spec.config().clone(),
+            other => other?,
+        },
+    };
+    let is_refused = |number: u8| {
+        settings.check_fixed(number, config.is_strict()).is_err()
+            || matches!(
+                strict_tables::check_free(node, number, name),
+                Err(AdminFailure::Conflict(_))
+            )
+    };
+    let number = spec.number().filter(|number| !is_refused(*number));
+    if existing.is_some() && number.is_none() {
+        return Ok(());
+    }
+    create_exactly(node, settings, name, &config, number).await
+}
+
+/// Alters a table that was created before its Lua function was loaded, as soon as a library has
+/// that function. Until then the table keeps all values that conflict.
+async fn bind_function(node: &Node, name: &str) {
+    loop {
+        let Some(table) = node.raw_table(name) else { return };
+        let unbound = table.declaration().policy;
+        if !conflict_functions::lacks_digest(&unbound) {
+            return;
+        }
+        let mut bound = unbound.clone();
+        if table.is_writable() && conflict_functions::prepare(node, name, &mut bound).await.is_ok()
+        {
+            // Another node may have been first.
+            let change = |old: TableConfig| match old.policy == unbound {
+                true => TableConfig { policy: bound.clone(), ..old },
+                false => old,
+            };
+            if let Err(error) = node.admin().alter_with(name, change).await {
+                return tracing::warn!("cannot set the conflict function of table {name}: {error}");
+            }
+        }
+        sleep(FUNCTION_POLL_INTERVAL).await;
+    }
+}
+
+// MERGED: The tables of the configuration that this node is still creating.
+//
+// `declared_tables.rs` creates the tables, and takes each off this list. `SELECT` and
+// `TOMBOLO CREATE` consult the list, so that they do not take a declared name or number first.
+
+/// The declared tables that this node has not created or found yet.
+pub(crate) struct PendingTables {
+    by_name: Mutex<BTreeMap<String, PendingTable>>,
+}
+
+struct PendingTable {
+    number: Option<u8>,
+    /// The reason why the latest attempt has failed.
+    reason: String,
+}
+
+impl PendingTables {
+    pub(super) fn new(specs: &[TableSpec]) -> PendingTables {
+        let entry = |spec: &TableSpec| {
+            (
+                spec.name().to_owned(),
+                PendingTable { number: spec.number(), reason: JOINING.to_owned() },
+            )
+        };
+        PendingTables { by_name: Mutex::new(specs.iter().map(entry).collect()) }
+    }
+
+    /// Fails while a table is pending that has this name or this number.
+    pub(crate) fn check(&self, name: &str, number: Option<u8>) -> Result<(), Failure> {
+        let pending = lock(&self.by_name);
+        let found = pending
+            .iter()
+            .find(|(key, it)| *key == name || number.is_some() && it.number == number);
+        found.map_or(Ok(()), |(name, PendingTable { reason, .. })| {
+            Err(Failure::Other(format!("LOADING table {name} is being created: {reason}")))
+        })
+    }
+
+    /// Waits for a few seconds until [`PendingTables::check`] succeeds.
+    pub(crate) async fn wait_for(&self, name: &str, number: Option<u8>) -> Result<(), Failure> {
+        let created = async {
+            while self.check(name, number).is_err() {
+                sleep(TABLE_POLL_INTERVAL).await;
+            }
+        };
+        timeout(ADMIN_TIMEOUT, created).await.or_else(|_| self.check(name, number))
+    }
+
+    /// Waits until no table is pending.
+    pub(super) async fn wait_for_all(&self) {
+        while !lock(&self.by_name).is_empty() {
+            sleep(TABLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Notes that a table exists, or will never be created.
+    pub(super) fn finish(&self, name: &str) {
+        lock(&self.by_name).remove(name);
+    }
+
+    /// Notes why a table is still pending, and logs each new reason.
+    fn postpone(&self, name: &str, reason: String) {
+        if let Some(pending) = lock(&self.by_name).get_mut(name).filter(|it| it.reason != reason) {
+            tracing::info!(
+                "the table {name} from the setting `tables` is not created yet: {reason}"
+            );
+            pending.reason = reason;
+        }
+    }
+}
