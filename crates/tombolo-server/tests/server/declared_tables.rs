@@ -59,7 +59,7 @@ fn declared_tables_exist_before_the_first_client() {
         }
         for name in NODES {
             assert_eq!([4, 7].map(|number| table_of(&fleet, name, number)), ["rooms", "locks"]);
-            assert_eq!(declaration(&fleet, name, "rooms"), *rooms().declaration());
+            assert_eq!(declaration(&fleet, name, "rooms"), *rooms().config());
             assert!(!fleet.tables(name).iter().any(|table| table.starts_with("db")));
             until("all members", || fleet.database(name, 4).call("scard hall") == 3);
         }

@@ -53,7 +53,7 @@ impl Server {
         fault_injection: bool,
     ) -> Server {
         let join = join.iter().map(|other| other.node.status().address).collect();
-        Server::joining(name, join, settings, drills)
+        Server::joining(name, join, settings, fault_injection)
     }
 
     /// Starts a node that looks for others at these addresses.
@@ -63,7 +63,7 @@ impl Server {
         settings: Settings,
         fault_injection: bool,
     ) -> Server {
-        Server::built(Node::builder().name(name).join(join), settings, drills)
+        Server::built(Node::builder().name(name).join(join), settings, fault_injection)
     }
 
     pub fn built(builder: NodeBuilder, settings: Settings, fault_injection: bool) -> Server {
