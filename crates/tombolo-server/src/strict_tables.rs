@@ -1,5 +1,6 @@
 //! The creation of strict tables, and their database numbers.
 
+use tombolo::Kind;
 use tombolo::raw::{RawTable, Reservation};
 use tombolo::{Node, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
@@ -9,6 +10,28 @@ use crate::databases::{
     NUMBERS, default_name, default_number, is_placeholder, recorded, table_name,
 };
 use crate::table_spec::{ADMIN_TIMEOUT, declare, internal_table_config};
+
+/// Returns true if a read of this node's copy of `table` must first pass a read barrier.
+#[inline]
+pub(crate) fn needs_read_barrier(table: &RawTable) -> bool {
+    table.is_strict()
+}
+
+/// Returns true if a write to `table` is on the disks of a majority before its reply is sent.
+pub(crate) fn has_durable_writes(table: &RawTable) -> bool {
+    table.is_strict()
+}
+
+/// Returns true if a delete that is too large for one transaction may be split into several. A
+/// strict table promises that every command is atomic.
+pub(crate) fn may_split_deletes(table: &RawTable) -> bool {
+    !table.is_strict()
+}
+
+/// Returns true if `table` may have an eviction policy. Bags and strict tables never evict.
+pub(crate) fn supports_eviction(table: &RawTable) -> bool {
+    table.declaration().kind != Kind::Bag && !table.is_strict()
+}
 
 /// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
 /// `db7` gets its number by itself.

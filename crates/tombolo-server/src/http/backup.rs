@@ -23,6 +23,7 @@ use super::connection::Connection;
 use super::request::query_of;
 use super::request::{RestoreQuery, TableQuery};
 use super::response::{self, ApiError, ApiResult, bad, stream};
+use super::state::ApiState;
 use super::view::{RestoreView, RestoringView};
 use crate::admin::{self, AdminFailure};
 use crate::databases::{
@@ -94,9 +95,7 @@ pub(super) async fn restore(
     // The settings go with the declarations of the tables, which a restore does not change.
     let mut protected = vec![SETTINGS.to_owned()];
     // The users of the backup's time may have been deleted since, and their passwords revoked.
-    let has_users = state.users.file().is_some()
-        || state.node.raw_table(USERS).is_some_and(|users| !users.is_empty());
-    let users_kept = has_users && table.is_none();
+    let users_kept = has_users(state) && table.is_none();
     if users_kept {
         protected.push(USERS.to_owned());
     }
@@ -135,7 +134,7 @@ pub(super) async fn restore(
     }
     if only.is_none() {
         let server = state.settings.activity.server();
-        let declared = server.as_ref().map_or(&[][..], |server| &server.settings.tables[..]);
+        let declared = server.as_ref().map_or(&[][..], |server| &server.settings().tables[..]);
         protect_numbers(&state.node, declared, &mut restore);
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
@@ -145,12 +144,24 @@ pub(super) async fn restore(
     if numbers.is_some_and(|it| it.added + it.changed > 0) {
         check_numbers(&state.node, dry_run, overruled)?;
     }
-    // A dry run has not written the numbers of the backup.
+    let warnings = finish_numbers(&caller, &tables, dry_run).await;
+    Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
+}
+
+/// Returns true if this node has an ACL file, or the cluster has stored users.
+fn has_users(state: &ApiState) -> bool {
+    state.users.file().is_some() || state.node.raw_table(USERS).is_some_and(|it| !it.is_empty())
+}
+
+/// Gives the restored tables their database numbers. Returns a warning for each table whose keys
+/// clients will not find under the number that they had in the backup.
+async fn finish_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
+    // A dry run has not written the backup's numbers, so the current ones would mislead.
     let restored = tables.iter().filter(|_| !dry_run);
     let mut warnings: Vec<_> =
-        restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
-    warnings.extend(assign_numbers(&caller, &tables, dry_run).await);
-    Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
+        restored.filter_map(|table| warn_of_hidden_keys(caller.node(), table)).collect();
+    warnings.extend(assign_numbers(caller, tables, dry_run).await);
+    warnings
 }
 
 /// Fails if the restore of a single table did nothing, because the backup has no such table.
@@ -174,7 +185,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
     let server = caller.state.settings.activity.server();
     // A program that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
-    let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
+    let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     let owners = table_names(node);
     let mut warnings = Vec::new();
     for table in tables.iter().filter(|it| it.refused.is_none() && !owners.contains(&it.name)) {

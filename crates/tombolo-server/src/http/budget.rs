@@ -87,6 +87,7 @@ impl MemoryShare {
     /// Sets the size of the share, for memory that is taken already.
     pub(super) fn set_bytes(&mut self, bytes: usize) {
         let mut state = lock(&self.budget.state);
+        debug_assert!(state.total >= BUFFER + self.bytes, "the total includes every share");
         state.total = state.total - self.bytes + bytes;
         self.bytes = bytes;
         state.update_account();

@@ -65,7 +65,7 @@ pub(super) fn render(status: &Status, activity: &ServerMetrics, applied: &Latenc
     text.histogram("tombolo_write_applied_seconds", help, applied.cumulated());
     if let Some(server) = activity.server() {
         clients(&mut text, &server);
-        commands(&mut text, &server.statistics);
+        commands(&mut text, server.statistics());
     }
     text.0
 }
@@ -155,12 +155,16 @@ fn snapshots(text: &mut MetricsText, status: &Status) {
 }
 
 fn clients(text: &mut MetricsText, server: &ServerState) {
-    text.single("tombolo_clients", "Open connections of Redis clients.", server.registry.len());
+    text.single(
+        "tombolo_clients",
+        "Open connections of Redis clients.",
+        server.clients().registry().len(),
+    );
     let help = "Maximum number of Redis client connections.";
-    text.single("tombolo_clients_limit", help, server.settings.max_connections);
+    text.single("tombolo_clients_limit", help, server.settings().max_connections);
     let help = "Clients that wait for data, for other nodes or for the end of a pause.";
-    text.single("tombolo_clients_blocked", help, server.blocked.count());
-    let counted = &server.counters;
+    text.single("tombolo_clients_blocked", help, server.clients().blocked().count());
+    let counted = server.counters();
     for (name, help, counter) in [
         (
             "tombolo_connections_total",
@@ -643,15 +647,15 @@ impl Sampler {
 
     fn clients(&mut self, activity: &ServerMetrics) -> Option<ClientsSample> {
         let server = activity.server()?;
-        let (durations, _) = server.statistics.durations();
+        let (durations, _) = server.statistics().durations();
         let recent = self.durations.as_ref().map(|earlier| durations.since(earlier));
         self.durations = Some(durations);
-        let counters = &server.counters;
+        let counters = server.counters();
         Some(ClientsSample {
-            connected: server.registry.len() as u64,
+            connected: server.clients().registry().len() as u64,
             commands: counters.commands.load(Relaxed),
             reads: counters.hits.load(Relaxed) + counters.misses.load(Relaxed),
-            errors: server.statistics.errors().values().sum(),
+            errors: server.statistics().errors().values().sum(),
             // The percentile of no calls is 0.
             p99_micros: recent.map(|recent| recent.percentile(0.99)).filter(|it| *it > 0.0),
         })

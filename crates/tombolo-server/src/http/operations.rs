@@ -42,13 +42,13 @@ pub(super) async fn create_table(
     check_may_choose(&caller, spec.name(), &spec.config().policy)?;
     let server = caller.state.settings.activity.server();
     if let Some(server) = &server {
-        let created = server.pending_tables.wait_for(spec.name(), spec.number()).await;
+        let created = server.pending_tables().wait_for(spec.name(), spec.number()).await;
         created.map_err(|failure| AdminFailure::retry_later(failure.to_string()))?;
     }
     table_spec::check_free_memory(caller.node(), spec.name()).map_err(AdminFailure::from)?;
     // A program that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
-    let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
+    let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     table_creation::create(caller.node(), settings, &spec).await?;
     table_response(&caller, &query.name)
 }

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::{Extension, State};
@@ -62,7 +61,7 @@ fn why_not_master(state: &ApiState) -> Option<String> {
     let Some(server) = state.settings.activity.server() else {
         return Some("the Redis port does not accept commands yet".to_owned());
     };
-    match server.master_choice.master() {
+    match server.failover().master_choice().master() {
         Ok(master) if master.node == state.node.name() => None,
         Ok(master) => Some(format!("the master is {}", master.node)),
         Err(why) => Some(why),
@@ -186,11 +185,11 @@ impl LiveStream {
         let fault_injection = state.settings.fault_injection && may_inject_faults;
         let user = self.user.clone();
         let server = state.settings.activity.server();
-        let required_acks = match server.as_ref().map(|it| it.settings.ack) {
+        let required_acks = match server.as_ref().map(|it| it.settings().ack) {
             Some(Ack::Count(count)) => Some(count),
             _ => None,
         };
-        let refuses_clients = server.is_some_and(|it| it.rejects_clients.load(Ordering::Relaxed));
+        let refuses_clients = server.is_some_and(|it| it.failover().rejects_clients());
         let view = LiveView {
             fault_injection,
             refuses_clients,
@@ -248,7 +247,7 @@ struct SlowCommand {
 pub(super) async fn list_slow_commands(Extension(caller): Extension<Caller>) -> Response {
     let server = caller.state.settings.activity.server();
     let entries = server
-        .map(|server| server.statistics.slow_log.latest(MAX_SLOW_COMMANDS))
+        .map(|server| server.statistics().slow_log.latest(MAX_SLOW_COMMANDS))
         .unwrap_or_default();
     let shown = |SlowLogEntry { number, at, micros, args, address, client }: SlowLogEntry| {
         let args = args.0.iter().map(|word| String::from_utf8_lossy(word).into()).collect();

@@ -1,14 +1,13 @@
 //! Warnings of the settings and files of this node that the state of its cluster overrules.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tombolo::Kind;
 use tombolo_redis::DATABASES;
 
 use super::conflict_functions;
 use super::server::ServerState;
 use crate::databases::{default_name, hidden_databases};
+use crate::strict_tables::supports_eviction;
 
 /// Interval at which the settings are compared with the cluster.
 const CONFIG_DRIFT_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,9 +20,9 @@ pub(super) async fn warn(server: &ServerState) {
     let mut compared = None;
     loop {
         // There can be thousands of users, so they are compared only after a change.
-        let generation = server.users.refresh();
+        let generation = server.users().refresh();
         if compared.replace(generation) != Some(generation) {
-            of_users = server.users.overruled();
+            of_users = server.users().overruled();
         }
         let found = [of_users.clone(), of_databases(server), of_declared_tables(server)].concat();
         for text in found.iter().filter(|text| !logged.contains(*text)) {
@@ -35,16 +34,16 @@ pub(super) async fn warn(server: &ServerState) {
 }
 
 fn of_databases(server: &ServerState) -> Vec<String> {
-    let policy = server.settings.maxmemory_policy.filter(|_| server.has_set_policy.load(Relaxed));
-    let hidden = hidden_databases(&server.node);
+    let policy = server.settings().maxmemory_policy.filter(|_| server.has_set_policy());
+    let hidden = hidden_databases(server.node());
     let mut found: Vec<String> = hidden.map(|it| format!("{} {}", it.danger, it.remedy)).collect();
     for number in 0..DATABASES {
-        let Some(table) = server.node.raw_table(&default_name(number)) else { continue };
+        let Some(table) = server.node().raw_table(&default_name(number)) else { continue };
         if server.table_name(number) != table.name() {
             continue;
         }
         let declared = table.declaration();
-        let consistency = server.settings.consistency_of(number);
+        let consistency = server.settings().consistency_of(number);
         if declared.consistency != consistency {
             found.push(format!(
                 "--consistency {consistency} does not apply to database {number}, which already \
@@ -53,7 +52,7 @@ fn of_databases(server: &ServerState) -> Vec<String> {
                 declared.consistency
             ));
         }
-        let can_evict = declared.kind != Kind::Bag && !table.is_strict();
+        let can_evict = supports_eviction(&table);
         if let Some(policy) = policy.filter(|policy| *policy != declared.evict) {
             let remedy = if can_evict {
                 "change it with CONFIG SET maxmemory-policy"
@@ -73,12 +72,12 @@ fn of_databases(server: &ServerState) -> Vec<String> {
 /// Compares the setting `tables` with the tables that the cluster has.
 fn of_declared_tables(server: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
-    for spec in &server.settings.tables {
+    for spec in &server.settings().tables {
         let name = spec.name();
-        if server.pending_tables.check(name, None).is_err() {
+        if server.pending_tables().check(name, None).is_err() {
             continue;
         }
-        let Some(table) = server.node.raw_table(name) else {
+        let Some(table) = server.node().raw_table(name) else {
             found.push(format!(
                 "the setting `tables` lists the table {name}, which was dropped; remove it from \
                  the setting, or this node will create it again at its next start"

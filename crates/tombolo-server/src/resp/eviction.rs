@@ -4,11 +4,10 @@
 //! last set for all databases, for those that are first used later.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{Evict, Kind, Receipt, TableConfig};
+use tombolo::{Evict, Receipt, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 
@@ -17,6 +16,7 @@ use super::internal_tables::internal_table;
 use super::server::ServerState;
 use crate::admin::AdminFailure;
 use crate::databases::{SETTINGS, default_name};
+use crate::strict_tables::supports_eviction;
 use crate::table_spec::TableSpec;
 
 /// Name of the setting.
@@ -31,11 +31,11 @@ const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
 impl ServerState {
     /// Returns the eviction policy of a database that is created now.
     pub(crate) fn eviction_policy(&self) -> Evict {
-        self.stored_policy(POLICY).or(self.settings.maxmemory_policy).unwrap_or_default()
+        self.stored_policy(POLICY).or(self.settings().maxmemory_policy).unwrap_or_default()
     }
 
     fn stored_policy(&self, key: &str) -> Option<Evict> {
-        let settings = self.node.raw_table(SETTINGS).filter(RawTable::is_writable)?;
+        let settings = self.node().raw_table(SETTINGS).filter(RawTable::is_writable)?;
         str::from_utf8(&settings.get(key.as_bytes())?).ok()?.parse().ok()
     }
 
@@ -54,9 +54,9 @@ impl ServerState {
         excluded: &[TableSpec],
     ) -> Result<(RawTable, Receipt), Failure> {
         self.numbers_known().await?;
-        let settings = internal_table(&self.node, SETTINGS).await?;
+        let settings = internal_table(self.node(), SETTINGS).await?;
         settings.accept_writes_when_full();
-        let tables = self.databases().into_iter().filter_map(|name| self.node.raw_table(&name));
+        let tables = self.databases().into_iter().filter_map(|name| self.node().raw_table(&name));
         for table in tables.filter(|table| excluded.iter().all(|it| it.name() != table.name())) {
             self.apply_policy(&table, evict).await?;
         }
@@ -67,22 +67,22 @@ impl ServerState {
     /// Alters a database, unless it is a bag or strict, and so cannot evict.
     async fn apply_policy(&self, table: &RawTable, evict: Evict) -> Result<(), AdminFailure> {
         let old = table.declaration();
-        if old.kind == Kind::Bag || table.is_strict() || old.evict == evict {
+        if !supports_eviction(table) || old.evict == evict {
             return Ok(());
         }
-        Ok(self.node.admin().alter(table.name(), TableConfig { evict, ..old }).await?)
+        Ok(self.node().admin().alter(table.name(), TableConfig { evict, ..old }).await?)
     }
 
     /// Sets the policy with which this node was started, unless a node was started with it before.
     /// So a restart does not undo a later `CONFIG SET`.
     async fn apply_policy_at_start(&self) -> Result<(), Failure> {
-        let Some(evict) = self.settings.maxmemory_policy else { return Ok(()) };
+        let Some(evict) = self.settings().maxmemory_policy else { return Ok(()) };
         self.joined().await;
-        let settings = internal_table(&self.node, SETTINGS).await?;
+        let settings = internal_table(self.node(), SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(POLICY_AT_START) != Some(evict) {
             // A table of the configuration has its own `evict` there.
-            self.set_eviction_policy_except(evict, &self.settings.tables).await?;
+            self.set_eviction_policy_except(evict, &self.settings().tables).await?;
             let stored =
                 settings.insert(POLICY_AT_START.as_bytes(), evict.to_string().as_bytes(), None);
             stored.map_err(failure::of_write)?;
@@ -94,7 +94,8 @@ impl ServerState {
     /// that was altered since keeps its own.
     async fn apply_policy_to_new_databases(&self) -> Result<(), AdminFailure> {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
-        let tables = (0..DATABASES).filter_map(|number| self.node.raw_table(&default_name(number)));
+        let tables =
+            (0..DATABASES).filter_map(|number| self.node().raw_table(&default_name(number)));
         let others = tables.filter(|table| table.declaration().evict != evict);
         for new in others.filter(|table| table.is_writable() && !table.was_altered()) {
             self.apply_policy(&new, evict).await?;
@@ -109,7 +110,7 @@ pub(super) async fn keep_policy(server: Arc<ServerState>) {
         tracing::warn!("cannot apply --{POLICY} yet, will retry: {error}");
         tokio::time::sleep(EVICTION_POLICY_INTERVAL).await;
     }
-    server.has_set_policy.store(true, Relaxed);
+    server.mark_policy_set();
     loop {
         tokio::time::sleep(EVICTION_POLICY_INTERVAL).await;
         if let Err(error) = server.apply_policy_to_new_databases().await {

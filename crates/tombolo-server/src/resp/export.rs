@@ -12,9 +12,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};
-use std::sync::Arc;
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tombolo::backup::BackupError;
 use tombolo::raw::{
     ExportLosses, ExportedValue, RawTable, TableCapture, TableExport, cluster_time,
@@ -65,7 +64,7 @@ pub(crate) async fn begin(
     only_functions: bool,
     dialect: Dialect,
 ) -> Result<ExportChunks, Failure> {
-    let permit = Semaphore::try_acquire_owned(Arc::clone(&server.exports)).map_err(|_| {
+    let permit = server.try_begin_export().ok_or_else(|| {
         Failure::other("ERR too many exports are running; try again when one has finished")
     })?;
     let (numbered, left_out) = if only_functions {
@@ -76,8 +75,8 @@ pub(crate) async fn begin(
         choose(server)
     };
     let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();
-    tables.extend(server.node.raw_table(LIBRARIES));
-    let captures = server.node.capture(&tables).await;
+    tables.extend(server.node().raw_table(LIBRARIES));
+    let captures = server.node().capture(&tables).await;
     let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
     let databases = numbers.into_iter().zip(captures.by_ref().map(TableCapture::into_export));
     let databases = databases.collect();
@@ -98,7 +97,7 @@ fn choose(server: &ServerState) -> (Vec<(u8, RawTable)>, Vec<String>) {
     let names = server.databases();
     let mut numbered = Vec::new();
     let mut left_out = Vec::new();
-    for table in server.node.raw_tables() {
+    for table in server.node().raw_tables() {
         let name = table.name();
         let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
         match numbers.next() {

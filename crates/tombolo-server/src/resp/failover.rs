@@ -20,6 +20,7 @@
 
 use std::fmt;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ use tombolo::raw::LocalTopics;
 use tombolo::{Node, Subscriber};
 use tombolo_platform::net::Listener;
 
-use super::server::ServerState;
+use super::clients::ClientRegistry;
 use crate::lock::lock;
 
 /// Prefix of the topics of the candidates. The addresses, a tab and the node's name follow.
@@ -41,12 +42,48 @@ const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
 /// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
 const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
 
+/// The failover state of a server: who the master is, and whether this node turns clients away.
+pub(crate) struct Failover {
+    /// Invariant: if the node has a Sentinel, this is a clone of the Sentinel's `choice`, so that
+    /// `/ready?master` and the Sentinel agree.
+    choice: MasterChoice,
+    sentinel: Option<Sentinel>,
+    /// True while the node closes new connections to its Redis port, because it has no majority.
+    /// Only [`Fencing::follow`] changes it.
+    rejects_clients: AtomicBool,
+}
+
+impl Failover {
+    pub(super) fn new(node: &Node, sentinel: Option<Sentinel>) -> Failover {
+        let choice = match &sentinel {
+            Some(sentinel) => sentinel.choice.clone(),
+            None => MasterChoice::new(node, String::new()),
+        };
+        Failover { choice, sentinel, rejects_clients: AtomicBool::new(false) }
+    }
+
+    #[inline]
+    pub(crate) fn master_choice(&self) -> &MasterChoice {
+        &self.choice
+    }
+
+    #[inline]
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.sentinel.as_ref()
+    }
+
+    #[inline]
+    pub(crate) fn rejects_clients(&self) -> bool {
+        self.rejects_clients.load(Ordering::Relaxed)
+    }
+}
+
 /// A node that can be the master.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) node: String,
     /// The addresses that Sentinels tell their clients. Empty if the node has no Sentinel port.
-    pub(super) addresses: String,
+    addresses: String,
 }
 
 impl Candidate {
@@ -74,7 +111,7 @@ pub(crate) struct MasterChoice {
 
 impl MasterChoice {
     /// `addresses` are the [`Candidate::addresses`] of this node.
-    pub(super) fn new(node: &Node, addresses: String) -> MasterChoice {
+    fn new(node: &Node, addresses: String) -> MasterChoice {
         let own = Candidate { node: node.name().to_owned(), addresses };
         MasterChoice { node: node.clone(), own }
     }
@@ -245,13 +282,13 @@ struct ReportedMasters {
 
 /// The state of a node's Sentinel.
 pub(crate) struct Sentinel {
-    pub(super) choice: MasterChoice,
+    choice: MasterChoice,
     pub(crate) names: Vec<String>,
     pub(crate) own: SentinelCandidate,
     /// The channels of the port. Clients of the data can neither publish nor be heard here.
     pub(crate) channels: LocalTopics,
     /// See [`SentinelPort::named_after_loss`].
-    pub(super) named_after_loss: Duration,
+    named_after_loss: Duration,
     named: Mutex<ReportedMasters>,
 }
 
@@ -337,9 +374,14 @@ pub(super) struct Fencing {
 
 impl Fencing {
     /// Disconnects the clients if `majority` calls for that, and sets [`ServerState::rejects_clients`].
-    pub(super) fn follow(&mut self, majority: &Majority, server: &ServerState) {
-        let sentinel = server.sentinel.as_ref();
-        let requires_majority = server.settings.require_majority;
+    pub(super) fn follow(
+        &mut self,
+        majority: &Majority,
+        requires_majority: bool,
+        failover: &Failover,
+        registry: &ClientRegistry,
+    ) {
+        let sentinel = failover.sentinel();
         let mut disconnects_once = false;
         if let Majority::JustLost(why) = majority
             && (sentinel.is_some() || requires_majority)
@@ -355,9 +397,9 @@ impl Fencing {
         let is_named = self.named_until.is_some_and(|until| Instant::now() < until);
         let rejects_clients =
             !matches!(majority, Majority::Present) && (requires_majority || is_named);
-        server.rejects_clients.store(rejects_clients, Ordering::Relaxed);
+        failover.rejects_clients.store(rejects_clients, Ordering::Relaxed);
         if rejects_clients || disconnects_once {
-            let clients = server.registry.clients();
+            let clients = registry.clients();
             clients.iter().filter(|client| !client.is_sentinel).for_each(|client| client.kill());
         }
         // The majority may be lost just now, and the next call must still know the master.

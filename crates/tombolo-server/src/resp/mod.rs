@@ -155,7 +155,7 @@ async fn listen(
         return Ok(());
     };
     let server = Arc::new(ServerState::new(node, &TABLE, table, settings, port, sentinel, waiters));
-    server.settings.activity.attach(&server);
+    server.settings().activity.attach(&server);
 
     let mut connections = TaskSet::default();
     let closing = CancellationToken::new();
@@ -167,24 +167,24 @@ async fn listen(
     let mut failures = AcceptFailures::new("Redis");
     let mut backlog = AcceptBacklog::default();
     let mut totals = [0; 3];
-    let mut events = server.node.events();
-    let mut generation = server.users.refresh();
+    let mut events = server.node().events();
+    let mut generation = server.users().refresh();
     loop {
         tokio::select! {
             _ = seconds.tick() => {
                 end_second(&server, &mut totals);
                 // Users can be changed on any node, and idle connections do not notice that.
-                let latest = server.users.refresh();
+                let latest = server.users().refresh();
                 if latest != generation {
                     generation = latest;
                     server.enforce_permissions(None);
                 }
             }
             Some(event) = events.next() => {
-                node_events::publish(&server.node, &event);
+                node_events::publish(server.node(), &event);
                 // Another node may have created a database.
                 if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
-                    server.notifier.refresh();
+                    server.notifier().refresh();
                 }
             }
             () = &mut keeping_policy => unreachable!("it never returns"),
@@ -204,13 +204,13 @@ async fn listen(
 
 /// Does the work that is due once a second. `totals` has the counters of a second ago.
 fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
-    server.counters.end_second(totals);
-    server.uses.end_second();
-    server.notifier.refresh();
-    server.notifier.trim_caches();
-    server.waiters.expire(tombolo::raw::cluster_time());
+    server.counters().end_second(totals);
+    server.uses().end_second();
+    server.notifier().refresh();
+    server.notifier().trim_caches();
+    server.waiters().expire(tombolo::raw::cluster_time());
     server.peak_memory();
-    server.notifier.invalidate_unserved();
+    server.notifier().invalidate_unserved();
 }
 
 /// Starts to create the tables of the settings, and waits a moment for them. A longer wait would
@@ -220,14 +220,14 @@ async fn create_declared_tables(
     shutdown: &CancellationToken,
 ) -> TaskSet<()> {
     let mut tasks = TaskSet::default();
-    for spec in server.settings.tables.clone() {
+    for spec in server.settings().tables.clone() {
         let server = Arc::clone(server);
         tasks.spawn(async move {
-            let ServerState { node, settings, pending_tables, .. } = &*server;
-            table_creation::create_declared(node, settings, pending_tables, &spec).await;
+            let pending = server.pending_tables();
+            table_creation::create_declared(server.node(), server.settings(), pending, &spec).await;
         });
     }
-    let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables.wait_for_all());
+    let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables().wait_for_all());
     let _ = shutdown.run_until_cancelled(created).await;
     tasks
 }
@@ -276,16 +276,16 @@ impl Listeners {
 /// work again, and the clients of a table would get an empty database under its number.
 async fn follow_cluster(server: Arc<ServerState>) {
     tokio::join!(
-        keep_saved(&server.node, NUMBERS, || {
+        keep_saved(server.node(), NUMBERS, || {
             server.close_renumbered();
-            server.notifier.refresh();
+            server.notifier().refresh();
         }),
-        keep_saved(&server.node, USERS, || {}),
-        keep_saved(&server.node, conflict_functions::TEXTS, || {}),
-        keep_saved(&server.node, SETTINGS, || server.notifier.refresh()),
+        keep_saved(server.node(), USERS, || {}),
+        keep_saved(server.node(), conflict_functions::TEXTS, || {}),
+        keep_saved(server.node(), SETTINGS, || server.notifier().refresh()),
         config_drift::warn(&server),
         keep_revoking_leases(&server),
-        scripts::prepare_for_sites(&server.node),
+        scripts::prepare_for_sites(server.node()),
         server.follow_strict_tables(),
     );
 }
@@ -297,7 +297,7 @@ async fn follow_cluster(server: Arc<ServerState>) {
 async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
-        server.users.revoke_leases_of_deleted(tombolo::Ack::Local).await;
+        server.users().revoke_leases_of_deleted(tombolo::Ack::Local).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -306,13 +306,20 @@ async fn keep_revoking_leases(server: &ServerState) {
 /// ends when the future is dropped.
 async fn watch_master(server: Arc<ServerState>) {
     // A Sentinel pushes changes to its clients. Proxies poll, so an idle node can wake less often.
-    let interval = Duration::from_millis(if server.sentinel.is_some() { 100 } else { 250 });
-    let mut candidacy = Candidacy::new(&server.master_choice);
+    let interval =
+        Duration::from_millis(if server.failover().sentinel().is_some() { 100 } else { 250 });
+    let mut candidacy = Candidacy::new(server.failover().master_choice());
     let mut fencing = Fencing::default();
     loop {
         // Until its clients are disconnected, a node that is cut off gives out locks.
-        let peer_lost = server.node.peer_lost();
-        fencing.follow(&candidacy.renew(), &server);
+        let peer_lost = server.node().peer_lost();
+        let requires_majority = server.settings().require_majority;
+        fencing.follow(
+            &candidacy.renew(),
+            requires_majority,
+            server.failover(),
+            server.clients().registry(),
+        );
         let _ = timeout(interval, peer_lost).await;
     }
 }
@@ -392,14 +399,14 @@ fn admit(
     closing: &CancellationToken,
     connections: &mut TaskSet<()>,
 ) {
-    server.counters.connections.fetch_add(1, Ordering::Relaxed);
+    server.counters().connections.fetch_add(1, Ordering::Relaxed);
     // No reply: a closed connection is the one thing after which every client asks for the master.
-    if !is_sentinel && server.rejects_clients.load(Ordering::Relaxed) {
-        server.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+    if !is_sentinel && server.failover().rejects_clients() {
+        server.counters().rejected_connections.fetch_add(1, Ordering::Relaxed);
         return;
     }
     let client = prepare(&stream).and_then(|()| {
-        ClientInfo::new(server.registry.next_id(), &stream, is_sentinel, &server.node)
+        ClientInfo::new(server.clients().registry().next_id(), &stream, is_sentinel, server.node())
     });
     let client = match client {
         Ok(client) => client,
@@ -409,15 +416,15 @@ fn admit(
         }
     };
     // Only this task admits connections, so the free slot cannot be taken before `add`.
-    if server.registry.len() >= server.settings.max_connections
-        && !server.registry.evict_unauthenticated()
+    if server.clients().registry().len() >= server.settings().max_connections
+        && !server.clients().registry().evict_unauthenticated()
     {
-        server.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+        server.counters().rejected_connections.fetch_add(1, Ordering::Relaxed);
         connections.spawn(refuse(stream, "-ERR max number of clients reached\r\n"));
         return;
     }
-    let is_admitted = server.admits(&server.users.default_user(), None, client.address);
-    let client = server.registry.add(client, is_admitted);
+    let is_admitted = server.admits(&server.users().default_user(), None, client.address);
+    let client = server.clients().registry().add(client, is_admitted);
     let entry = RegistryGuard { server: Arc::clone(server), id: client.id };
     let server = Arc::clone(server);
     let known = Arc::clone(&client);
@@ -442,7 +449,7 @@ async fn serve(
     client: Arc<ClientInfo>,
     stop: &CancellationToken,
 ) -> io::Result<()> {
-    let opening = Socket::open(stream, server.settings.tls.as_ref(), NEEDS_TLS);
+    let opening = Socket::open(stream, server.settings().tls.as_ref(), NEEDS_TLS);
     // A client that never finishes its TLS handshake must not hold up the end of the server.
     match stop.run_until_cancelled(opening).await {
         Some(socket) => Connection::new(socket?, seen_at, server, client).run(stop).await,
@@ -459,7 +466,7 @@ struct RegistryGuard {
 
 impl Drop for RegistryGuard {
     fn drop(&mut self) {
-        self.server.registry.remove(self.id);
+        self.server.clients().registry().remove(self.id);
     }
 }
 

@@ -70,12 +70,12 @@ impl StoredScript {
     ) -> Option<StoredScript> {
         let (text, only_reads) = match spec.run {
             spec::Run::Script(ScriptKind::Sha1) => {
-                let text = ScriptStore(&server.node).find(args.at(1))?;
+                let text = ScriptStore(server.node()).find(args.at(1))?;
                 let only_reads = lua::only_reads(&text);
                 (Text::Script(text), only_reads)
             }
             spec::Run::Script(ScriptKind::Function) => {
-                let (library, only_reads) = server.libraries.with_function(args.at(1))?;
+                let (library, only_reads) = server.libraries().with_function(args.at(1))?;
                 (Text::Library(library), only_reads)
             }
             _ => return None,
@@ -114,8 +114,8 @@ pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Arg
     if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
         return Ok(());
     }
-    let filled = server.libraries.check_synced();
-    filled.or_else(|loading| server.libraries.with_function(args.at(1)).map(drop).ok_or(loading))
+    let filled = server.libraries().check_synced();
+    filled.or_else(|loading| server.libraries().with_function(args.at(1)).map(drop).ok_or(loading))
 }
 
 /// Returns the text that a reference names, if `node` has it. Takes no lock.
@@ -139,8 +139,8 @@ pub(crate) fn writes(spec: &Spec, args: Args<'_>, stored: Option<&StoredScript>)
 #[inline]
 pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let spec::Run::Script(kind) = spec.run else { return false };
-    session.tracking.is_some()
-        || kind == ScriptKind::Text && !ScriptStore(&session.server.node).is_fresh(args.at(1))
+    session.tracking().is_some()
+        || kind == ScriptKind::Text && !ScriptStore(session.server().node()).is_fresh(args.at(1))
 }
 
 // MERGED: The scripts of the cluster, in a replicated table under their SHA1.
@@ -208,7 +208,7 @@ impl ScriptStore<'_> {
 
 /// Keeps a script on all nodes until SCRIPT FLUSH.
 pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
-    let max_bytes = script_memory_limit(&session.server.node);
+    let max_bytes = script_memory_limit(session.server().node());
     let is_full = || {
         Failure::Other(format!(
             "OOM the cluster stores at most {MAX_LOADED} loaded scripts with {max_bytes} bytes in \
@@ -219,7 +219,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     if text.len() + SCRIPT_OVERHEAD > max_bytes {
         return Err(is_full());
     }
-    let table = table(&session.server.node).await?;
+    let table = table(session.server().node()).await?;
     compile(session, &table, text).await?;
     let sha1 = lua::sha1_of(text);
     let mut count = 1;
@@ -234,9 +234,10 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
         return Err(is_full());
     }
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
-    let node = &session.server.node;
-    let Some(site) = node.site_members().filter(|_| session.table.declaration().is_zonal()) else {
-        session.writes.wrote(&table, receipt);
+    let node = session.server().node();
+    let Some(site) = node.site_members().filter(|_| session.table().declaration().is_zonal())
+    else {
+        session.writes_mut().wrote(&table, receipt);
         return Ok(());
     };
     // The nodes of this site answer first. If one does not, its clients load the script again.
@@ -244,7 +245,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     let _ = table
         .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
         .await;
-    session.writes.settled(&table, Some(receipt));
+    session.writes_mut().settled(&table, Some(receipt));
     Ok(())
 }
 
@@ -263,7 +264,7 @@ pub(crate) async fn prepare_for_sites(node: &Node) {
 ///
 /// If the script does not compile.
 pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
-    let node = &session.server.node;
+    let node = session.server().node();
     let max_bytes = script_memory_limit(node);
     if text.len() + SCRIPT_OVERHEAD > max_bytes || ScriptStore(node).is_fresh(text) {
         return Ok(());
@@ -271,7 +272,7 @@ pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
     let Ok(table) = table(node).await else { return Ok(()) };
     compile(session, &table, text).await?;
     // Another client may have loaded it meanwhile, and it must not get an expiry then.
-    if table.tombstones() >= MAX_TOMBSTONES || ScriptStore(&session.server.node).is_fresh(text) {
+    if table.tombstones() >= MAX_TOMBSTONES || ScriptStore(session.server().node()).is_fresh(text) {
         return Ok(());
     }
     let mut cached: Vec<(SystemTime, Vec<u8>, usize)> = Vec::new();
@@ -305,12 +306,12 @@ async fn table(node: &Node) -> Result<RawTable, Failure> {
 /// Compiles a script under the limits of one that runs.
 async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
     session.charge_memory(text.len())?;
-    let server = Arc::clone(&session.server);
+    let server = Arc::clone(session.server());
     let table = table.clone();
     let text = text.to_vec();
     let compile = move || {
         let kill = KillSignal::default();
-        let is_killed = || kill.poll_killed(&server.node);
+        let is_killed = || kill.poll_killed(server.node());
         table.look_long(|at| {
             let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
             lua::check(&text, &Limits::new(meter, Some(server.script_time()), &is_killed))

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo::status::Latencies;
@@ -16,16 +16,14 @@ use tombolo_redis::protocol::Failure;
 use tombolo_redis::{CommandTable, Waiters};
 
 use super::acl::Users;
-use super::clients::pauses::{ClientPause, PauseBudget};
-use super::clients::scheduling::Scheduler;
-use super::clients::{ClientRegistry, Monitors};
-use super::failover::{MasterChoice, Sentinel};
+use super::clients::Clients;
+use super::failover::{Failover, Sentinel};
 use super::failure;
 use super::libraries::Libraries;
 use super::notify::Notifier;
 use super::risky_uses::UsageDetector;
 use super::settings::{IgnoredSettings, Settings};
-use super::statistics::Statistics;
+use super::statistics::{ServerCounters, Statistics};
 use super::table_creation::PendingTables;
 use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
@@ -40,111 +38,47 @@ use crate::time::unix_millis;
 /// Interval at which the numbers of strict tables are compared with the log.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of exports (`SYNC`) that run at the same time.
+const MAX_EXPORTS: usize = 4;
+
+/// Everything that the connections of one Redis server share. There is one for each call of
+/// [`run`](super::run), behind an `Arc`.
+///
+/// The struct has no lock of its own. Each part synchronises itself, so that connections on
+/// different threads contend only for the part that they use.
 pub(crate) struct ServerState {
-    pub(crate) node: Node,
-    pub(crate) commands: &'static CommandTable,
-    /// Database 0 as it was at the start. A strict table may have taken its place since.
+    node: Node,
+    commands: &'static CommandTable,
+    settings: Settings,
+    ignored_settings: IgnoredSettings,
+    run: RunInfo,
+
+    /// Database 0 as it was at startup. [`ServerState::default_table`] falls back to this handle
+    /// while the node replaces that table with a strict one.
     first_table: RawTable,
-    pub(crate) settings: Settings,
-    pub(crate) pending_tables: PendingTables,
-    /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
-    /// off.
-    idle_timeout: AtomicU64,
-    /// True once the eviction policy of the settings has had its turn.
-    pub(crate) has_set_policy: AtomicBool,
-    pub(crate) port: u16,
-    pub(crate) master_choice: MasterChoice,
-    pub(crate) sentinel: Option<Sentinel>,
-    /// True while the node closes new connections to its Redis port, for lack of a majority.
-    pub(crate) rejects_clients: AtomicBool,
-    pub(crate) registry: Arc<ClientRegistry>,
-    pub(crate) started: Instant,
-    /// The same moment, in seconds since the Unix epoch.
-    pub(crate) start_time: u64,
-    /// Random identifier of this run of the server, as in Redis.
-    pub(crate) run_id: String,
-    pub(crate) counters: ServerCounters,
-    pub(crate) blocked: BlockedClients,
-    /// The blocked clients of all nodes, for the tables that this node leads.
-    pub(crate) waiters: Arc<Waiters>,
-    /// The number by which leaders tell this node's waiting clients from those of others.
-    pub(crate) node_number: u64,
+    pending_tables: PendingTables,
+    /// True once the startup setting `maxmemory-policy` has been applied or skipped.
+    ///
+    /// Invariant: it changes once, from false to true.
+    has_set_policy: AtomicBool,
+
+    clients: Clients,
+    users: Users,
+    failover: Failover,
+    notifier: Arc<Notifier>,
+    libraries: Libraries,
+    /// The queues of blocked clients, such as those in `BLPOP`, for the tables that this node
+    /// leads. They include the clients of other nodes.
+    waiters: Arc<Waiters>,
+    /// Limits the number of concurrent exports. Each occupies a thread, and keeps old values of
+    /// overwritten keys in memory.
+    exports: Arc<Semaphore>,
+
+    counters: ServerCounters,
+    statistics: Statistics,
+    uses: UsageDetector,
+    /// The highest memory use that [`ServerState::peak_memory`] has sampled, in bytes.
     peak_memory: AtomicU64,
-    pub(crate) notifier: Arc<Notifier>,
-    pub(crate) statistics: Statistics,
-    pub(crate) uses: UsageDetector,
-    pub(crate) users: Users,
-    pub(crate) ignored_settings: IgnoredSettings,
-    pub(crate) client_pause: ClientPause,
-    pub(crate) pause_budget: PauseBudget,
-
-    pub(crate) monitors: Monitors,
-    pub(crate) scheduler: Scheduler,
-    pub(crate) libraries: Libraries,
-    /// Limits the exports that are sent at a time. Each has a thread, and keeps replaced values.
-    pub(crate) exports: Arc<Semaphore>,
-}
-
-/// Counters since the start of the server, or since CONFIG RESETSTAT.
-#[derive(Default)]
-pub(crate) struct ServerCounters {
-    pub(crate) connections: AtomicU64,
-    pub(crate) rejected_connections: AtomicU64,
-    pub(crate) commands: AtomicU64,
-    /// Keys that reads have found.
-    pub(crate) hits: AtomicU64,
-    /// Keys that reads have not found.
-    pub(crate) misses: AtomicU64,
-    /// Bytes received from clients. `sent_bytes` counts the other direction.
-    pub(crate) received_bytes: AtomicU64,
-    pub(crate) sent_bytes: AtomicU64,
-    /// Commands in the latest full second.
-    pub(crate) commands_per_second: AtomicU64,
-    /// Bytes that were received, and that were sent, in that second.
-    pub(crate) bytes_per_second: [AtomicU64; 2],
-}
-
-impl ServerCounters {
-    pub(crate) fn reset(&self) {
-        let all = [
-            &self.connections,
-            &self.rejected_connections,
-            &self.commands,
-            &self.hits,
-            &self.misses,
-            &self.received_bytes,
-            &self.sent_bytes,
-        ];
-        all.iter().for_each(|counter| counter.store(0, Ordering::Relaxed));
-    }
-
-    /// Updates the rates, given the `totals` of a second ago, which get the present ones.
-    pub(crate) fn end_second(&self, totals: &mut [u64; 3]) {
-        let [received, sent] = &self.bytes_per_second;
-        let rates = [&self.commands_per_second, received, sent];
-        let counters = [&self.commands, &self.received_bytes, &self.sent_bytes];
-        for ((rate, counter), total) in rates.into_iter().zip(counters).zip(totals) {
-            let before = std::mem::replace(total, counter.load(Ordering::Relaxed));
-            // CONFIG RESETSTAT may have set the counter back meanwhile.
-            rate.store(total.saturating_sub(before), Ordering::Relaxed);
-        }
-    }
-}
-
-/// Number of connections that wait for peers or for the end of a pause.
-#[derive(Clone, Default)]
-pub(crate) struct BlockedClients(Arc<()>);
-
-impl BlockedClients {
-    /// Counts a connection as blocked until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> BlockedClients {
-        self.clone()
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        // `ServerState` holds one reference, which does not belong to a connection.
-        Arc::strong_count(&self.0) - 1
-    }
 }
 
 impl ServerState {
@@ -168,47 +102,118 @@ impl ServerState {
             settings.password.as_deref(),
             settings.acl_file.clone(),
         );
-        let idle_timeout = settings.idle_timeout.map_or(0, |limit| limit.as_millis() as u64);
-        let registry = Arc::<ClientRegistry>::default();
-        let master_choice = match &sentinel {
-            Some(sentinel) => sentinel.choice.clone(),
-            None => MasterChoice::new(&node, String::new()),
-        };
+        let clients = Clients::new(settings.idle_timeout);
         ServerState {
+            failover: Failover::new(&node, sentinel),
             pending_tables: PendingTables::new(&settings.tables),
             libraries: Libraries::new(node.clone()),
-            notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
+            notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(clients.registry()))),
             node,
             commands,
-            first_table,
             settings,
-            idle_timeout: idle_timeout.into(),
+            ignored_settings: IgnoredSettings::default(),
+            run: RunInfo::new(port),
+            first_table,
             has_set_policy: AtomicBool::new(false),
-            port,
-            master_choice,
-            sentinel,
-            rejects_clients: AtomicBool::new(false),
-            registry,
-            started: Instant::now(),
-            start_time: unix_millis() / 1000,
-            run_id: random_id(),
-            counters: ServerCounters::default(),
-            exports: Arc::new(Semaphore::new(4)),
-            blocked: BlockedClients::default(),
+            clients,
+            users,
             waiters,
-            node_number: tombolo_platform::random(),
-            peak_memory: AtomicU64::new(0),
-
+            exports: Arc::new(Semaphore::new(MAX_EXPORTS)),
+            counters: ServerCounters::default(),
             statistics: Statistics::new(commands),
             uses: UsageDetector::new(commands),
-            users,
-            ignored_settings: IgnoredSettings::default(),
-            client_pause: ClientPause::default(),
-            pause_budget: PauseBudget::default(),
-
-            monitors: Monitors::default(),
-            scheduler: Scheduler::default(),
+            peak_memory: AtomicU64::new(0),
         }
+    }
+
+    #[inline]
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    #[inline]
+    pub(crate) fn commands(&self) -> &'static CommandTable {
+        self.commands
+    }
+
+    #[inline]
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    #[inline]
+    pub(crate) fn ignored_settings(&self) -> &IgnoredSettings {
+        &self.ignored_settings
+    }
+
+    #[inline]
+    pub(crate) fn run_info(&self) -> &RunInfo {
+        &self.run
+    }
+
+    #[inline]
+    pub(crate) fn pending_tables(&self) -> &PendingTables {
+        &self.pending_tables
+    }
+
+    #[inline]
+    pub(crate) fn clients(&self) -> &Clients {
+        &self.clients
+    }
+
+    #[inline]
+    pub(crate) fn users(&self) -> &Users {
+        &self.users
+    }
+
+    #[inline]
+    pub(crate) fn failover(&self) -> &Failover {
+        &self.failover
+    }
+
+    #[inline]
+    pub(crate) fn notifier(&self) -> &Arc<Notifier> {
+        &self.notifier
+    }
+
+    #[inline]
+    pub(crate) fn libraries(&self) -> &Libraries {
+        &self.libraries
+    }
+
+    #[inline]
+    pub(crate) fn waiters(&self) -> &Waiters {
+        &self.waiters
+    }
+
+    #[inline]
+    pub(crate) fn counters(&self) -> &ServerCounters {
+        &self.counters
+    }
+
+    #[inline]
+    pub(crate) fn statistics(&self) -> &Statistics {
+        &self.statistics
+    }
+
+    #[inline]
+    pub(crate) fn uses(&self) -> &UsageDetector {
+        &self.uses
+    }
+
+    /// Returns true once the startup setting `maxmemory-policy` has been applied or skipped.
+    pub(super) fn has_set_policy(&self) -> bool {
+        self.has_set_policy.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn mark_policy_set(&self) {
+        let was_set = self.has_set_policy.swap(true, Ordering::Relaxed);
+        debug_assert!(!was_set, "the eviction policy of the settings is applied once");
+    }
+
+    /// Returns a permit for one export, or `None` if [`MAX_EXPORTS`] are running.
+    pub(super) fn try_begin_export(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.exports).try_acquire_owned().ok()
     }
 
     /// Returns true if a client may act as `user`. A user without a password is limited to this
@@ -224,7 +229,7 @@ impl ServerState {
     /// recheck their rights.
     pub(crate) fn enforce_permissions(&self, own: Option<u64>) {
         let users = self.users.all();
-        for client in self.registry.clients() {
+        for client in self.clients.registry().clients() {
             let details = client.details();
             let is_another = |user: &Arc<User>| details.user_id.is_some_and(|id| id != user.id);
             let is_deleted = users.get(&details.user).is_none_or(is_another);
@@ -260,15 +265,6 @@ impl ServerState {
     pub(crate) fn peak_memory(&self) -> u64 {
         let used = self.node.memory().used;
         self.peak_memory.fetch_max(used, Ordering::Relaxed).max(used)
-    }
-
-    pub(crate) fn idle_timeout(&self) -> Option<Duration> {
-        let millis = self.idle_timeout.load(Ordering::Relaxed);
-        (millis > 0).then(|| Duration::from_millis(millis))
-    }
-
-    pub(crate) fn set_idle_timeout(&self, limit: Duration) {
-        self.idle_timeout.store(limit.as_millis() as u64, Ordering::Relaxed);
     }
 
     // MERGED: Database numbers that clients give to tables.
@@ -412,7 +408,7 @@ impl ServerState {
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
         let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
-        for client in self.registry.clients() {
+        for client in self.clients.registry().clients() {
             let details = client.details();
             let was = &details.table;
             let now = details.number.map(|number| (number, &names[usize::from(number)]));
@@ -501,6 +497,51 @@ impl ServerState {
         while !self.node.has_joined() {
             tokio::time::sleep(10 * TABLE_POLL_INTERVAL).await;
         }
+    }
+}
+
+/// The facts that identify this run of the server. They never change.
+pub(crate) struct RunInfo {
+    /// The TCP port for Redis clients.
+    port: u16,
+    started: Instant,
+    /// The same moment as `started`, in seconds since the Unix epoch.
+    start_time: u64,
+    /// The `run_id` of `INFO`: 40 random hexadecimal digits, as in Redis.
+    run_id: String,
+    /// A random number by which a leader tells this node's blocked clients from those of others.
+    node_number: u64,
+}
+
+impl RunInfo {
+    fn new(port: u16) -> RunInfo {
+        RunInfo {
+            port,
+            started: Instant::now(),
+            start_time: unix_millis() / 1000,
+            run_id: random_id(),
+            node_number: tombolo_platform::random(),
+        }
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(crate) fn start_time(&self) -> u64 {
+        self.start_time
+    }
+
+    pub(crate) fn run_id(&self) -> &str {
+        &self.run_id
+    }
+
+    pub(crate) fn node_number(&self) -> u64 {
+        self.node_number
     }
 }
 

@@ -395,6 +395,52 @@ impl LatencyMonitor {
     }
 }
 
+/// Counters since the start of the server, or since CONFIG RESETSTAT.
+#[derive(Default)]
+pub(crate) struct ServerCounters {
+    pub(crate) connections: AtomicU64,
+    pub(crate) rejected_connections: AtomicU64,
+    pub(crate) commands: AtomicU64,
+    /// Keys that reads have found.
+    pub(crate) hits: AtomicU64,
+    /// Keys that reads have not found.
+    pub(crate) misses: AtomicU64,
+    /// Bytes received from clients. `sent_bytes` counts the other direction.
+    pub(crate) received_bytes: AtomicU64,
+    pub(crate) sent_bytes: AtomicU64,
+    /// Commands in the latest full second.
+    pub(crate) commands_per_second: AtomicU64,
+    /// Bytes that were received, and that were sent, in that second.
+    pub(crate) bytes_per_second: [AtomicU64; 2],
+}
+
+impl ServerCounters {
+    pub(crate) fn reset(&self) {
+        let all = [
+            &self.connections,
+            &self.rejected_connections,
+            &self.commands,
+            &self.hits,
+            &self.misses,
+            &self.received_bytes,
+            &self.sent_bytes,
+        ];
+        all.iter().for_each(|counter| counter.store(0, Relaxed));
+    }
+
+    /// Updates the rates, given the `totals` of a second ago, which get the present ones.
+    pub(crate) fn end_second(&self, totals: &mut [u64; 3]) {
+        let [received, sent] = &self.bytes_per_second;
+        let rates = [&self.commands_per_second, received, sent];
+        let counters = [&self.commands, &self.received_bytes, &self.sent_bytes];
+        for ((rate, counter), total) in rates.into_iter().zip(counters).zip(totals) {
+            let before = std::mem::replace(total, counter.load(Relaxed));
+            // CONFIG RESETSTAT may have set the counter back meanwhile.
+            rate.store(total.saturating_sub(before), Relaxed);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{

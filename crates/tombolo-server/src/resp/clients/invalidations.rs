@@ -107,6 +107,7 @@ impl InvalidationQueue {
             waiting.messages = Vec::new();
             waiting.bytes = 0;
         }
+        debug_assert!(waiting.bytes <= MAX_QUEUED_BYTES, "an overflow invalidates everything");
         self.charge_memory(waiting.bytes);
         let waker = waiting.waker.take();
         drop(waiting);

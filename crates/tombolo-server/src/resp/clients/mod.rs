@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::{self, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use std::time::UNIX_EPOCH;
 
 use tokio::sync::{mpsc, oneshot};
@@ -28,6 +29,8 @@ use super::statistics::RedactedArgs;
 use crate::lock::lock;
 use crate::time::unix_millis;
 use invalidations::InvalidationQueue;
+use pauses::{ClientPause, PauseBudget};
+use scheduling::Scheduler;
 
 /// Maximum number of lines queued for one monitor. A client that falls further behind is
 /// disconnected.
@@ -35,6 +38,72 @@ const MAX_QUEUED_LINES: usize = 1024;
 /// Maximum number of commands shown per script. They arrive all at once, and must not fill a
 /// monitor's queue.
 const MAX_LINES_PER_SCRIPT: usize = MAX_QUEUED_LINES / 4;
+
+/// The state through which the connections of a server see and affect each other.
+pub(crate) struct Clients {
+    registry: Arc<ClientRegistry>,
+    blocked: BlockedClients,
+    monitors: Monitors,
+    pause: ClientPause,
+    pause_budget: PauseBudget,
+    scheduler: Scheduler,
+    /// Milliseconds without a request after which a client is disconnected. 0 means never.
+    idle_timeout: AtomicU64,
+}
+
+impl Clients {
+    pub(super) fn new(idle_timeout: Option<Duration>) -> Clients {
+        Clients {
+            registry: Arc::default(),
+            blocked: BlockedClients::default(),
+            monitors: Monitors::default(),
+            pause: ClientPause::default(),
+            pause_budget: PauseBudget::default(),
+            scheduler: Scheduler::default(),
+            idle_timeout: idle_timeout.map_or(0, |limit| limit.as_millis() as u64).into(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn registry(&self) -> &Arc<ClientRegistry> {
+        &self.registry
+    }
+
+    #[inline]
+    pub(crate) fn blocked(&self) -> &BlockedClients {
+        &self.blocked
+    }
+
+    #[inline]
+    pub(crate) fn monitors(&self) -> &Monitors {
+        &self.monitors
+    }
+
+    #[inline]
+    pub(crate) fn pause(&self) -> &ClientPause {
+        &self.pause
+    }
+
+    #[inline]
+    pub(crate) fn pause_budget(&self) -> &PauseBudget {
+        &self.pause_budget
+    }
+
+    #[inline]
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
+    }
+
+    pub(crate) fn idle_timeout(&self) -> Option<Duration> {
+        let millis = self.idle_timeout.load(Ordering::Relaxed);
+        (millis > 0).then(|| Duration::from_millis(millis))
+    }
+
+    /// Implements `CONFIG SET timeout`. A `limit` of zero turns the timeout off.
+    pub(crate) fn set_idle_timeout(&self, limit: Duration) {
+        self.idle_timeout.store(limit.as_millis() as u64, Ordering::Relaxed);
+    }
+}
 
 // MERGED: The registry of connections, for CLIENT LIST and the limit of connections.
 
@@ -71,7 +140,8 @@ impl ClientRegistry {
     pub(crate) fn add(&self, client: ClientInfo, authenticated: bool) -> Arc<ClientInfo> {
         let client = Arc::new(client);
         let mut connections = lock(&self.connections);
-        connections.all.insert(client.id, Arc::clone(&client));
+        let previous = connections.all.insert(client.id, Arc::clone(&client));
+        debug_assert!(previous.is_none(), "connection ids are unique");
         if !authenticated {
             connections.unauthenticated.insert(client.id);
         }
@@ -90,6 +160,7 @@ impl ClientRegistry {
         // Remove the entry now, not when its task ends, so that the next call picks another
         // connection.
         let closed = oldest.and_then(|id| connections.remove(id));
+        debug_assert_eq!(closed.is_some(), oldest.is_some(), "`all` has every connection");
         closed.is_some_and(|client| {
             client.kill();
             true
@@ -453,4 +524,20 @@ fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String 
         let _ = write!(line, " \"{}\"", word.escape_ascii());
     });
     line
+}
+
+/// Number of connections that wait for peers or for the end of a pause.
+#[derive(Clone, Default)]
+pub(crate) struct BlockedClients(Arc<()>);
+
+impl BlockedClients {
+    /// Counts a connection as blocked until the returned guard is dropped.
+    pub(crate) fn enter(&self) -> BlockedClients {
+        self.clone()
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        // `ServerState` holds one reference, which does not belong to a connection.
+        Arc::strong_count(&self.0) - 1
+    }
 }

@@ -127,6 +127,7 @@ impl Bucket {
 
     fn end(&mut self, now: Instant) {
         self.update(now);
+        debug_assert!(self.pauses > 0, "a pause ends only after it has begun");
         self.pauses -= 1;
     }
 }

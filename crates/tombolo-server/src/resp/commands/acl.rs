@@ -52,24 +52,24 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.text(&session.login.name);
+    reply.text(session.login().name());
     Ok(())
 }
 
 fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let users = session.server.users.all();
+    let users = session.server().users().all();
     reply.each(users.keys(), |reply, name| reply.text(name));
     Ok(())
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let users = session.server.users.all();
+    let users = session.server().users().all();
     reply.each(users.iter(), |reply, (name, user)| reply.bulk(&line(name, user)));
     Ok(())
 }
 
 fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let Some(user) = session.server.users.find(&String::from_utf8_lossy(args.at(2))) else {
+    let Some(user) = session.server().users().find(&String::from_utf8_lossy(args.at(2))) else {
         reply.null();
         return Ok(());
     };
@@ -120,7 +120,7 @@ fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     };
     let category = Category::find(name)
         .ok_or_else(|| Failure::Other(format!("ERR Unknown category '{}'", quoted(name, 128))))?;
-    let all = session.server.commands.all().iter();
+    let all = session.server().commands().all().iter();
     let commands: Vec<_> = all.filter(|spec| spec.is_in(category)).collect();
     reply.each(commands.iter(), |reply, spec| reply.text(spec.name));
     Ok(())
@@ -147,7 +147,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let log = &session.server.settings.refusals;
+    let log = &session.server().settings().refusals;
     if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"reset")) {
         log.clear();
         reply.ok();
@@ -175,20 +175,20 @@ fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = quoted(args.at(2), 256);
-    let user = session.server.users.find(&name);
+    let user = session.server().users().find(&name);
     let user = user.ok_or_else(|| Failure::Other(format!("ERR User '{name}' not found")))?;
     // Copy the tested command, so that its name is at position 0 as in a real request.
     let command: Command = args.from(3).collect();
     let command = command.args();
-    let Ok(Some(spec)) = session.server.commands.resolve(command) else {
+    let Ok(Some(spec)) = session.server().commands().resolve(command) else {
         let name = quoted(command.at(0), 128);
         return Err(Failure::Other(format!("ERR Command '{name}' not found")));
     };
     if !spec.takes(command.len()) {
         return Err(Failure::Arity(spec.name));
     }
-    let database = |number| session.server.table_name(number);
-    let table = session.table.name();
+    let database = |number| session.server().table_name(number);
+    let table = session.table().name();
     let Err(denied) = user.check(&Request { spec, args: command, table, database: &database })
     else {
         reply.ok();
@@ -216,14 +216,14 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 
 /// Changes a user on every node, or creates the user.
 pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
-    if name == DEFAULT_USER && session.server.users.would_revoke_configured_password(rules) {
+    if name == DEFAULT_USER && session.server().users().would_revoke_configured_password(rules) {
         return Err(Failure::other(
             "ERR nothing was changed, because the password from --password would stay valid; \
              change --password, or disable the user with `off`. To remove another password, use \
              the rule <password",
         ));
     }
-    let commands = session.server.commands;
+    let commands = session.server().commands();
     let set = |known: &mut UserMap| {
         let mut user = known.get(name).map(|user| User::clone(user)).unwrap_or_default();
         user.apply_all(rules, commands).map_err(|error| Failure::Other(format!("ERR {error}")))?;
@@ -242,7 +242,7 @@ async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         Ok(args.from(2).filter(|name| remove(name)).count())
     };
     let deleted = change_users(session, delete).await?;
-    revoke_leases_of_deleted(&session.server).await;
+    revoke_leases_of_deleted(session.server()).await;
     reply.count(deleted);
     Ok(())
 }
@@ -250,7 +250,7 @@ async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 /// Ends the leases of deleted users before the reply, so that a read after `ACL DELUSER` finds none
 /// of their records. What is left after the timeout is revoked in the background.
 async fn revoke_leases_of_deleted(server: &ServerState) {
-    let revoking = server.users.revoke_leases_of_deleted(server.settings.ack);
+    let revoking = server.users().revoke_leases_of_deleted(server.settings().ack);
     let _ = tokio::time::timeout(ADMIN_TIMEOUT, revoking).await;
 }
 
@@ -260,29 +260,29 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
                        to all nodes";
 
 async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let file = session.server.users.file().ok_or_else(|| Failure::other(NO_FILE))?;
+    let file = session.server().users().file().ok_or_else(|| Failure::other(NO_FILE))?;
     let path = file.path().to_owned();
-    let commands = session.server.commands;
+    let commands = session.server().commands();
     // Read the file before the change, which holds the lock on the users.
     let read = on_the_disk(move || AclFile::read(&path, commands)).await?;
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
-    session.server.users.note_file(read.users.clone());
+    session.server().users().note_file(read.users.clone());
     let replace = |known: &mut UserMap| {
         *known = read.users;
         Ok(())
     };
     change_users(session, replace).await?;
-    revoke_leases_of_deleted(&session.server).await;
+    revoke_leases_of_deleted(session.server()).await;
     reply.ok();
     Ok(())
 }
 
 async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let server = Arc::clone(&session.server);
-    let file = server.users.file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
+    let server = Arc::clone(session.server());
+    let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // At a start the snapshot overrules the file, so it must not be the older one.
-    internal_tables::save(&server.node, USERS).await?;
-    on_the_disk(move || server.users.save(&file)).await?.map_err(|error| {
+    internal_tables::save(server.node(), USERS).await?;
+    on_the_disk(move || server.users().save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
             "ERR There was an error trying to save the ACLs. Please check the server logs for more \
@@ -310,12 +310,12 @@ async fn change_users<R>(
     session: &mut Session,
     change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
-    let (written, result) = session.server.users.change(change).await?;
+    let (written, result) = session.server().users().change(change).await?;
     if let Some((table, receipt)) = written {
-        session.writes.wrote(&table, receipt);
+        session.writes_mut().wrote(&table, receipt);
     }
     // Exempt the calling connection, which must stay open for the reply.
-    session.server.enforce_permissions(Some(session.client.id));
-    internal_tables::save(&session.server.node, USERS).await?;
+    session.server().enforce_permissions(Some(session.client().id));
+    internal_tables::save(session.server().node(), USERS).await?;
     Ok(result)
 }

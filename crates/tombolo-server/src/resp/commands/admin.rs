@@ -69,7 +69,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut status = databases::status(&session.server.node);
+    let mut status = databases::status(session.server().node());
     session.record_permissions().redact_previews(&mut status.tables);
     reply.map(12);
     reply.field("name").text(&status.name);
@@ -114,7 +114,7 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut tables = databases::status(&session.server.node).tables;
+    let mut tables = databases::status(session.server().node()).tables;
     session.record_permissions().redact_previews(&mut tables);
     reply.each(&tables, table);
     Ok(())
@@ -187,7 +187,7 @@ fn preview(reply: &mut Reply, preview: &PreviewStatus) {
 }
 
 fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let tables = session.server.node.status().tables;
+    let tables = session.server().node().status().tables;
     let open: Vec<_> =
         // A table can be incomplete without progress: it then waits for a peer to sync with.
         tables.iter().filter(|table| table.progress.is_some() || !table.complete).collect();
@@ -209,7 +209,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = args.get(2).map(whole_name);
-    let tables = admin::tables(&session.server.node, name.as_deref())?;
+    let tables = admin::tables(session.server().node(), name.as_deref())?;
     reply.map(tables.len());
     for table in tables {
         let found = table.converged();
@@ -231,35 +231,35 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.server.node.admin().approve(&name).map_err(AdminFailure::from)?;
+    session.server().node().admin().approve(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
 fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.server.node.admin().forget(&name).map_err(AdminFailure::from)?;
+    session.server().node().admin().forget(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
 async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    admin::remove(&session.server.node, &whole_name(args.at(2))).await?;
+    admin::remove(session.server().node(), &whole_name(args.at(2))).await?;
     reply.integer(1);
     Ok(())
 }
 
 fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    session.server.node.admin().choose_side(&name).map_err(AdminFailure::from)?;
+    session.server().node().admin().choose_side(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
 fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = match args.get(2) {
-        None => session.table.clone(),
-        Some(name) => admin::table(&session.server.node, &whole_name(name))?,
+        None => session.table().clone(),
+        Some(name) => admin::table(session.server().node(), &whole_name(name))?,
     };
     reply.text(&format!("{:016x}", table.fingerprint()));
     Ok(())
@@ -268,10 +268,10 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let spec = parse_create(args)?;
     check_may_choose(session, spec.name(), &spec.config().policy)?;
-    let server = &session.server;
-    server.pending_tables.wait_for(spec.name(), spec.number()).await?;
-    table_spec::check_free_memory(&server.node, spec.name()).map_err(failure::of_write)?;
-    crate::resp::table_creation::create(&server.node, &server.settings, &spec).await?;
+    let server = session.server();
+    server.pending_tables().wait_for(spec.name(), spec.number()).await?;
+    table_spec::check_free_memory(server.node(), spec.name()).map_err(failure::of_write)?;
+    crate::resp::table_creation::create(server.node(), server.settings(), &spec).await?;
     reply.ok();
     Ok(())
 }
@@ -291,11 +291,11 @@ async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     }
     let name = whole_name(args.at(2));
     if let Some(policy) = &mut changes.policy {
-        admin::table(&session.server.node, &name)?;
+        admin::table(session.server().node(), &name)?;
         check_may_choose(session, &name, policy)?;
-        conflict_functions::prepare(&session.server.node, &name, policy).await?;
+        conflict_functions::prepare(session.server().node(), &name, policy).await?;
     }
-    admin::alter(&session.server.node, &name, changes).await?;
+    admin::alter(session.server().node(), &name, changes).await?;
     reply.ok();
     Ok(())
 }
@@ -308,7 +308,7 @@ fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> Done
 }
 
 async fn drop_table(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    admin::drop(&session.server.node, &whole_name(args.at(2))).await?;
+    admin::drop(session.server().node(), &whole_name(args.at(2))).await?;
     reply.ok();
     Ok(())
 }
@@ -385,7 +385,7 @@ pub(super) const PAUSE_COMMANDS: &[CommandEntry] = &[
 const MAX_PAUSES: usize = 1024;
 
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = admin::table(&session.server.node, &whole_name(args.at(2)))?;
+    let table = admin::table(session.server().node(), &whole_name(args.at(2)))?;
     if table.is_strict() {
         let text = "ERR a strict table cannot be paused on one node; use CLIENT PAUSE to suspend \
                     the clients of this node";
@@ -398,14 +398,14 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         Failure::Other(text)
     })?;
     // Remove the pauses that have timed out, so that they do not count against the limit.
-    session.pauses.retain(|pause| !pause.has_ended());
-    if session.pauses.len() >= MAX_PAUSES {
+    session.pauses_mut().retain(|pause| !pause.has_ended());
+    if session.pauses_mut().len() >= MAX_PAUSES {
         return Err(Failure::other(
             "ERR this connection has too many active pauses; UNPAUSE first",
         ));
     }
     let time = Duration::from_millis(time as u64);
-    let charge = session.server.pause_budget.charge(time).map_err(|left| {
+    let charge = session.server().clients().pause_budget().charge(time).map_err(|left| {
         Failure::Other(format!(
             "ERR tables of this node were paused for too long: only {} milliseconds of pause are \
              left; use a shorter pause, or wait (the allowance grows by 1 millisecond for every \
@@ -413,20 +413,20 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             left.as_millis()
         ))
     })?;
-    session.pauses.push(TimedPause::new(&table, time, charge));
+    session.pauses_mut().push(TimedPause::new(&table, time, charge));
     reply.ok();
     Ok(())
 }
 
 fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
-    let Some(index) = session.pauses.iter().rposition(|pause| pause.blocks(&name)) else {
+    let Some(index) = session.pauses_mut().iter().rposition(|pause| pause.blocks(&name)) else {
         return Err(Failure::Other(format!(
             "ERR this connection has not paused table {name:?}; a pause ends when it times out, or \
              when the connection that sent PAUSE sends UNPAUSE or closes"
         )));
     };
-    drop(session.pauses.remove(index));
+    drop(session.pauses_mut().remove(index));
     reply.ok();
     Ok(())
 }
@@ -449,8 +449,8 @@ pub(super) const LEASE_COMMANDS: &[CommandEntry] = &[
 
 async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = parse_options(args)?;
-    let table = leases::table(&session.server.node, &whole_name(args.at(2)))?;
-    let user_names = session.server.users.names_by_number();
+    let table = leases::table(session.server().node(), &whole_name(args.at(2)))?;
+    let user_names = session.server().users().names_by_number();
     let page = leases::list(&table, options, &user_names).await?;
     reply.map(2);
     reply.field("leases").each(&page.leases, lease);
@@ -489,10 +489,10 @@ fn lease(reply: &mut Reply, lease: &LeaseView) {
 
 async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let ids = args.from(3).map(leases::parse_id).collect::<Result<Vec<_>, _>>()?;
-    let table = leases::table(&session.server.node, &whole_name(args.at(2)))?;
-    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    let table = leases::table(session.server().node(), &whole_name(args.at(2)))?;
+    let Settings { ack, ack_timeout, .. } = *session.server().settings();
     let (revoked, receipt) = leases::revoke(&table, &ids, ack, ack_timeout).await?;
-    session.writes.settled(&table, receipt);
+    session.writes_mut().settled(&table, receipt);
     reply.count(revoked);
     Ok(())
 }

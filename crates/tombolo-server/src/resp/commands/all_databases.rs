@@ -20,11 +20,12 @@ pub(super) const FLUSH_COMMANDS: &[CommandEntry] = &[
 /// tables stay, because they may belong to programs that do not use the Redis protocol.
 async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     check_flush_mode(args)?;
-    session.server.databases_known().await?;
-    let others = session.server.databases().into_iter().filter(|name| name != session.table.name());
-    let others = others.filter_map(|name| session.server.node.raw_table(&name));
+    session.server().databases_known().await?;
+    let others =
+        session.server().databases().into_iter().filter(|name| name != session.table().name());
+    let others = others.filter_map(|name| session.server().node().raw_table(&name));
     let mut tables: Vec<_> =
-        others.chain([session.table.clone()]).filter(|table| !table.is_typed()).collect();
+        others.chain([session.table().clone()]).filter(|table| !table.is_typed()).collect();
     // A node without a majority refuses the first table then, and has done nothing.
     tables.sort_by_key(|table| !table.is_strict());
     if tables.iter().any(|table| session.has_paused(table)) {
@@ -73,7 +74,7 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Syntax);
     }
-    let request = &mut session.export;
+    let request = session.export_mut();
     for at in (1..args.len()).step_by(2) {
         let option = args.at(at).to_ascii_lowercase();
         match (&option[..], &args.at(at + 1).to_ascii_lowercase()[..]) {
@@ -96,18 +97,18 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Begins an export. The connection sends it in place of a reply.
 async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
-    if session.queue.is_some() {
+    if session.queue().is_some() {
         return Err(Failure::NotInside("sync"));
     }
     // A replica would take the file, see the connection end, and ask again for ever.
-    if !session.export.knows_mark || !session.export.wants_only_file {
+    if !session.export().knows_mark || !session.export().wants_only_file {
         return Err(Failure::other(
             "ERR this server has no replicas, and SYNC only sends a file after REPLCONF capa eof \
              rdb-only 1; use `tombolo export`, or `redis-cli --rdb` of Redis 6.2 or later",
         ));
     }
-    let export::ExportRequest { wants_only_functions, dialect, .. } = session.export;
-    let chunks = export::begin(&session.server, wants_only_functions, dialect).await?;
-    session.export.chunks = Some(chunks);
+    let export::ExportRequest { wants_only_functions, dialect, .. } = *session.export();
+    let chunks = export::begin(session.server(), wants_only_functions, dialect).await?;
+    session.export_mut().chunks = Some(chunks);
     Ok(())
 }

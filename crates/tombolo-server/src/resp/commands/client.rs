@@ -63,12 +63,12 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.integer(session.client.id as i64);
+    reply.integer(session.client().id as i64);
     Ok(())
 }
 
 fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let details = session.client.details();
+    let details = session.client().details();
     match details.name.as_str() {
         // As in Redis, an empty name is reported as null.
         "" => reply.null(),
@@ -78,7 +78,7 @@ fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session.client.details().name =
+    session.client().details().name =
         check_name(args.at(2), "Client names").map(|()| to_text(args.at(2)))?;
     reply.ok();
     Ok(())
@@ -89,10 +89,10 @@ fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let value = args.at(3);
     if attribute.eq_ignore_ascii_case(b"lib-name") {
         check_name(value, "lib-name")?;
-        session.client.details().library_name = to_text(value);
+        session.client().details().library_name = to_text(value);
     } else if attribute.eq_ignore_ascii_case(b"lib-ver") {
         check_name(value, "lib-ver")?;
-        session.client.details().library_version = to_text(value);
+        session.client().details().library_version = to_text(value);
     } else {
         let attribute = quoted(attribute, 128);
         return Err(Failure::other(format!("ERR Unrecognized option '{attribute}'")));
@@ -135,11 +135,11 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Executes CLIENT REPLY.
 fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session.reply_mode = match args.at(2).to_ascii_lowercase().as_slice() {
+    *session.reply_mode_mut() = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => ReplyMode::All,
         b"off" => ReplyMode::None,
         // SKIP has no effect while replies are off.
-        b"skip" if session.reply_mode == ReplyMode::None => ReplyMode::None,
+        b"skip" if session.reply_mode() == ReplyMode::None => ReplyMode::None,
         b"skip" => ReplyMode::AllButNext,
         _ => return Err(Failure::Syntax),
     };
@@ -159,7 +159,8 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             return Err(Failure::other(text));
         }
     };
-    let client = u64::try_from(id).ok().and_then(|id| session.server.registry.find(id));
+    let client =
+        u64::try_from(id).ok().and_then(|id| session.server().clients().registry().find(id));
     // If the client is not blocked, the reply is 0 and not an error.
     reply.integer(client.is_some_and(|client| client.unblock(unblock)).into());
     Ok(())
@@ -186,13 +187,13 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         _ => return Err(Failure::other("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     let time = Duration::from_millis(time.min(MAX_PAUSE_MILLIS as u64));
-    session.server.client_pause.begin(time, only_writes);
+    session.server().clients().pause().begin(time, only_writes);
     reply.ok();
     Ok(())
 }
 
 fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.server.client_pause.end();
+    session.server().clients().pause().end();
     reply.ok();
     Ok(())
 }
@@ -308,18 +309,18 @@ impl ClientFilter {
 
     /// Returns the connections that pass, with their lines.
     fn apply(&self, session: &Session) -> Result<Vec<(Arc<ClientInfo>, String)>, Failure> {
-        let server = &session.server;
+        let server = session.server();
         for condition in self.conditions.values() {
             if let ClientCondition::Equals("user", user) = condition
-                && server.users.find(user).is_none()
+                && server.users().find(user).is_none()
             {
                 return Err(Failure::Other(format!("ERR No such user '{user}'")));
             }
         }
         let databases = server.databases();
-        let passing = server.registry.clients().into_iter().filter_map(|client| {
-            let line = client.line(&databases, server.commands);
-            let is_skipped = self.skips_self == Some(true) && client.id == session.client.id;
+        let passing = server.clients().registry().clients().into_iter().filter_map(|client| {
+            let line = client.line(&databases, server.commands());
+            let is_skipped = self.skips_self == Some(true) && client.id == session.client().id;
             let mut conditions = self.conditions.iter();
             let passes =
                 conditions.all(|(word, it)| it.is_met(&client, &line) != word.starts_with(b"not-"));
@@ -357,9 +358,9 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     filter.skips_self.get_or_insert(!is_old);
     let clients = filter.apply(session)?;
     for (client, _) in &clients {
-        match client.id == session.client.id {
+        match client.id == session.client().id {
             // The caller's own connection is closed only after the reply is sent.
-            true => session.closes = true,
+            true => session.close_after_reply(),
             false => client.kill(),
         }
     }
@@ -375,8 +376,8 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 
 pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.at(2).eq_ignore_ascii_case(b"off") {
-        session.tracking = None;
-        session.client.details().cache = None;
+        session.stop_tracking();
+        session.client().details().cache = None;
         reply.ok();
         return Ok(());
     }
@@ -387,9 +388,16 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     let asks_for_all = options.broadcast && options.prefixes.is_empty();
     if let Some(id) = options.redirect {
         let missing = || Failure::other("ERR The client ID you want redirect to does not exist");
-        session.server.registry.find(id).ok_or_else(missing)?.invalidations.note_redirect();
+        session
+            .server()
+            .clients()
+            .registry()
+            .find(id)
+            .ok_or_else(missing)?
+            .invalidations
+            .note_redirect();
     }
-    if let Some(old) = &session.tracking {
+    if let Some(old) = session.tracking() {
         // A client may call this several times, each time for more prefixes.
         options.join(&old.options)?;
     }
@@ -397,16 +405,15 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         // The empty prefix matches every key.
         options.prefixes.push(Vec::new());
     }
-    session.client.details().cache =
+    session.client().details().cache =
         Some(TrackingMode { redirect: options.redirect, is_broadcast: options.broadcast });
-    let Session { tracking, server, client, table, .. } = session;
-    Tracking::replace(tracking, &server.notifier, client.id, table, options);
+    session.start_tracking(options);
     reply.ok();
     Ok(())
 }
 
 pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let tracking = session.tracking.as_mut();
+    let tracking = session.tracking_mut();
     let Some(tracking) = tracking.filter(|it| it.options.opt_in || it.options.opt_out) else {
         return Err(Failure::other(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
@@ -433,7 +440,7 @@ pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
 /// Returns the redirect target for GETREDIR and TRACKINGINFO: a client id, 0 for none, or -1 if
 /// tracking is off.
 fn redirect(session: &Session) -> i64 {
-    match &session.tracking {
+    match session.tracking() {
         None => -1,
         Some(tracking) => tracking.options.redirect.map_or(0, |id| id as i64),
     }
@@ -447,11 +454,11 @@ fn getredir(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let mut flags = Vec::new();
     let mut prefixes: &[Vec<u8>] = &[];
-    match &session.tracking {
+    match session.tracking() {
         None => flags.push("off"),
         Some(tracking) => {
-            let Tracking { options, caching, .. } = &**tracking;
-            let lost = |id| session.server.registry.find(id).is_none();
+            let Tracking { options, caching, .. } = tracking;
+            let lost = |id| session.server().clients().registry().find(id).is_none();
             // Clients may depend on the order of the flags, which is that of Redis.
             flags.push("on");
             let all = [

@@ -73,34 +73,36 @@ const fn fixed(name: &'static str, get: fn(&Session) -> String) -> Setting {
 }
 
 const SETTINGS: &[Setting] = &[
-    fixed("maxclients", |session| session.server.settings.max_connections.to_string()),
-    fixed("proto-max-bulk-len", |session| session.server.settings.max_bulk.to_string()),
+    fixed("maxclients", |session| session.server().settings().max_connections.to_string()),
+    fixed("proto-max-bulk-len", |session| session.server().settings().max_bulk.to_string()),
     fixed("databases", |_| DATABASES.to_string()),
-    fixed("port", |session| session.server.port.to_string()),
+    fixed("port", |session| session.server().run_info().port().to_string()),
     Setting {
         name: "timeout",
-        get: |session| session.server.idle_timeout().unwrap_or_default().as_secs().to_string(),
+        get: |session| {
+            session.server().clients().idle_timeout().unwrap_or_default().as_secs().to_string()
+        },
         parse: Some(|value| {
             let limit = Duration::from_secs(between(value, 0..=i32::MAX as u64)?);
-            local_change(move |session| session.server.set_idle_timeout(limit))
+            local_change(move |session| session.server().clients().set_idle_timeout(limit))
         }),
     },
     fixed("save", |_| String::new()),
     fixed("appendonly", |_| "no".to_owned()),
     Setting {
         name: "maxmemory",
-        get: |session| session.server.node.memory().limit.unwrap_or(0).to_string(),
+        get: |session| session.server().node().memory().limit.unwrap_or(0).to_string(),
         parse: Some(|value| {
             let limit = parse_memory(value).ok_or("argument must be a memory value")?;
             local_change(move |session| {
                 // As in Redis, 0 stands for no limit.
-                session.server.node.set_max_memory(Some(limit).filter(|limit| *limit > 0))
+                session.server().node().set_max_memory(Some(limit).filter(|limit| *limit > 0))
             })
         }),
     },
     Setting {
         name: POLICY,
-        get: |session| session.table.declaration().evict.to_string(),
+        get: |session| session.table().declaration().evict.to_string(),
         parse: Some(|value| {
             let evict = in_any_case::<Evict>(&String::from_utf8_lossy(value));
             evict.map(SettingChange::Policy).map_err(|error| error.to_string())
@@ -114,57 +116,57 @@ const SETTINGS: &[Setting] = &[
     fixed("latency-tracking-info-percentiles", |_| "50 99 99.9".to_owned()),
     Setting {
         name: "slowlog-log-slower-than",
-        get: |session| session.server.statistics.slow_log.threshold.load(Relaxed).to_string(),
+        get: |session| session.server().statistics().slow_log.threshold.load(Relaxed).to_string(),
         parse: Some(|value| {
             let micros = parse_i64(value).ok_or(NOT_A_NUMBER)?;
             local_change(move |session| {
-                session.server.statistics.slow_log.threshold.store(micros, Relaxed)
+                session.server().statistics().slow_log.threshold.store(micros, Relaxed)
             })
         }),
     },
     Setting {
         name: "slowlog-max-len",
-        get: |session| session.server.statistics.slow_log.max_entries.load(Relaxed).to_string(),
+        get: |session| session.server().statistics().slow_log.max_entries.load(Relaxed).to_string(),
         parse: Some(|value| {
             let entries = between(value, 0..=MAX_LOG_ENTRIES)?;
             local_change(move |session| {
-                session.server.statistics.slow_log.max_entries.store(entries, Relaxed)
+                session.server().statistics().slow_log.max_entries.store(entries, Relaxed)
             })
         }),
     },
     Setting {
         name: "acllog-max-len",
-        get: |session| session.server.settings.refusals.max_entries.load(Relaxed).to_string(),
+        get: |session| session.server().settings().refusals.max_entries.load(Relaxed).to_string(),
         parse: Some(|value| {
             let entries = between(value, 0..=MAX_LOG_ENTRIES)? as usize;
             local_change(move |session| {
-                session.server.settings.refusals.max_entries.store(entries, Relaxed)
+                session.server().settings().refusals.max_entries.store(entries, Relaxed)
             })
         }),
     },
     Setting {
         name: "tracking-table-max-keys",
-        get: |session| session.server.notifier.caches.max_keys().to_string(),
+        get: |session| session.server().notifier().caches.max_keys().to_string(),
         parse: Some(|value| {
             let max = between(value, 1..=MAX_TRACKED_KEYS as u64)?;
-            local_change(move |session| session.server.notifier.limit_caches(max as usize))
+            local_change(move |session| session.server().notifier().limit_caches(max as usize))
         }),
     },
     Setting {
         name: "latency-monitor-threshold",
-        get: |session| session.server.statistics.monitor.threshold.load(Relaxed).to_string(),
+        get: |session| session.server().statistics().monitor.threshold.load(Relaxed).to_string(),
         parse: Some(|value| {
             let millis = between(value, 0..=i64::MAX as u64)?;
             local_change(move |session| {
-                session.server.statistics.monitor.threshold.store(millis, Relaxed)
+                session.server().statistics().monitor.threshold.store(millis, Relaxed)
             })
         }),
     },
     Setting {
         name: NOTIFY,
         get: |session| {
-            session.server.notifier.refresh();
-            session.server.notifier.publisher.classes().letters()
+            session.server().notifier().refresh();
+            session.server().notifier().publisher.classes().letters()
         },
         parse: Some(|value| {
             let classes = EventClasses::parse(value)
@@ -201,7 +203,7 @@ fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut found: Vec<_> =
         settings.map(|setting| (setting.name, (setting.get)(session))).collect();
     // These settings have no effect, but test suites read back what they have set.
-    found.extend(session.server.ignored_settings.find(is_wanted));
+    found.extend(session.server().ignored_settings().find(is_wanted));
     reply.map(found.len());
     found.iter().for_each(|(name, value)| reply.field(name).text(value));
     Ok(())
@@ -224,7 +226,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         if let Some(name) = IgnoredSettings::name(args.at(at)) {
             let value = quoted(args.at(at + 1), MAX_IGNORED_VALUE_BYTES);
             changes.extend(local_change(move |session| {
-                session.server.ignored_settings.set(name, value)
+                session.server().ignored_settings().set(name, value)
             }));
             continue;
         }
@@ -260,9 +262,9 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     // Apply the local changes last, once no value can be refused any more.
     local_changes.into_iter().for_each(|change| change(session));
     if let Some(classes) = notifications {
-        let (table, receipt) = session.server.notifier.set_classes(classes).await?;
-        session.writes.wrote(&table, receipt);
-        internal_tables::save(&session.server.node, table.name()).await?;
+        let (table, receipt) = session.server().notifier().set_classes(classes).await?;
+        session.writes_mut().wrote(&table, receipt);
+        internal_tables::save(session.server().node(), table.name()).await?;
     }
     reply.ok();
     Ok(())
@@ -270,13 +272,13 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
 async fn set_policy(session: &mut Session, evict: Evict) -> Done {
-    if session.number.is_none() {
-        let config = TableConfig { evict, ..session.table.declaration() };
-        let altered = session.server.node.admin().alter(session.table.name(), config);
+    if session.number().is_none() {
+        let config = TableConfig { evict, ..session.table().declaration() };
+        let altered = session.server().node().admin().alter(session.table().name(), config);
         altered.await.map_err(AdminFailure::from)?;
     }
-    let (table, receipt) = session.server.set_eviction_policy(evict).await?;
-    session.writes.wrote(&table, receipt);
+    let (table, receipt) = session.server().set_eviction_policy(evict).await?;
+    session.writes_mut().wrote(&table, receipt);
     Ok(())
 }
 
@@ -289,7 +291,7 @@ async fn set_password(session: &mut Session, args: Args<'_>) -> Done {
     if args.len() > 4 {
         return Err(refusal(PASSWORD, "set this parameter in a separate CONFIG SET command"));
     }
-    if session.server.settings.password.is_some() {
+    if session.server().settings().password.is_some() {
         let why = "this node was started with --password: change that setting, or add another \
                    password with ACL SETUSER";
         return Err(refusal(PASSWORD, why));
@@ -317,9 +319,9 @@ fn refusal(name: &str, why: &str) -> Failure {
 
 /// Executes CONFIG RESETSTAT.
 fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.server.counters.reset();
-    session.server.statistics.reset();
-    session.server.settings.refusals.reset_totals();
+    session.server().counters().reset();
+    session.server().statistics().reset();
+    session.server().settings().refusals.reset_totals();
     reply.ok();
     Ok(())
 }

@@ -48,9 +48,9 @@ fn listed_table(args: Args<'_>) -> Scope {
 async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = ListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
-    let is_unrestricted = session.login.is_unrestricted;
+    let is_unrestricted = session.login().is_unrestricted();
     let name = options.table.as_deref();
-    let tables = admin::tables_in_conflict(&session.server.node, name, is_unrestricted)?;
+    let tables = admin::tables_in_conflict(session.server().node(), name, is_unrestricted)?;
     let listing = admin::conflicts(&tables, options.limit, session.record_permissions()).await;
     reply.map(4);
     reply.field("conflicts").each(&listing.conflicts, conflict);
@@ -126,8 +126,8 @@ fn version(reply: &mut Reply, version: &KeyEvent) {
 }
 
 fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    session.authorize_record(&session.table, args.at(2))?;
-    reply.each(&session.table.siblings(args.at(2)), version);
+    session.authorize_record(session.table(), args.at(2))?;
+    reply.each(&session.table().siblings(args.at(2)), version);
     Ok(())
 }
 
@@ -153,16 +153,16 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
 
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (choice, expected) = parse_choice(args)?;
-    let table = admin::table(&session.server.node, &whole_name(args.at(2)))?;
+    let table = admin::table(session.server().node(), &whole_name(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }
-    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    let Settings { ack, ack_timeout, .. } = *session.server().settings();
     match admin::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await {
         Err(AdminFailure::Outdated(_)) => reply.null(),
         resolved => {
-            session.writes.settled(&table, resolved?);
+            session.writes_mut().settled(&table, resolved?);
             reply.ok();
         }
     }
@@ -170,12 +170,12 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 }
 
 async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_unrestricted = session.login.is_unrestricted;
-    let tables = admin::tables_in_conflict(&session.server.node, None, is_unrestricted)?;
-    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    let is_unrestricted = session.login().is_unrestricted();
+    let tables = admin::tables_in_conflict(session.server().node(), None, is_unrestricted)?;
+    let Settings { ack, ack_timeout, .. } = *session.server().settings();
     let id = quoted(args.at(2), 64);
     let (table, receipt) = admin::undo(&tables, &id, ack, ack_timeout).await?;
-    session.writes.settled(&table, receipt);
+    session.writes_mut().settled(&table, receipt);
     reply.ok();
     Ok(())
 }

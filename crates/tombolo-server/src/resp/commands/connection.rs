@@ -1,6 +1,5 @@
 //! Connection commands: PING, AUTH, HELLO, SELECT and the like.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
@@ -13,10 +12,7 @@ use super::client::check_name;
 use super::entry::{CommandEntry, boxed, later, now};
 use crate::databases::SelectedTable;
 use crate::resp::acl::DEFAULT_USER;
-use crate::resp::session::login::Login;
-use crate::resp::session::multi::WatchedKeys;
-use crate::resp::session::subscriptions::Subscriptions;
-use crate::resp::session::{ReplyMode, Session};
+use crate::resp::session::Session;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -35,7 +31,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    if session.subscriptions.restricts(reply.protocol) && args.len() <= 2 {
+    if session.subscriptions().restricts(reply.protocol) && args.len() <= 2 {
         // A subscribed RESP2 client expects the reply to PING in the form of a message.
         reply.array(2);
         reply.text("pong");
@@ -62,29 +58,12 @@ fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.ok();
-    session.closes = true;
+    session.close_after_reply();
     Ok(())
 }
 
 fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let server = Arc::clone(&session.server);
-    session.login = Login::new(&server, session.client.address);
-    session.select(SelectedTable { table: server.default_table(), number: Some(0) });
-    session.reply_mode = ReplyMode::All;
-    session.monitoring = None;
-    // Dropping the connection's pauses ends them.
-    session.pauses.clear();
-    session.subscriptions = Subscriptions::default();
-    session.note_subscriptions();
-    session.tracking = None;
-    session.queue = None;
-    session.watches = WatchedKeys::default();
-    let mut details = session.client.details();
-    details.name.clear();
-    details.user.clone_from(&session.login.name);
-    details.user_id = None;
-    details.protocol = Protocol::Resp2;
-    details.cache = None;
+    session.reset();
     reply.protocol = Protocol::Resp2;
     reply.simple("RESET");
     Ok(())
@@ -92,7 +71,7 @@ fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (user, password) = match args.len() {
-        2 if session.server.users.default_user().needs_no_password() => {
+        2 if session.server().users().default_user().needs_no_password() => {
             return Err(Failure::other(
                 "ERR AUTH <password> called without any password configured for the default \
                  user. Are you sure your configuration is correct?",
@@ -116,7 +95,7 @@ const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 
 async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {
     let done = session.log_in(command, user, password);
     if let Err(Failure::WrongPassword) = done {
-        session.server.settings.refusals.warn_of_wrong_password(session.client.address);
+        session.server().settings().refusals.warn_of_wrong_password(session.client().address);
         tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
     }
     done
@@ -165,14 +144,14 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     if let Some((user, password)) = options.credentials {
         log_in(session, args.at(0), user, password).await?;
     }
-    if !session.login.is_authenticated {
+    if !session.login().is_authenticated() {
         return Err(Failure::other(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
              HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
              select the RESP protocol version at the same time",
         ));
     }
-    let mut details = session.client.details();
+    let mut details = session.client().details();
     if let Some(name) = options.name {
         details.name = String::from_utf8_lossy(name).into_owned();
     }
@@ -187,13 +166,13 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 /// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
 /// and version.
 fn write_hello_reply(session: &Session, reply: &mut Reply) {
-    let is_sentinel = session.client.is_sentinel;
+    let is_sentinel = session.client().is_sentinel;
     reply.map(if is_sentinel { 6 } else { 7 });
     reply.field("server").text("redis");
     reply.field("version").text(REDIS_VERSION);
     let version = reply.protocol.number();
     reply.field("proto").integer(version.into());
-    reply.field("id").integer(session.client.id as i64);
+    reply.field("id").integer(session.client().id as i64);
     // In cluster mode, clients would ask for slots and for the addresses of other nodes.
     reply.field("mode").text(if is_sentinel { "sentinel" } else { "standalone" });
     if !is_sentinel {
@@ -204,7 +183,7 @@ fn write_hello_reply(session: &Session, reply: &mut Reply) {
 
 /// Selects a table by its name, or by its number. A numbered table is created if it is missing.
 pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let server = &session.server;
+    let server = session.server();
     let number = parse_i64(args.at(1)).map(|number| {
         let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
         known.ok_or_else(|| Failure::other("ERR DB index is out of range"))
@@ -218,7 +197,7 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
         session.note_opened(&table, number);
     }
     session.select(SelectedTable { table, number });
-    match session.queue {
+    match session.queue() {
         None => reply.ok(),
         // Inside MULTI, EXEC selects the table again and sends the real reply.
         Some(_) => reply.simple("QUEUED"),

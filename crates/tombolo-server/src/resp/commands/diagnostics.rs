@@ -48,7 +48,7 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let refusal = || Failure::other("ERR count should be greater than or equal to -1");
     // A count of -1 asks for all entries.
     let limit = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
-    let entries = session.server.statistics.slow_log.latest(limit);
+    let entries = session.server().statistics().slow_log.latest(limit);
     reply.array(entries.len());
     for SlowLogEntry { number, at, micros, args, address, client } in entries {
         reply.array(6);
@@ -61,18 +61,18 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(session.server.statistics.slow_log.len());
+    reply.count(session.server().statistics().slow_log.len());
     Ok(())
 }
 
 fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.server.statistics.slow_log.clear();
+    session.server().statistics().slow_log.clear();
     reply.ok();
     Ok(())
 }
 
 fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let events = session.server.statistics.monitor.events();
+    let events = session.server().statistics().monitor.events();
     reply.array(events.len());
     for (name, samples) in events {
         let (second, millis) = samples.seconds.back().copied().unwrap_or_default();
@@ -84,7 +84,7 @@ fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let events = session.server.statistics.monitor.events();
+    let events = session.server().statistics().monitor.events();
     // An unknown event gives an empty history, not an error.
     let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
     let found = events.into_iter().find(|(name, _)| is_meant(name));
@@ -100,12 +100,12 @@ fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let names: Vec<&[u8]> = args.from(2).collect();
-    reply.count(session.server.statistics.monitor.reset(&names));
+    reply.count(session.server().statistics().monitor.reset(&names));
     Ok(())
 }
 
 fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let monitor = &session.server.statistics.monitor;
+    let monitor = &session.server().statistics().monitor;
     let mut text = String::new();
     for (name, samples) in monitor.events() {
         // Writing to a string cannot fail.
@@ -139,7 +139,7 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
                 [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
             })
     };
-    let used = session.server.statistics.used();
+    let used = session.server().statistics().used();
     let found: Vec<_> = used
         .filter(|(name, _)| is_wanted(name))
         .filter_map(|(name, stats)| Some((name, stats, stats.durations.get()?)))
@@ -161,7 +161,7 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.monitoring = Some(Box::new(session.server.monitors.join()));
+    session.start_monitoring();
     reply.ok();
     Ok(())
 }

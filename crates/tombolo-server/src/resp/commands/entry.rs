@@ -93,7 +93,7 @@ pub(super) const fn exec(spec: Spec) -> CommandEntry {
 
 /// HELP of a command with subcommands.
 pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.server.commands.help(session.spec(), reply);
+    session.server().commands().help(session.spec(), reply);
     Ok(())
 }
 

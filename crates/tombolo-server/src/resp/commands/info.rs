@@ -83,17 +83,18 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn server(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    let uptime = server.started.elapsed().as_secs();
+fn server(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    let uptime = server.run_info().uptime().as_secs();
     write!(text, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(text, "tombolo_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
-    write!(text, "node:{}\r\n", server.node.name())?;
+    write!(text, "node:{}\r\n", server.node().name())?;
     write!(text, "redis_mode:standalone\r\n")?;
     write!(text, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(text, "arch_bits:{}\r\n", usize::BITS)?;
     write!(text, "process_id:{}\r\n", process::id())?;
-    write!(text, "run_id:{}\r\n", server.run_id)?;
-    write!(text, "tcp_port:{}\r\n", server.port)?;
+    write!(text, "run_id:{}\r\n", server.run_info().run_id())?;
+    write!(text, "tcp_port:{}\r\n", server.run_info().port())?;
     write!(text, "server_time_usec:{}\r\n", unix_millis() * 1000)?;
     write!(text, "uptime_in_seconds:{uptime}\r\n")?;
     write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)?;
@@ -101,18 +102,20 @@ fn server(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "executable:{}\r\n", executable.display())
 }
 
-fn clients(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    write!(text, "connected_clients:{}\r\n", server.registry.len())?;
-    write!(text, "maxclients:{}\r\n", server.settings.max_connections)?;
-    write!(text, "blocked_clients:{}\r\n", server.blocked.count())?;
-    let [subscribed, watching] = server.registry.subscribed_and_watching();
+fn clients(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    write!(text, "connected_clients:{}\r\n", server.clients().registry().len())?;
+    write!(text, "maxclients:{}\r\n", server.settings().max_connections)?;
+    write!(text, "blocked_clients:{}\r\n", server.clients().blocked().count())?;
+    let [subscribed, watching] = server.clients().registry().subscribed_and_watching();
     write!(text, "pubsub_clients:{subscribed}\r\nwatching_clients:{watching}\r\n")?;
-    write!(text, "tracking_clients:{}\r\n", server.notifier.caches.count())?;
+    write!(text, "tracking_clients:{}\r\n", server.notifier().caches.count())?;
     write!(text, "cluster_connections:0\r\n")
 }
 
-fn memory(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    let memory = server.node.memory();
+fn memory(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    let memory = server.node().memory();
     let used = memory.used;
     let resident = read_proc_size("/proc/self/status", "VmRSS:").unwrap_or(used);
     let peak = server.peak_memory().max(used);
@@ -133,8 +136,8 @@ fn memory(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
     let policy = server.default_table().declaration().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
-    let (libraries, functions) = server.libraries.counts();
-    write!(text, "number_of_cached_scripts:{}\r\n", ScriptStore(&server.node).count())?;
+    let (libraries, functions) = server.libraries().counts();
+    write!(text, "number_of_cached_scripts:{}\r\n", ScriptStore(server.node()).count())?;
     write!(text, "number_of_functions:{functions}\r\nnumber_of_libraries:{libraries}\r\n")
 }
 
@@ -163,14 +166,15 @@ fn zeros(text: &mut String, names: &str) -> fmt::Result {
 /// The numbered tables that exist, with their numbers.
 fn databases(server: &ServerState) -> impl Iterator<Item = (usize, RawTable)> {
     let names = server.databases().into_iter().enumerate();
-    names.filter_map(|(number, name)| Some((number, server.node.raw_table(&name)?)))
+    names.filter_map(|(number, name)| Some((number, server.node().raw_table(&name)?)))
 }
 
 /// Reports whether the node is loading. Clients delay their first command until loading ends. So a
 /// table that can never load, because its declarations conflict, is ignored.
-fn persistence(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+fn persistence(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
     let is_open = databases(server).all(|(_, table)| table.is_writable());
-    let tables = if is_open { Vec::new() } else { server.node.status().tables };
+    let tables = if is_open { Vec::new() } else { server.node().status().tables };
     let loading = tables.iter().any(|table| !table.writable && table.config_mismatch.is_none());
     write!(text, "loading:{}\r\n", u8::from(loading))?;
     if loading {
@@ -179,14 +183,14 @@ fn persistence(Session { server, .. }: &Session, text: &mut String) -> fmt::Resu
         // Clients retry after this time, so it must not be 0.
         write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
     }
-    write!(text, "rdb_changes_since_last_save:{}\r\n", server.node.unsaved_writes())?;
-    let snapshots = server.node.snapshots().unwrap_or_default();
+    write!(text, "rdb_changes_since_last_save:{}\r\n", server.node().unsaved_writes())?;
+    let snapshots = server.node().snapshots().unwrap_or_default();
     // As in Redis, the start counts as a save.
     let saved = snapshots.saved_until.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     write!(
         text,
         "rdb_last_save_time:{}\r\n",
-        saved.map_or(server.start_time, |since| since.as_secs())
+        saved.map_or(server.run_info().start_time(), |since| since.as_secs())
     )?;
     let status = if snapshots.error.is_some() { "err" } else { "ok" };
     write!(text, "rdb_last_bgsave_status:{status}\r\n")?;
@@ -195,8 +199,9 @@ fn persistence(Session { server, .. }: &Session, text: &mut String) -> fmt::Resu
     write!(text, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\n")
 }
 
-fn stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    let counters = &server.counters;
+fn stats(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    let counters = server.counters();
     let counters = [
         ("total_connections_received", &counters.connections),
         ("total_commands_processed", &counters.commands),
@@ -210,34 +215,35 @@ fn stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
     for (name, counter) in counters {
         write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
-    for (name, rate) in ["input", "output"].into_iter().zip(&server.counters.bytes_per_second) {
+    for (name, rate) in ["input", "output"].into_iter().zip(&server.counters().bytes_per_second) {
         let rate = rate.load(Ordering::Relaxed) as f64 / 1024.0;
         write!(text, "instantaneous_{name}_kbps:{rate:.2}\r\n")?;
     }
     zeros(text, "sync_full sync_partial_ok sync_partial_err")?;
     zeros(text, "total_forks latest_fork_usec migrate_cached_sockets")?;
     let expired: u64 = databases(server).map(|(_, table)| table.expired()).sum();
-    let memory = server.node.memory();
+    let memory = server.node().memory();
     write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", memory.evicted)?;
     write!(text, "evicted_clients:{}\r\n", memory.evicted_clients)?;
-    let topics = server.node.topics();
+    let topics = server.node().topics();
     let count =
         |kind: SubscriptionKind| topics.keys().filter_map(|topic| kind.channel(topic)).count();
     write!(text, "pubsub_channels:{}\r\n", count(SubscriptionKind::Channel))?;
-    write!(text, "pubsub_patterns:{}\r\n", server.node.topic_patterns().len())?;
+    write!(text, "pubsub_patterns:{}\r\n", server.node().topic_patterns().len())?;
     write!(text, "pubsubshard_channels:{}\r\n", count(SubscriptionKind::Shard))?;
-    let [keys, copies] = server.notifier.cached();
+    let [keys, copies] = server.notifier().cached();
     write!(text, "tracking_total_keys:{keys}\r\ntracking_total_items:{copies}\r\n")?;
-    write!(text, "tracking_total_prefixes:{}\r\n", server.notifier.caches.prefixes())?;
-    for (name, total) in server.settings.refusals.totals() {
+    write!(text, "tracking_total_prefixes:{}\r\n", server.notifier().caches.prefixes())?;
+    for (name, total) in server.settings().refusals.totals() {
         write!(text, "acl_access_denied_{name}:{total}\r\n")?;
     }
-    let errors: u64 = server.statistics.errors().values().sum();
+    let errors: u64 = server.statistics().errors().values().sum();
     write!(text, "total_error_replies:{errors}\r\n")
 }
 
-fn command_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    for (name, stats) in server.statistics.used() {
+fn command_stats(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    for (name, stats) in server.statistics().used() {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let calls = load(&stats.calls);
         // Measured in nanoseconds, because most commands take less than a microsecond.
@@ -254,13 +260,15 @@ fn command_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Re
     Ok(())
 }
 
-fn error_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    let errors = server.statistics.errors();
+fn error_stats(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    let errors = server.statistics().errors();
     errors.iter().try_for_each(|(code, count)| write!(text, "errorstat_{code}:count={count}\r\n"))
 }
 
-fn latency_stats(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    for (name, stats) in server.statistics.used() {
+fn latency_stats(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    for (name, stats) in server.statistics().used() {
         let Some(durations) = stats.durations.get() else { continue };
         let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
         write!(
@@ -296,19 +304,24 @@ fn cluster(_: &Session, text: &mut String) -> fmt::Result {
 }
 
 fn replication(session: &Session, text: &mut String) -> fmt::Result {
-    let server = &session.server;
+    let server = session.server();
     match session.role() {
         "master" => write!(text, "role:master\r\n")?,
         role => write!(text, "role:{role}\r\nmaster_link_status:up\r\nslave_read_only:0\r\n")?,
     }
     zeros(text, "connected_slaves master_repl_offset repl_backlog_active repl_backlog_histlen")?;
-    write!(text, "master_failover_state:no-failover\r\nmaster_replid:{}\r\n", server.run_id)?;
-    write!(text, "catching_up:{}\r\n", u8::from(!server.node.catching_up().is_empty()))?;
-    write!(text, "tombolo_links:{}\r\n", server.node.other_nodes().len())
+    write!(
+        text,
+        "master_failover_state:no-failover\r\nmaster_replid:{}\r\n",
+        server.run_info().run_id()
+    )?;
+    write!(text, "catching_up:{}\r\n", u8::from(!server.node().catching_up().is_empty()))?;
+    write!(text, "tombolo_links:{}\r\n", server.node().other_nodes().len())
 }
 
-fn tombolo(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
-    let status = server.node.status();
+fn tombolo(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
+    let status = server.node().status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "cluster_state:{}\r\n", status.cluster_state)?;
@@ -346,7 +359,8 @@ fn strict(group: &StrictStatus, text: &mut String) -> fmt::Result {
 }
 
 /// Lists the numbered tables that are not empty, as Redis does.
-fn keyspace(Session { server, .. }: &Session, text: &mut String) -> fmt::Result {
+fn keyspace(session: &Session, text: &mut String) -> fmt::Result {
+    let server = session.server();
     for (database, table) in databases(server) {
         let KeyspaceStats { keys, expires, average_ttl } = KeyspaceStats::of(&table);
         if keys > 0 {

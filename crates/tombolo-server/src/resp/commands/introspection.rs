@@ -31,20 +31,20 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 const SINCE: &str = "0.1.0";
 
 fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     reply.array(table.commands().count());
     table.commands().for_each(|spec| describe(table, spec, reply));
     Ok(())
 }
 
 fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     reply.count(table.commands().count());
     Ok(())
 }
 
 fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     if args.len() == 2 {
         return command(session, args, reply);
     }
@@ -61,7 +61,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     let found: Vec<_> = match args.len() {
         2 => table.commands().collect(),
         _ => args.from(2).filter_map(|name| table.named(name)).collect(),
@@ -76,7 +76,7 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     let mut names: Vec<&Spec> = table.all().iter().collect();
     match (args.get(2), args.get(3), args.len()) {
         (None, ..) => {}
@@ -101,7 +101,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Executes COMMAND GETKEYS.
 fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.server.commands;
+    let table = session.server().commands();
     let command: Command = args.from(2).collect();
     let args = command.args();
     // The three errors use Redis's exact wording, because client libraries match on it.

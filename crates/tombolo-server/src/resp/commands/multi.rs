@@ -1,13 +1,10 @@
 //! DISCARD, WATCH and UNWATCH. The dispatch runs MULTI and EXEC, and queues the commands between.
 
-use std::sync::Arc;
-
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;
-use crate::resp::session::multi::WatchedKeys;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -26,24 +23,24 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let queue = session.queue.take().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
+    let (queue, _) =
+        session.take_multi().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
     session.select(queue.home);
     unwatch(session, args, reply)
 }
 
 fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    if session.queue.is_some() {
+    if session.queue().is_some() {
         return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
     }
     session.check_not_typed()?;
-    session.watches.add(&session.table, args.from(1))?;
-    session.watches.counted = Some(Arc::clone(&session.server.registry.watching));
+    session.watch(args.from(1))?;
     reply.ok();
     Ok(())
 }
 
 fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.watches = WatchedKeys::default();
+    session.unwatch();
     reply.ok();
     Ok(())
 }

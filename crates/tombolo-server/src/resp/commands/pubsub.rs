@@ -75,26 +75,20 @@ fn listen(
     reply: &mut Reply,
 ) -> Done {
     // Another node may just have turned notifications on.
-    session.server.notifier.refresh();
+    session.server().notifier().refresh();
     // The subscriber must not hear of writes that came before.
-    session.server.notifier.catch_up_all();
+    session.server().notifier().catch_up_all();
     args.from(1).try_for_each(check_channel)?;
-    let server = &session.server;
-    let limit = server.settings.max_unread;
-    let sentinel = server.sentinel.as_ref().filter(|_| session.client.is_sentinel);
-    let open = || {
-        sentinel.map_or_else(|| server.node.subscriber(limit), |it| it.channels.subscriber(limit))
-    };
     let start = reply.len();
     let mut added = Vec::new();
     for name in args.from(1) {
-        match session.subscriptions.subscribe(kind, name, start, open) {
+        match session.subscribe(kind, name, start) {
             Ok(true) => added.push(name),
             Ok(false) => {}
             Err(error) => {
                 // The error replaces all confirmations, so undo the subscriptions that this command
                 // added.
-                added.iter().for_each(|name| session.subscriptions.unsubscribe(kind, name));
+                added.iter().for_each(|name| session.subscriptions_mut().unsubscribe(kind, name));
                 return Err(Failure::Other(format!("ERR {error}")));
             }
         }
@@ -113,7 +107,7 @@ fn stop_listening(
     reply: &mut Reply,
 ) -> Done {
     let names = match args.len() {
-        1 => session.subscriptions.names(kind),
+        1 => session.subscriptions().names(kind),
         _ => args.from(1).map(<[u8]>::to_vec).collect(),
     };
     // Like Redis, confirms even if there was no subscription to end.
@@ -121,10 +115,10 @@ fn stop_listening(
         confirm(kind, "unsubscribe", None, confirmed(kind, session), reply);
     }
     for name in &names {
-        session.subscriptions.unsubscribe(kind, name);
+        session.subscriptions_mut().unsubscribe(kind, name);
         // Write pending messages first: no message may follow the unsubscribe confirmation of its
         // channel.
-        session.subscriptions.write_all(reply);
+        session.subscriptions_mut().write_all(reply);
         confirm(kind, "unsubscribe", Some(name), confirmed(kind, session), reply);
     }
     session.note_subscriptions();
@@ -133,7 +127,7 @@ fn stop_listening(
 
 /// Number of subscriptions that a confirmation reports. Shard channels are counted separately.
 fn confirmed(kind: SubscriptionKind, session: &Session) -> usize {
-    let count = |kind| session.subscriptions.count(kind);
+    let count = |kind| session.subscriptions().count(kind);
     match kind {
         SubscriptionKind::Shard => count(SubscriptionKind::Shard),
         SubscriptionKind::Channel | SubscriptionKind::Pattern => {
@@ -165,7 +159,7 @@ fn list(kind: SubscriptionKind, session: &mut Session, args: Args<'_>, reply: &m
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
-    let topics = session.server.node.topics();
+    let topics = session.server().node().topics();
     // Skip the topics that belong to another kind of channel.
     let mut found: Vec<&[u8]> = topics.keys().filter_map(|topic| kind.channel(topic)).collect();
     keep_matching(&mut found, args.get(2), |name| *name)?;
@@ -182,12 +176,12 @@ fn count_each(
     reply.array(2 * (args.len() - 2));
     for name in args.from(2) {
         reply.bulk(name);
-        reply.count(session.server.node.subscribers(kind.topic(name)));
+        reply.count(session.server().node().subscribers(kind.topic(name)));
     }
     Ok(())
 }
 
 fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(BTreeMap::len(&session.server.node.topic_patterns()));
+    reply.count(BTreeMap::len(&session.server().node().topic_patterns()));
     Ok(())
 }

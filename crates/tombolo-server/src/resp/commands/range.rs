@@ -95,7 +95,7 @@ fn parse_end(word: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
 async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut range = parse(args)?;
     // Probe the table, so that an unordered table also fails for an empty range.
-    session.table.first(|_, _| ()).map_err(not_ordered)?;
+    session.table().first(|_, _| ()).map_err(not_ordered)?;
     let start = reply.len();
     let mut count = 0;
     // An overflowed reply is replaced by an error, so there is no use in reading on.
@@ -115,9 +115,9 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         let from = slice(&range.from);
         let to = slice(&range.to);
         if range.back {
-            session.table.range_back(from, to, visit).map_err(not_ordered)?;
+            session.table().range_back(from, to, visit).map_err(not_ordered)?;
         } else {
-            session.table.range(from, to, visit).map_err(not_ordered)?;
+            session.table().range(from, to, visit).map_err(not_ordered)?;
         }
         count += step;
         // Fewer records than requested means that the range is exhausted.
@@ -127,7 +127,7 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
         let end = if range.back { &mut range.to } else { &mut range.from };
         *end = Bound::Excluded(last);
         session.charge_memory(reply.held())?;
-        session.server.scheduler.yield_turn().await;
+        session.server().clients().scheduler().yield_turn().await;
     }
     reply.put_before(start, |reply| reply.array(count));
     Ok(())
@@ -157,22 +157,22 @@ fn pair(key: &[u8], record: RawRecord<'_>, reply: &mut Reply) {
 }
 
 fn first(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let shown = session.table.first(|key, record| pair(key, record, reply));
+    let shown = session.table().first(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
 fn last(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let shown = session.table.last(|key, record| pair(key, record, reply));
+    let shown = session.table().last(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
 fn next(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let shown = session.table.next(args.at(2), |key, record| pair(key, record, reply));
+    let shown = session.table().next(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
 fn previous(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let shown = session.table.previous(args.at(2), |key, record| pair(key, record, reply));
+    let shown = session.table().previous(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 

@@ -41,18 +41,18 @@ async fn script_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
 fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(args.len() - 2);
     for sha1 in args.from(2) {
-        reply.integer(ScriptStore(&session.server.node).find(sha1).is_some().into());
+        reply.integer(ScriptStore(session.server().node()).find(sha1).is_some().into());
     }
     Ok(())
 }
 
 fn script_show(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.bulk(&ScriptStore(&session.server.node).find(args.at(2)).ok_or(Failure::NoScript)?);
+    reply.bulk(&ScriptStore(session.server().node()).find(args.at(2)).ok_or(Failure::NoScript)?);
     Ok(())
 }
 
 pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    if !kill_scripts(&session.server.node) {
+    if !kill_scripts(session.server().node()) {
         return Err(Failure::other("NOTBUSY No scripts in execution right now."));
     }
     reply.ok();
@@ -63,8 +63,8 @@ fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
     if args.len() > 3 || args.get(2).is_some_and(|word| !is_mode(word)) {
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
-    if let Some((table, receipt)) = ScriptStore(&session.server.node).flush()? {
-        session.writes.wrote(&table, receipt);
+    if let Some((table, receipt)) = ScriptStore(session.server().node()).flush()? {
+        session.writes_mut().wrote(&table, receipt);
     }
     reply.ok();
     Ok(())
@@ -138,7 +138,7 @@ async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply)
 }
 
 async fn function_delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.server.libraries.all()?;
+    let libraries = session.server().libraries().all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
     apply(session, LibraryChange::deleting(vec![found.library.name.clone()]), reply).await
@@ -151,7 +151,7 @@ async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply
     if !args.get(2).is_none_or(is_mode) {
         return Err(Failure::other("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     }
-    let libraries = session.server.libraries.all()?.into_iter();
+    let libraries = session.server().libraries().all()?.into_iter();
     apply(
         session,
         LibraryChange::deleting(libraries.map(|it| it.library.name.clone()).collect()),
@@ -174,7 +174,7 @@ async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Rep
         _ => return Err(Failure::other(text)),
     };
     let texts = Some(LibraryPayload::Dump(args.at(2).to_vec()));
-    let libraries = if flushes { session.server.libraries.all()? } else { Vec::new() };
+    let libraries = if flushes { session.server().libraries().all()? } else { Vec::new() };
     let gone = libraries.into_iter().map(|it| it.library.name.clone()).collect();
     let change = LibraryChange { texts, gone, replaces, replies_with_name: false };
     apply(session, change, reply).await
@@ -192,9 +192,9 @@ async fn apply(
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let LibraryChange { texts, gone, replaces, replies_with_name } = change;
-    let table = session.server.libraries.table().await?;
+    let table = session.server().libraries().table().await?;
     let new = load_all(session, &table, texts).await?;
-    let mut kept = session.server.libraries.all()?;
+    let mut kept = session.server().libraries().all()?;
     kept.retain(|known| gone.binary_search(&known.library.name).is_err());
     let is_new = |known: &LoadedLibrary| new.iter().any(|it| it.library.name == known.library.name);
     if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
@@ -204,10 +204,10 @@ async fn apply(
     }
     kept.retain(|known| !is_new(known));
     if !new.is_empty() {
-        session.server.libraries.check(kept.iter().map(Arc::as_ref).chain(&new))?;
+        session.server().libraries().check(kept.iter().map(Arc::as_ref).chain(&new))?;
     }
     if let Some(receipt) = Libraries::replace(&table, &gone, &new)? {
-        session.writes.wrote(&table, receipt);
+        session.writes_mut().wrote(&table, receipt);
     }
     match new.first().filter(|_| replies_with_name) {
         Some(new) => reply.text(&new.library.name),
@@ -225,7 +225,7 @@ async fn load_all(
     let Some(texts) = texts else { return Ok(Vec::new()) };
     let (LibraryPayload::Source(bytes) | LibraryPayload::Dump(bytes)) = &texts;
     session.charge_memory(bytes.len())?;
-    let server = Arc::clone(&session.server);
+    let server = Arc::clone(session.server());
     let table = table.clone();
     let load = move |meter: Option<&Meter>| {
         meter.inspect(|meter| meter.begin(Allowance::LONG));
@@ -241,7 +241,7 @@ async fn load_all(
             }
             let library = Library::load(&source, meter.cloned()).map_err(Failure::Other)?;
             new.push(LoadedLibrary::new(library, source));
-            server.libraries.check(new.iter())?;
+            server.libraries().check(new.iter())?;
         }
         Ok(new)
     };
@@ -268,7 +268,7 @@ fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
             }
         }
     }
-    let mut found = session.server.libraries.all()?;
+    let mut found = session.server().libraries().all()?;
     // Redis compares the names of libraries without regard to case.
     let pattern = pattern.map(<[u8]>::to_ascii_lowercase);
     keep_matching(&mut found, pattern.as_deref(), |it| {
@@ -296,14 +296,14 @@ fn describe(reply: &mut Reply, function: &LibraryFunction) {
 }
 
 fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.server.libraries.all()?;
+    let libraries = session.server().libraries().all()?;
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }
 
 fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    session.server.libraries.check_synced()?;
-    let (libraries, functions) = session.server.libraries.counts();
+    session.server().libraries().check_synced()?;
+    let (libraries, functions) = session.server().libraries().counts();
     reply.map(2);
     // Report no running script, because functions may run on another node, the leader.
     reply.field("running_script").null();

@@ -114,7 +114,7 @@ fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn describe_master(session: &Session, name: &str, master: &SentinelCandidate, reply: &mut Reply) {
-    let nodes = session.server.node.nodes().len();
+    let nodes = session.server().node().nodes().len();
     let more = [
         ("role-reported", "master".to_owned()),
         ("config-epoch", "0".to_owned()),
@@ -164,7 +164,7 @@ fn replicas(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     named(session, args)?;
-    if let Some(why) = session.server.node.lacks_majority() {
+    if let Some(why) = session.server().node().lacks_majority() {
         return Err(Failure::Other(format!("NOQUORUM {why}")));
     }
     reply.simple("OK this node is linked with a majority");
@@ -175,13 +175,13 @@ fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
 pub(super) fn info(session: &Session, sentinel: &Sentinel) -> [(&'static str, String); 2] {
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\nrun_id:{}\r\ntcp_port:{}\r\n",
-        session.server.run_id,
-        session.client.local_address.port()
+        session.server().run_info().run_id(),
+        session.client().local_address.port()
     );
     let master = sentinel.master().ok();
     let names = if master.is_some() { &sentinel.names[..] } else { &[] };
     let mut masters = format!("sentinel_masters:{}\r\nsentinel_tilt:0\r\n", names.len());
-    let nodes = session.server.node.nodes().len();
+    let nodes = session.server().node().nodes().len();
     for ((at, name), master) in names.iter().enumerate().zip(master.iter().cycle()) {
         let Address { host, port } = &master.data;
         let _ = write!(

@@ -10,6 +10,7 @@ use tombolo_redis::spec::{Category, Done, Group, Spec};
 use super::entry::{CommandEntry, boxed, now, waits};
 use crate::resp::failure;
 use crate::resp::session::Session;
+use crate::strict_tables::has_durable_writes;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -48,20 +49,20 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     let (peers, timeout) = parse(args)?;
     let deadline = Instant::now() + timeout;
     let mut fewest = None;
-    for (table, receipt) in session.writes.latest_of_each() {
+    for (table, receipt) in session.writes().latest_of_each() {
         let left = deadline.saturating_duration_since(Instant::now());
         // `Ack::Count` includes this node, WAIT does not.
         let holders = Ack::Count(peers.saturating_add(1));
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
-        let by = match table.is_strict() {
-            true => rest_of_majority(&session.server.node),
+        let by = match has_durable_writes(table) {
+            true => rest_of_majority(session.server().node()),
             false => table.acknowledged_by(receipt).len(),
         };
         // With writes to several tables, report the lowest number of acknowledging peers.
         fewest = Some(fewest.map_or(by, |fewest: usize| fewest.min(by)));
     }
-    reply.count(fewest.unwrap_or_else(|| session.server.node.status().links.len()));
+    reply.count(fewest.unwrap_or_else(|| session.server().node().status().links.len()));
     Ok(())
 }
 
@@ -93,14 +94,14 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
 /// Executes WAITAOF. Only strict tables write to disks at once. One disk of their majority counts
 /// as the local one.
 async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_on_disk = session.table.is_strict()
-        && session.writes.latest_of_each().all(|(table, _)| table.is_strict());
+    let is_on_disk = has_durable_writes(session.table())
+        && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
     // A client that asks again and again must not spin.
     if peers > 0 && !is_on_disk {
         tokio::time::sleep(timeout).await;
     }
-    let others = if is_on_disk { rest_of_majority(&session.server.node) } else { 0 };
+    let others = if is_on_disk { rest_of_majority(session.server().node()) } else { 0 };
     reply.each([is_on_disk.into(), others], Reply::count);
     Ok(())
 }
@@ -129,7 +130,7 @@ pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
 /// Replies with the receipt of the latest write: the process that made it, as 16 hexadecimal digits
 /// like in `/api/v1/digest`, and its sequence number.
 fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.or_null(session.writes.latest(), |reply, (_, receipt)| {
+    reply.or_null(session.writes().latest(), |reply, (_, receipt)| {
         reply.array(2);
         reply.text(&format!("{:016x}", receipt.origin()));
         reply.unsigned(receipt.sequence());
@@ -160,10 +161,10 @@ fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
 /// Waits for the latest write of this connection, and replies with the linked peers that have it.
 async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (ack, timeout) = parse_waitfor(args)?;
-    let Some((table, receipt)) = session.writes.latest() else {
+    let Some((table, receipt)) = session.writes().latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));
     };
-    if table.is_strict() {
+    if has_durable_writes(table) {
         let text = "ERR there is nothing to wait for: a write to a strict table is already on the \
                     disks of a majority when its reply is sent";
         return Err(Failure::other(text));

@@ -12,7 +12,8 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
 use crate::resp::clients::ClientInfo;
-use crate::resp::server::{ServerCounters, ServerState};
+use crate::resp::server::ServerState;
+use crate::resp::statistics::ServerCounters;
 use crate::socket::Socket;
 
 /// Bytes of waiting commands at which a client is disconnected, as in Redis.
@@ -38,14 +39,14 @@ const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 /// Returns the bytes of further commands that a connection takes in while it waits. A client that
 /// sends more is held back.
 pub(super) fn read_ahead(server: &ServerState) -> usize {
-    let reserved = server.node.memory().reserved_for_clients.unwrap_or(u64::MAX);
+    let reserved = server.node().memory().reserved_for_clients.unwrap_or(u64::MAX);
     MAX_READ_AHEAD.min(reserved as usize) / 8
 }
 
 /// Returns true if a blocked connection may take in more. Many of them, as in a pause, must be held
 /// back before the budget closes one.
 fn may_read_ahead(buffer: &ReadBuffer, server: &ServerState) -> bool {
-    let memory = server.node.memory();
+    let memory = server.node().memory();
     let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
     is_calm && buffer.unread().len() < read_ahead(server)
 }
@@ -60,13 +61,13 @@ pub(super) async fn hung_up(
     let before = buffer.memory_bytes();
     let mut account = None;
     while buffer.unread().len() < MIN_READ_AHEAD || may_read_ahead(buffer, server) {
-        match poll_fn(|context| poll_receive(stream, buffer, &server.counters, context)).await {
+        match poll_fn(|context| poll_receive(stream, buffer, server.counters(), context)).await {
             Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
             Err(error) => return error,
             Ok(_) => {}
         }
         // The connection's own account is out of reach while its command waits.
-        let account = account.get_or_insert_with(|| client.open_account(&server.node));
+        let account = account.get_or_insert_with(|| client.open_account(server.node()));
         if let Err(error) = account.hold(buffer.memory_bytes().saturating_sub(before)) {
             return error;
         }
@@ -138,6 +139,7 @@ impl ReadBuffer {
 
     pub(crate) fn consume(&mut self, count: usize) {
         self.start += count;
+        debug_assert!(self.start <= self.bytes.len(), "only received bytes are consumed");
     }
 
     /// Returns the buffer with free capacity for the next read.

@@ -26,17 +26,18 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::{aside, has_stayed_busy};
 use tombolo_platform::current;
+use tombolo_redis::Answer;
 use tombolo_redis::protocol::{
     Advance, Args, Command, Failure, Limits, Outcome, Parser, Protocol, Reply, RequestBatch,
 };
 use tombolo_redis::spec::Done;
-use tombolo_redis::{Answer, Yields};
 
+use super::clients::BlockedClients;
 use super::clients::ClientInfo;
 use super::commands::entry::AsyncHandler;
 use super::dispatch::{self, CallOutcome, CallResults, Pipeline, ReceivedCommand, Step};
 use super::execute::{BlockedCommand, RunLength, WaiterBackoff, execute_long, parse_call_result};
-use super::server::{BlockedClients, ServerState};
+use super::server::ServerState;
 use super::session::Session;
 use super::session::subscriptions::{PendingConfirmations, missed};
 use crate::socket::Socket;
@@ -134,7 +135,7 @@ impl Connection {
         server: Arc<ServerState>,
         client: Arc<ClientInfo>,
     ) -> Connection {
-        let settings = &server.settings;
+        let settings = server.settings();
         let limits = Limits {
             bulk: settings.max_bulk,
             argument: settings.max_value,
@@ -206,30 +207,30 @@ impl Connection {
         if !self.session.refresh_user() {
             return Poll::Ready(Ok(ConnectionEvent::End));
         }
-        if self.session.client.invalidations.poll_any(context).is_ready() {
+        if self.session.client().invalidations.poll_any(context).is_ready() {
             return Poll::Ready(Ok(ConnectionEvent::Message));
         }
-        if let Some(monitoring) = &mut self.session.monitoring
+        if let Some(monitoring) = self.session.monitoring_mut()
             && let Poll::Ready(arrived) = monitoring.poll_write(context, &mut self.reply)
         {
             return Poll::Ready(arrived.map(|()| ConnectionEvent::Message));
         }
         self.session
-            .subscriptions
+            .subscriptions_mut()
             .poll_write(context, &mut self.reply)
             .map_ok(|()| ConnectionEvent::Message)
     }
 
     fn note_input(&mut self, bytes: usize) {
-        self.session.barrier.expire();
+        self.session.expire_barrier();
         self.unfinished.moved(bytes);
-        self.session.meter.moved(bytes);
+        self.session.meter_mut().moved(bytes);
     }
 
     /// The time at which the connection is closed unless input arrives.
     fn deadline(&mut self) -> Option<Instant> {
-        let settings = &self.session.server.settings;
-        if !self.session.login.is_authenticated {
+        let settings = self.session.server().settings();
+        if !self.session.login().is_authenticated() {
             let begins = || Instant::now() + settings.login_timeout;
             return Some(*self.login_deadline.get_or_insert_with(begins));
         }
@@ -241,23 +242,22 @@ impl Connection {
         }
         self.unfinished = StallTimer::default();
         // Subscribers and monitors are exempt from the idle timeout.
-        let listens =
-            self.session.subscriptions.is_subscribed() || self.session.monitoring.is_some();
-        let limit = self.session.server.idle_timeout().filter(|_| !listens);
+        let listens = self.session.subscriptions().is_subscribed() || self.session.is_monitoring();
+        let limit = self.session.server().clients().idle_timeout().filter(|_| !listens);
         limit.map(|limit| Instant::now() + limit)
     }
 
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let counters = &self.session.server.counters;
+        let counters = self.session.server().counters();
         let received = poll_receive(&mut self.stream, &mut self.read_buffer, counters, context);
         if received.is_pending() {
-            if !self.session.meter.is_turn_over() {
-                self.session.meter.begin_turn();
+            if !self.session.meter().is_turn_over() {
+                self.session.meter_mut().begin_turn();
             }
             self.reply.release();
             if self.read_buffer.is_empty() {
                 self.parser.release();
-                self.session.writes.release();
+                self.session.writes_mut().release();
             }
             self.charge_memory()?;
         }
@@ -284,7 +284,7 @@ impl Connection {
                 }
                 BatchEnd::Waiting(step, size) => {
                     self.charge_memory()?;
-                    let queued = self.session.queue.as_ref().map_or(0, |queue| queue.bytes);
+                    let queued = self.session.queue().map_or(0, |queue| queue.bytes);
                     // Boxed, because this future is large and many connections never need it.
                     let mut rest = Box::pin(self.finish(step, size));
                     poll_fn(|context| {
@@ -300,8 +300,8 @@ impl Connection {
             // Release the buffer for other connections, because the acknowledgements can take long.
             self.read_buffer.release();
             if matches!(end, BatchEnd::Close) {
-                self.session.client.ends();
-                self.session.tracking = None;
+                self.session.client().ends();
+                self.session.stop_tracking();
             }
             if matches!(end, BatchEnd::Drained)
                 && !self.reply.bytes().is_empty()
@@ -343,11 +343,12 @@ impl Connection {
     // Out of line, because `bench/commands` counts the instructions of this function.
     #[inline(never)]
     fn execute(&mut self) -> BatchEnd {
-        if self.session.closes || !self.session.refresh_user() {
+        if self.session.closes() || !self.session.refresh_user() {
             return BatchEnd::Close;
         }
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         self.has_read_ahead = false;
+        debug_assert!(self.pinned.is_none(), "no command is waiting");
         let mut batch = SPARE_BATCH.take().unwrap_or_default();
         let mut has_executed = false;
         let end = loop {
@@ -357,7 +358,7 @@ impl Connection {
             if self.read_buffer.is_empty() {
                 break BatchEnd::Drained;
             }
-            if self.session.meter.is_turn_over() {
+            if self.session.meter().is_turn_over() {
                 break BatchEnd::Yield;
             }
             if let Some(end) = self.execute_batch(&mut batch) {
@@ -368,7 +369,7 @@ impl Connection {
         SPARE_BATCH.set(Some(batch));
         if has_executed || !matches!(end, BatchEnd::Drained) {
             self.session.touch();
-            self.session.meter.report(&self.session.server.counters);
+            self.session.report_counts();
         }
         end
     }
@@ -379,7 +380,7 @@ impl Connection {
     fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         // The parser has lower limits for a client that has not authenticated.
-        if !session.login.is_authenticated || self.has_forwarded {
+        if !session.login().is_authenticated() || self.has_forwarded {
             return self.execute_one();
         }
         let mut requests = parser.parse_batch(read_buffer.unread(), batch);
@@ -388,14 +389,14 @@ impl Connection {
             // Prefetching pays off only if several lookups can overlap.
             1 => {}
             // The first argument of a command that has a key is almost always that key.
-            _ => session.table.prefetch(requests.clone().filter_map(|args| args.get(1))),
+            _ => session.table().prefetch(requests.clone().filter_map(|args| args.get(1))),
         }
         let may_continue = |session: &Session, reply: &Reply| {
-            !are_replies_full(session, reply) && !session.meter.is_turn_over()
+            !are_replies_full(session, reply) && !session.meter().is_turn_over()
         };
         let step = loop {
             let step = dispatch::run_batch(session, &mut requests, reply, may_continue);
-            let is_open = !session.closes && session.login.is_authenticated;
+            let is_open = !session.closes() && session.login().is_authenticated();
             let has_next = matches!(step, Step::Done) && requests.len() > 0;
             if !(has_next && is_open && may_continue(session, reply)) {
                 break step;
@@ -404,7 +405,7 @@ impl Connection {
         let used = requests.used();
         read_buffer.consume(used);
         match step {
-            Step::Done => session.closes.then_some(BatchEnd::Close),
+            Step::Done => session.closes().then_some(BatchEnd::Close),
             // The batch does not outlast the wait, so the parser takes the command over.
             step => Some(BatchEnd::Waiting(step, self.parse_again())),
         }
@@ -415,7 +416,7 @@ impl Connection {
     fn execute_one(&mut self) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         let input = read_buffer.unread();
-        let advance = match parser.advance(input, session.login.is_authenticated) {
+        let advance = match parser.advance(input, session.login().is_authenticated()) {
             Ok(advance) => advance,
             Err(error) => {
                 // After a protocol error the next command cannot be located, so the connection must
@@ -442,7 +443,7 @@ impl Connection {
                             advance.used == input.len(),
                         );
                         self.has_forwarded = false;
-                        session.closes.then_some(BatchEnd::Close)
+                        session.closes().then_some(BatchEnd::Close)
                     }
                     step => return Some(BatchEnd::Waiting(step, advance.used)),
                 }
@@ -456,34 +457,30 @@ impl Connection {
     /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
         self.charge_memory()?;
-        let Session { writes, server, table, outbox, subscriptions, .. } = &mut self.session;
-        if writes.pending() > 0 {
-            let withheld_from = subscriptions.withheld_from();
-            outbox.drop_of(&writes.settle(&server.settings, &mut self.reply, withheld_from).await);
+        if self.session.writes().pending() > 0 {
+            self.session.await_acknowledgements(&mut self.reply).await;
         }
         // As in Redis, a write's notifications are on their way before its client gets the reply.
-        if writes.take_has_written() {
-            server.notifier.catch_up(table);
-        }
-        if self.session.provisional != 0 {
+        self.session.notify_of_writes();
+        if self.session.has_provisional_numbers() {
             self.session.confirm_numbers()?;
         }
-        if self.session.outbox.memory_bytes() > 0 {
+        if self.session.outbox().memory_bytes() > 0 {
             // Boxed, so that idle connections have no room for it.
             Box::pin(self.session.flush_outbox()).await;
         }
-        if let Some(unconfirmed) = self.session.subscriptions.take_unconfirmed() {
+        if let Some(unconfirmed) = self.session.subscriptions_mut().take_unconfirmed() {
             // Boxed, so that idle connections have no room for it.
             Box::pin(self.await_confirmation(unconfirmed)).await?;
         }
-        let listens = self.session.subscriptions.is_subscribed();
+        let listens = self.session.subscriptions().is_subscribed();
         // The size limit of the last reply does not apply to push messages.
         self.reply.begin(usize::MAX);
         // Invalidations must follow the replies. Otherwise a client could cache an old value after
         // its invalidation.
-        self.session.client.invalidations.write(listens, &mut self.reply);
-        self.session.subscriptions.write(&mut self.reply, MAX_UNSENT_BYTES);
-        if let Some(monitoring) = &mut self.session.monitoring {
+        self.session.client().invalidations.write(listens, &mut self.reply);
+        self.session.subscriptions_mut().write(&mut self.reply, MAX_UNSENT_BYTES);
+        if let Some(monitoring) = self.session.monitoring_mut() {
             monitoring.write(&mut self.reply, MAX_UNSENT_BYTES);
         }
         self.write_reply().await
@@ -513,7 +510,7 @@ impl Connection {
     /// that need large futures have boxes of their own.
     async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
         // The time of the earlier commands ends here.
-        self.session.meter.read_clock(&self.session.server.statistics);
+        self.session.read_clock();
         let mut pop = None;
         let mut blocked = None;
         let mut behind = WaiterBackoff::default();
@@ -543,15 +540,15 @@ impl Connection {
                     Step::Done => return Ok(()),
                     step => step,
                 },
-                (Step::Long, _) if self.session.queue.is_some() => {
+                (Step::Long, _) if self.session.queue().is_some() => {
                     match Box::pin(self.forward(size, RunLength::Long)).await {
                         Step::Done => return Ok(()),
                         step => step,
                     }
                 }
                 (Step::Congested, _) => {
-                    self.session.table.decongested().await;
-                    self.retry(!self.session.table.is_paused())
+                    self.session.table().decongested().await;
+                    self.retry(!self.session.table().is_paused())
                 }
                 (Step::BehindWaiters, pop) => {
                     behind.wait(&mut self.session).await;
@@ -567,7 +564,7 @@ impl Connection {
                     self.retry(false)
                 }
                 (Step::Later(run), _) => {
-                    let start = self.reply.begin(self.session.server.max_server_reply());
+                    let start = self.reply.begin(self.session.server().max_server_reply());
                     let args = self.parser.args(self.read_buffer.unread());
                     let done = run(&mut self.session, args, &mut self.reply).await;
                     self.finish_attempt(done, start)
@@ -575,7 +572,7 @@ impl Connection {
                 (Step::Waits(run), _) => Box::pin(self.run_unless_disconnected(run)).await?,
             };
         }
-        if self.session.export.chunks.is_some() {
+        if self.session.export().chunks.is_some() {
             Box::pin(self.send_export()).await?;
         }
         self.end(size, true);
@@ -597,7 +594,7 @@ impl Connection {
 
     /// Sends the file if SYNC has begun one, with nothing in between. The connection closes then.
     async fn send_export(&mut self) -> io::Result<()> {
-        let Some(mut chunks) = self.session.export.chunks.take() else { return Ok(()) };
+        let Some(mut chunks) = self.session.export_mut().chunks.take() else { return Ok(()) };
         self.send().await?;
         while let Some(chunk) = chunks.recv().await {
             let args = self.parser.args(self.read_buffer.unread());
@@ -611,8 +608,8 @@ impl Connection {
             self.reply.raw(&chunk?);
             self.write_reply().await?;
         }
-        self.session.meter.restart();
-        self.session.closes = true;
+        self.session.meter_mut().restart();
+        self.session.close_after_reply();
         // Clients look for the mark at the very end, so no push message may follow it.
         self.stream.shutdown().await
     }
@@ -632,11 +629,10 @@ impl Connection {
         dispatch::record_command(session, || first_command(parser, read_buffer.unread()), is_last);
         self.read_buffer.consume(size);
         self.pinned = None;
-        self.session.ticket = None;
-        self.session.yields = Yields::ToAll;
+        self.session.end_wait();
         if is_last {
             self.session.touch();
-            self.session.meter.report(&self.session.server.counters);
+            self.session.report_counts();
         }
     }
 
@@ -649,10 +645,10 @@ impl Connection {
     /// Selects the connection's database number again, and begins the current command anew.
     async fn after_following(&mut self) -> io::Result<Step> {
         let followed = self.session.follow_number().await;
-        if self.session.closes || !self.session.refresh_user() {
+        if self.session.closes() || !self.session.refresh_user() {
             return Err(io::Error::other("the selected database is another table now"));
         }
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         if let Err(failure) = followed {
             dispatch::refuse_unread(&mut self.session, failure, &mut self.reply);
             return Ok(Step::Done);
@@ -663,9 +659,9 @@ impl Connection {
 
     async fn after_barrier(&mut self) -> Step {
         // The session keeps the result, and the next attempt reports a failure.
-        let _ = self.session.pass_barrier(&self.session.table.clone()).await;
+        let _ = self.session.pass_barrier(&self.session.table().clone()).await;
         // The way to the leader is not the command's run time.
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         self.retry(false)
     }
 
@@ -687,7 +683,7 @@ impl Connection {
         if self.session.has_moved() {
             return Err(io::Error::other("the selected database is another table now"));
         }
-        pop.keep_ticket(self.session.ticket);
+        pop.keep_ticket(self.session.ticket());
         let woken = self.block(pin!(pop.wait()), blocked).await?;
         if let Ok(true) = woken {
             self.check_connected().await?;
@@ -703,7 +699,8 @@ impl Connection {
     /// Fails if the client has left. An element that has come meanwhile must stay in its list.
     async fn check_connected(&mut self) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
-        let Session { client, server, .. } = session;
+        let client = session.client();
+        let server = session.server();
         tokio::select! {
             biased;
             error = hung_up(stream, read_buffer, client, server) => Err(error),
@@ -720,11 +717,11 @@ impl Connection {
         let result = loop {
             // The client may need the earlier replies to produce what this command waits for.
             self.send().await?;
-            self.session.barrier.expire();
+            self.session.expire_barrier();
             let Connection { stream, read_buffer, session, reply, .. } = self;
-            let Session { server, client, subscriptions, .. } = session;
+            let (server, client, subscriptions) = session.push_sources();
             let left = async {
-                blocked.get_or_insert_with(|| server.blocked.enter());
+                blocked.get_or_insert_with(|| server.clients().blocked().enter());
                 hung_up(stream, read_buffer, client, server).await
             };
             let pushed = poll_fn(|context| match client.invalidations.poll_any(context) {
@@ -742,7 +739,7 @@ impl Connection {
         };
         // The writes before the element are invalidated before the reply.
         self.session.write_invalidations(&mut self.reply);
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         self.charge_memory()?;
         if self.may_be_stale() {
             Box::pin(self.wait_out_process_pause()).await?;
@@ -753,19 +750,19 @@ impl Connection {
     /// Runs a command that waits for as long as the client likes. Fails if the client leaves.
     async fn run_unless_disconnected(&mut self, run: AsyncHandler) -> io::Result<Step> {
         self.send().await?;
-        self.session.barrier.expire();
+        self.session.expire_barrier();
         let Connection { stream, read_buffer, parser, session, reply, .. } = self;
         let command: Command = parser.args(read_buffer.unread()).from(0).collect();
-        let server = Arc::clone(&session.server);
-        let client = Arc::clone(&session.client);
-        let _blocked = server.blocked.enter();
+        let server = Arc::clone(session.server());
+        let client = Arc::clone(session.client());
+        let _blocked = server.clients().blocked().enter();
         let start = reply.begin(server.max_server_reply());
         let done = tokio::select! {
             biased;
             done = run(session, command.args(), reply) => done,
             error = hung_up(stream, read_buffer, &client, &server) => return Err(error),
         };
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         Ok(self.finish_attempt(done, start))
     }
 
@@ -787,7 +784,7 @@ impl Connection {
         self.forward_singly = self.forward_singly.saturating_sub(1);
         let sent = pipeline.send(&mut self.session, self.reply.protocol, length).await;
         // The way to the leader is not the commands' run time.
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         let failure = match sent {
             CallOutcome::Replied(result) => match parse_call_result(&mut self.session, &result) {
                 Ok(result) => {
@@ -874,7 +871,7 @@ impl Connection {
             let is_last = !pipeline.has_reached(session, index, &mut results);
             self.end(size, is_last);
             if is_last {
-                assert!(self.session.queue.is_none(), "a transaction travels with its EXEC");
+                assert!(self.session.queue().is_none(), "a transaction travels with its EXEC");
                 return Step::Done;
             }
         }
@@ -889,25 +886,25 @@ impl Connection {
     #[inline]
     fn may_be_stale(&mut self) -> bool {
         let now = current().steady();
-        self.session.server.node.may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
+        self.session.server().node().may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
     }
 
     /// Waits until the node has caught up. Fails if the client has left.
     async fn wait_out_process_pause(&mut self) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
-        session.barrier.expire();
+        session.expire_barrier();
         tokio::select! {
             biased;
-            () = session.server.node.wait_while_behind() => {}
+            () = session.server().node().wait_while_behind() => {}
             // Reading on also finds an end that waits behind a long pipeline.
-            error = hung_up(stream, read_buffer, &session.client, &session.server) => {
+            error = hung_up(stream, read_buffer, session.client(), session.server()) => {
                 return Err(error);
             }
         }
         if stream.tcp().has_input_ended() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        session.meter.restart();
+        session.meter_mut().restart();
         self.input_seen_at = Some(current().steady());
         self.charge_memory()
     }
@@ -931,7 +928,7 @@ impl Connection {
                     sent += written;
                     writing.blocked = None;
                     writing.stall.moved(written);
-                    self.session.meter.moved(written);
+                    self.session.meter_mut().moved(written);
                 }
                 // Boxed, so that idle connections have no room for it.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -943,7 +940,7 @@ impl Connection {
                 self.session.yield_turn().await;
             }
         }
-        let counters = &self.session.server.counters;
+        let counters = self.session.server().counters();
         counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
         // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
         self.reply.sent(2 * MAX_UNSENT_BYTES);
@@ -954,21 +951,21 @@ impl Connection {
     /// Waits until the socket may take more bytes, or until some input was read.
     async fn wait_to_write(&mut self, writing: &mut BlockedWrite) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
-        let server = &session.server;
-        let deadline = writing.stall.deadline(server.settings.stall_timeout);
+        let server = session.server();
+        let deadline = writing.stall.deadline(server.settings().stall_timeout);
         let not_reading_at =
             *writing.blocked.get_or_insert_with(Instant::now) + NOT_READING_TIMEOUT;
         let is_not_reading = Instant::now() >= not_reading_at;
         // A client that only sends faster than it reads is held back, and keeps its connection.
         let is_little = read_buffer.unread().len() < read_ahead(server);
         let reads = (is_little || is_not_reading)
-            && session.login.is_authenticated
+            && session.login().is_authenticated()
             && !writing.has_input_ended;
         let ready = poll_fn(|context| match stream.tcp().poll_write_ready(context) {
             writable if writable.is_ready() || !reads => writable.map_ok(|()| None),
-            _ => poll_receive(stream, read_buffer, &server.counters, context).map_ok(Some),
+            _ => poll_receive(stream, read_buffer, server.counters(), context).map_ok(Some),
         });
-        let due = session.loan_due;
+        let due = session.loan_due();
         let received = tokio::select! {
             () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => {
                 session.end_loan();
@@ -979,7 +976,7 @@ impl Connection {
             () = sleep_until(deadline) => Err(io::Error::other("the client does not read its \
                 replies")),
             // A subscriber that does not read is disconnected as soon as its queue overflows.
-            error = session.subscriptions.cut_off() => Err(error),
+            error = session.subscriptions().cut_off() => Err(error),
         };
         match received? {
             None => {}
@@ -992,7 +989,7 @@ impl Connection {
             }
         }
         if self.read_buffer.unread().len() > MAX_READ_AHEAD {
-            let address = self.session.client.address;
+            let address = self.session.client().address;
             tracing::warn!("closed the Redis connection of {address}: its pipeline is over 1 GiB");
             return Err(io::ErrorKind::OutOfMemory.into());
         }
@@ -1022,7 +1019,7 @@ impl Connection {
         self.reply.insert(unconfirmed.withheld_from, &ahead);
         let withheld_from = unconfirmed.withheld_from + ahead.len();
         drop(ahead);
-        let Some(settled) = self.session.subscriptions.settled() else { return Ok(()) };
+        let Some(settled) = self.session.subscriptions().settled() else { return Ok(()) };
         let mut settled = pin!(settled);
         if timeout(CONFIRMATION_OVERTAKE_DELAY, &mut settled).await.is_err() {
             let mut withheld = Reply::new(self.reply.protocol);
@@ -1033,7 +1030,7 @@ impl Connection {
             self.session.release_command();
         }
         // The wait is not the run time of the next command.
-        self.session.meter.restart();
+        self.session.meter_mut().restart();
         Ok(())
     }
 
@@ -1044,7 +1041,8 @@ impl Connection {
         unconfirmed: &PendingConfirmations,
         withheld: &mut Reply,
     ) -> io::Result<()> {
-        let max_withheld = withheld.len().saturating_add(self.session.server.settings.max_unread);
+        let max_withheld =
+            withheld.len().saturating_add(self.session.server().settings().max_unread);
         // A RESP2 client expects no message before its first confirmation, and an invalidation must
         // not overtake the value that it concerns.
         let expects_pushes = unconfirmed.was_subscribed || self.reply.protocol == Protocol::Resp3;
@@ -1056,12 +1054,13 @@ impl Connection {
             self.session.charge_memory(withheld.held()).map_err(|_| io::ErrorKind::OutOfMemory)?;
             self.reply.begin(usize::MAX);
             if sends_invalidations {
-                self.session.client.invalidations.write(true, &mut self.reply);
+                self.session.client().invalidations.write(true, &mut self.reply);
             }
             self.write_reply().await?;
             // A flood of messages would otherwise keep the thread.
             tokio::task::yield_now().await;
-            let Connection { session: Session { client, subscriptions, .. }, reply, .. } = self;
+            let (_, client, subscriptions) = self.session.push_sources();
+            let reply = &mut self.reply;
             let pushed = poll_fn(|context| {
                 let buffers = [&mut *reply, &mut *withheld];
                 match subscriptions.poll_partition(context, unconfirmed, buffers, MAX_UNSENT_BYTES)
@@ -1084,8 +1083,8 @@ impl Connection {
 /// Returns true if the replies have to be sent before another command runs.
 #[inline]
 fn are_replies_full(session: &Session, reply: &Reply) -> bool {
-    reply.len() + session.outbox.memory_bytes() > MAX_UNSENT_BYTES
-        || session.writes.pending() > MAX_PENDING_WRITES
+    reply.len() + session.outbox().memory_bytes() > MAX_UNSENT_BYTES
+        || session.writes().pending() > MAX_PENDING_WRITES
 }
 
 /// Lets the tasks of this thread run that are ready now. Unlike tokio's `yield_now`, this does not

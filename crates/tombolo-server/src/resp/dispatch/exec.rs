@@ -37,12 +37,8 @@ pub(super) struct ExecState {
 impl ExecState {
     /// Takes the transaction of a session. EXEC ends all watches, whether it succeeds or not.
     pub(super) fn take(session: &mut Session) -> ExecState {
-        ExecState {
-            queue: session.queue.take().expect("the dispatch has seen MULTI"),
-            watches: take(&mut session.watches),
-            declared: ScriptKeyWatches::default(),
-            is_aborted: false,
-        }
+        let (queue, watches) = session.take_multi().expect("the dispatch has seen MULTI");
+        ExecState { queue, watches, declared: ScriptKeyWatches::default(), is_aborted: false }
     }
 
     /// Makes a transaction of a later part of another one.
@@ -70,11 +66,11 @@ impl ExecState {
                 script_header(session, protocol, &rights, stored.iter().map(StoredScript::source));
             let mut call = Call::new(&Header { manners: session.manners(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
-            let table = session.table.clone();
+            let table = session.table().clone();
             let result = match self.queue.writes {
                 true => forward_call(session, &table, &call, length, &[])
                     .await
-                    .map_err(|error| session.server.failure_of(error))?,
+                    .map_err(|error| session.server().failure_of(error))?,
                 false => read(session, &table, call, length).await?,
             };
             match parse_call_result(session, &result) {
@@ -95,9 +91,7 @@ impl ExecState {
 
     /// Reverses [`ExecState::take`], for another attempt.
     pub(super) fn restore_transaction(self, session: &mut Session) {
-        assert!(session.queue.is_none(), "no command runs between two attempts of an EXEC");
-        session.queue = Some(self.queue);
-        session.watches = self.watches;
+        session.restore_multi(self.queue, self.watches);
     }
 
     pub(super) fn queue(&self) -> &MultiQueue {
@@ -204,14 +198,14 @@ impl ExecState {
             reply.null_array();
             return Ok(());
         }
-        let own = session.command;
+        let own = session.command();
         let start = reply.len();
         reply.array(order.len());
         let mut unrun = later.into_iter();
         let mut parts = Vec::new();
         for (spec, how) in order {
-            session.command = Some(spec);
-            session.meter.count(spec);
+            session.set_command(Some(spec));
+            session.meter_mut().count(spec);
             match how {
                 QueuedCommand::First => {
                     match results.take() {
@@ -222,7 +216,7 @@ impl ExecState {
                 }
                 QueuedCommand::Later(index) => {
                     if let Some(part) = (index == parts.len()).then(|| unrun.next()).flatten() {
-                        let limit = session.server.settings.max_reply;
+                        let limit = session.server().settings().max_reply;
                         let part = ExecState::of_part(part);
                         let results = match reply.len() - start > limit {
                             true => Err(Failure::ReplyTooLarge(limit)),
@@ -247,10 +241,10 @@ impl ExecState {
                 }
             }
             session.charge_memory(reply.held())?;
-            session.meter.read_clock(&session.server.statistics);
+            session.read_clock();
             session.yield_turn().await;
         }
-        session.command = own;
+        session.set_command(own);
         Ok(())
     }
 }
@@ -265,19 +259,19 @@ fn prepare(
     let mut names = HashSet::new();
     let mut stored = Vec::new();
     let is_plain = |spec: &Spec| !spec.has(FLUSHES) && !matches!(spec.run, spec::Run::Script(_));
-    if session.tracking.is_none() && queue.data_specs().all(is_plain) {
+    if session.tracking().is_none() && queue.data_specs().all(is_plain) {
         return Ok(stored);
     }
     queue.each_data_command(|spec, args| {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         if spec.has(FLUSHES) {
-            session.server.notifier.flushes(&session.table);
+            session.server().notifier().flushes(session.table());
         }
-        if let Some(tracking) = &mut session.tracking {
+        if let Some(tracking) = session.tracking_mut() {
             tracking.uses(spec, args);
         }
         if is_script
-            && let Some(text) = StoredScript::named_by(&session.server, spec, args)
+            && let Some(text) = StoredScript::named_by(session.server(), spec, args)
             && names.insert((args.at(1).to_ascii_lowercase(), text.source().is_library))
         {
             stored.push(text);
@@ -295,15 +289,15 @@ async fn execute_server_command(
     reply: &mut Reply,
 ) {
     let spec = session.spec();
-    let limit = session.server.settings.max_reply;
-    let start = reply.begin(session.server.max_server_reply());
+    let limit = session.server().settings().max_reply;
+    let start = reply.begin(session.server().max_server_reply());
     let done = async {
         if start - transaction_start > limit {
             return Err(Failure::ReplyTooLarge(limit));
         }
         check(session, spec, args, reply.protocol)?;
         if reads_strict_table(session, spec, args) {
-            session.pass_barrier(&session.table.clone()).await?;
+            session.pass_barrier(&session.table().clone()).await?;
         }
         match handler_of(spec) {
             Handler::Now(run) => run(session, args, reply),
@@ -325,6 +319,6 @@ async fn execute_server_command(
     };
     let done = done.await;
     // A confirmation cannot be held back without the reply that contains it.
-    session.subscriptions.withhold_from(transaction_start);
+    session.subscriptions_mut().withhold_from(transaction_start);
     replace_if_failed(session, done, start, reply);
 }

@@ -31,7 +31,7 @@ use super::server::ServerState;
 use super::session::multi::{MultiQueue, QueuedCommand};
 use super::session::{ReplyMode, Session};
 use super::statistics::RedactedArgs;
-use crate::databases::SelectedTable;
+use crate::strict_tables::needs_read_barrier;
 
 /// Size of a transaction's commands on data, in bytes, above which no short run is tried.
 const LONG_TRANSACTION_BYTES: usize = 256 << 10;
@@ -80,7 +80,7 @@ pub(crate) fn run_batch(
     let first = session.is_ordinary(reply.protocol).then(|| admit(session, args)).flatten();
     let mut permitted = match first {
         None => 0,
-        Some(_) if session.login.is_unrestricted => requests.len(),
+        Some(_) if session.login().is_unrestricted() => requests.len(),
         Some(_) => count_permitted(session, requests),
     };
     let Some(mut spec) = first.filter(|_| permitted > 0) else {
@@ -90,7 +90,7 @@ pub(crate) fn run_batch(
     let mut deferred = None;
     let step = with_batch(session, reply.protocol, |session, batch| {
         loop {
-            let step = match session.tracking {
+            let step = match session.tracking() {
                 None => run_admitted(session, batch, spec, args, reply),
                 Some(_) => run_tracked(session, batch, spec, args, &mut deferred, reply),
             };
@@ -99,7 +99,7 @@ pub(crate) fn run_batch(
             }
             requests.advance();
             let is_last = requests.is_input_drained();
-            if let Some(time) = session.meter.ended(&session.server.statistics, spec, is_last) {
+            if let Some(time) = session.end_command(spec, is_last) {
                 batch.unlock();
                 log_slow(session, spec, args, time);
             }
@@ -141,18 +141,19 @@ fn run_checked(
 /// restricted user, whose permissions take long to encode, or that of a client with a cache.
 #[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
-    let Session { server, table, .. } = session;
-    let spec = server.commands.resolve(args).ok()??;
+    let server = session.server();
+    let table = session.table();
+    let spec = server.commands().resolve(args).ok()??;
     // Other threads change these states, and each takes effect from the next command on.
-    let is_rare = server.client_pause.may_be_active()
-        | server.monitors.is_active()
+    let is_rare = server.clients().pause().may_be_active()
+        | server.clients().monitors().is_active()
         | table.is_paused()
         | table.is_congested()
         | !table.is_writable();
     let is_data_command = match spec.run {
         Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => true,
         Run::Script(ScriptKind::Text | ScriptKind::Sha1) => {
-            session.login.is_unrestricted && session.tracking.is_none()
+            session.login().is_unrestricted() && session.tracking().is_none()
         }
         _ => false,
     };
@@ -180,17 +181,17 @@ fn run_admitted(
     reply: &mut Reply,
 ) -> Step {
     let start = reply.len();
-    set_current_command(session, Some(spec));
-    if let Some(found) = session.server.uses.detect(spec, args)
+    session.receive_command(Some(spec));
+    if let Some(found) = session.server().uses().detect(spec, args)
         && !session.has_reported(found)
     {
         batch.unlock();
         session.report_use(found);
     }
-    session.meter.starts(&session.server.statistics, spec);
+    session.start_command(spec);
     let attempted = run_data_command(session, batch, spec, args, reply);
     // The invalidations around the reply come from the table's feed, which needs the lock.
-    if session.tracking.is_some() {
+    if session.tracking().is_some() {
         batch.unlock();
     }
     finish_attempt(session, attempted, start, reply)
@@ -212,11 +213,11 @@ fn run_tracked(
     deferred: &mut Option<usize>,
     reply: &mut Reply,
 ) -> Step {
-    session.tracking.iter_mut().for_each(|tracking| tracking.take_caching_choice());
-    if let Some(tracking) = session.tracking.take_if(|it| it.is_unaffected_by(spec, args)) {
+    session.tracking_mut().into_iter().for_each(|tracking| tracking.take_caching_choice());
+    if let Some(tracking) = session.suspend_tracking_for(spec, args) {
         deferred.get_or_insert(reply.len());
         let step = run_admitted(session, batch, spec, args, reply);
-        session.tracking = Some(tracking);
+        session.resume_tracking(tracking);
         return step;
     }
     batch.unlock();
@@ -230,7 +231,7 @@ fn run_tracked(
 
 /// Checks a command that has just arrived, and runs it as far as possible without waiting.
 pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
-    let start = reply.begin(session.server.settings.max_reply);
+    let start = reply.begin(session.server().settings().max_reply);
     let attempted = first_attempt(session, args, reply);
     finish_attempt(session, attempted, start, reply)
 }
@@ -243,10 +244,10 @@ pub(crate) fn retry(
     has_turn: bool,
     reply: &mut Reply,
 ) -> Step {
-    let start = reply.begin(session.server.settings.max_reply);
+    let start = reply.begin(session.server().settings().max_reply);
     // The client may have lost its rights while it waited.
     if !session.refresh_user() {
-        session.closes = true;
+        session.close_after_reply();
         return Step::Done;
     }
     let spec = session.spec();
@@ -261,12 +262,14 @@ fn first_attempt(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    let found = session.server.commands.resolve(args);
+    let found = session.server().commands().resolve(args);
     // This precedes the checks, so that they apply to the table that the command will use.
-    if session.provisional != 0 && matches!(found, Ok(Some(spec)) if session.must_follow(spec)) {
+    if session.has_provisional_numbers()
+        && matches!(found, Ok(Some(spec)) if session.must_follow(spec))
+    {
         return Ok(Step::FollowNumber);
     }
-    set_current_command(session, *found.as_ref().unwrap_or(&None));
+    session.receive_command(*found.as_ref().unwrap_or(&None));
     let checked = found.and_then(|found| {
         let spec = found.ok_or_else(|| unknown(session, args))?;
         check(session, spec, args, reply.protocol).map(|()| spec)
@@ -274,12 +277,12 @@ fn first_attempt(
     if let Ok(spec) = checked {
         observe(session, spec, args);
     }
-    if session.queue.is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
+    if session.queue().is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
         return queue_command(session, checked, args, reply);
     }
     let spec = checked?;
-    session.meter.starts(&session.server.statistics, spec);
-    if let Some(tracking) = &mut session.tracking
+    session.start_command(spec);
+    if let Some(tracking) = session.tracking_mut()
         && !entry_of(spec).is_some_and(|entry| entry.keeps_caching)
     {
         tracking.take_caching_choice();
@@ -296,36 +299,36 @@ fn attempt(
     has_turn: bool,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    if session.subscriptions.delays(spec) {
+    if session.subscriptions().delays(spec) {
         return Ok(Step::BehindMessages);
     }
     if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
         return Ok(Step::Paused);
     }
     // Besides the writers, WATCH and EXEC take the table's lock.
-    if session.table.is_congested()
+    if session.table().is_congested()
         && (spec.has(WRITE) || spec.group == Group::Transactions)
         && !has_turn
     {
         return Ok(Step::Congested);
     }
     if reads_strict_table(session, spec, args) {
-        let Some(passed) = session.barrier.result(&session.table) else { return Ok(Step::Barrier) };
-        passed.map_err(|error| session.server.failure_of(error))?;
+        let Some(passed) = session.barrier_result() else { return Ok(Step::Barrier) };
+        passed.map_err(|error| session.server().failure_of(error))?;
     }
     match handler_of(spec) {
         Handler::Data => with_batch(session, reply.protocol, |session, batch| {
             run_data_command(session, batch, spec, args, reply)
         }),
-        _ if session.outbox.memory_bytes() > 0 => Ok(Step::BehindMessages),
+        _ if session.outbox().memory_bytes() > 0 => Ok(Step::BehindMessages),
         Handler::Now(run) => {
-            reply.begin(session.server.max_server_reply());
+            reply.begin(session.server().max_server_reply());
             run(session, args, reply).map(|()| Step::Done)
         }
         Handler::Later(run) => Ok(Step::Later(run)),
         Handler::Waits(run) => Ok(Step::Waits(run)),
         Handler::Multi => begin_transaction(session, reply),
-        Handler::Exec => match &session.queue {
+        Handler::Exec => match session.queue() {
             None => Err(Failure::other("ERR EXEC without MULTI")),
             Some(queue) => Ok(if queue.is_long { Step::Long } else { Step::Call }),
         },
@@ -344,7 +347,7 @@ fn run_data_command(
 ) -> Result<Step, Failure> {
     // An invalid timeout is an error even if there is an element.
     spec.wait(args)?;
-    if let Some(tracking) = &mut session.tracking {
+    if let Some(tracking) = session.tracking_mut() {
         tracking.begins(spec, args);
     }
     let order = match spec.route(args) {
@@ -380,13 +383,13 @@ fn execute_with_own_header(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
-    let has_manners = order.is_some() || session.server.notifier.publisher.classes().has(b'm');
+    let has_manners = order.is_some() || session.server().notifier().publisher.classes().has(b'm');
     let manners = if has_manners { session.manners() } else { Manners::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
         let header = Header { manners, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
-    let stored = StoredScript::named_by(&session.server, spec, args);
+    let stored = StoredScript::named_by(session.server(), spec, args);
     let order = order.filter(|_| writes(spec, args, stored.as_ref()));
     let rights = session.encoded_permissions();
     let header =
@@ -406,7 +409,7 @@ fn step_after_failure(
         // The table was paused after the checks.
         Failure::Paused => {
             batch.unlock();
-            if session.has_paused(&session.table) { Err(failure) } else { Ok(Step::Paused) }
+            if session.has_paused(session.table()) { Err(failure) } else { Ok(Step::Paused) }
         }
         _ => Err(failure),
     }
@@ -421,8 +424,8 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
             "closed a Redis connection that sent an HTTP request; this is either a client that \
              uses the wrong port, or a cross-site attack"
         );
-        session.closes = true;
-        session.reply_mode = ReplyMode::None;
+        session.close_after_reply();
+        *session.reply_mode_mut() = ReplyMode::None;
     }
     let mut shown = String::new();
     for arg in args.from(1) {
@@ -454,13 +457,13 @@ fn alternative(name: &[u8]) -> &'static str {
 /// Checks that this connection may send a command.
 #[inline]
 fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> Done {
-    if session.client.is_sentinel {
+    if session.client().is_sentinel {
         check_on_sentinel(spec)?;
     }
     if !spec.takes(args.len()) {
         return Err(Failure::Arity(spec.name));
     }
-    if !session.login.is_unrestricted && !spec.has(NO_AUTH) {
+    if !session.login().is_unrestricted() && !spec.has(NO_AUTH) {
         session.authorize(spec, args)?;
     }
     if let Some(limit) =
@@ -471,13 +474,13 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
             "ERR the arguments of '{name}' can have at most {limit} bytes; send less at a time"
         )));
     }
-    if !spec.has(LISTENING) && session.subscriptions.restricts(protocol) {
+    if !spec.has(LISTENING) && session.subscriptions().restricts(protocol) {
         return Err(Failure::Listening(spec.name));
     }
     if spec.has(READ | WRITE) {
         session.check_open()?;
         session.check_not_typed()?;
-        check_function_synced(&session.server, spec, args)?;
+        check_function_synced(session.server(), spec, args)?;
     }
     Ok(())
 }
@@ -487,9 +490,11 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
 /// Sentinel.
 #[inline]
 fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    let never_waits =
-        || session.client.is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE);
-    session.server.client_pause.blocks(|| counts_as_write(session, spec, args)) && !never_waits()
+    let never_waits = || {
+        session.client().is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE)
+    };
+    session.server().clients().pause().blocks(|| counts_as_write(session, spec, args))
+        && !never_waits()
 }
 
 fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
@@ -527,14 +532,14 @@ fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // The clients that have caches are told before a flush, which no transaction can undo.
     spec.has(FLUSHES)
         || is_long_script(session, spec, args)
-        || session.queue.as_deref().is_some_and(is_large)
+        || session.queue().is_some_and(is_large)
 }
 
 /// True if a command reads this node's copy of a strict table, and so needs a barrier first.
 #[inline]
 fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // The time of a strict table stands still between the entries of its log.
-    session.table.is_strict()
+    needs_read_barrier(session.table())
         && spec.has(READ | WRITE | READS_TIME)
         && !may_write(session, spec, args)
 }
@@ -550,7 +555,7 @@ impl ActivePause {
     pub(crate) fn blocking(session: &Session, args: Args<'_>) -> ActivePause {
         match is_client_paused(session, session.spec(), args) {
             true => ActivePause::Clients {
-                server: Arc::clone(&session.server),
+                server: Arc::clone(session.server()),
                 is_write: counts_as_write(session, session.spec(), args),
             },
             false => ActivePause::Table(written_table(session).clone()),
@@ -562,7 +567,7 @@ impl ActivePause {
     pub(crate) async fn ended(&self) -> Option<impl Send + use<'_>> {
         match self {
             ActivePause::Clients { server, is_write } => {
-                server.client_pause.ended(*is_write).await;
+                server.clients().pause().ended(*is_write).await;
                 None
             }
             // A table that was dropped has no turns. The checks then word the error.
@@ -574,17 +579,17 @@ impl ActivePause {
 /// The table that a write of the current command goes to. Of several, a paused one.
 #[inline]
 fn written_table(session: &Session) -> &RawTable {
-    let tables = session.queue.iter().flat_map(|queue| queue.tables());
-    tables.max_by_key(|table| table.is_paused()).unwrap_or(&session.table)
+    let tables = session.queue().into_iter().flat_map(|queue| queue.tables());
+    tables.max_by_key(|table| table.is_paused()).unwrap_or(session.table())
 }
 
 /// True if a command may write to the selected table.
 fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     match handler_of(spec) {
         Handler::Data => {
-            writes(spec, args, StoredScript::named_by(&session.server, spec, args).as_ref())
+            writes(spec, args, StoredScript::named_by(session.server(), spec, args).as_ref())
         }
-        Handler::Exec => session.queue.as_ref().is_some_and(|queue| queue.may_write()),
+        Handler::Exec => session.queue().is_some_and(|queue| queue.may_write()),
         Handler::Now(_) | Handler::Later(_) | Handler::Waits(_) | Handler::Multi => spec.has(WRITE),
     }
 }
@@ -593,10 +598,10 @@ fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 
 /// MULTI.
 fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, Failure> {
-    if session.queue.is_some() {
+    if session.queue().is_some() {
         return Err(Failure::other("ERR MULTI calls can not be nested"));
     }
-    session.queue = Some(Box::new(MultiQueue::new(session.selected())));
+    session.begin_multi();
     reply.ok();
     Ok(Step::Done)
 }
@@ -623,7 +628,7 @@ async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
 }
 
 fn mark_failed(session: &mut Session) {
-    if let Some(queue) = &mut session.queue {
+    if let Some(queue) = session.queue_mut() {
         queue.has_error = true;
     }
 }
@@ -641,7 +646,8 @@ fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> D
     }
     let writes = is_data_command && may_write(session, spec, args);
     let is_long = begins_long(session, spec, args);
-    let Session { queue: Some(queue), table, number, .. } = session else {
+    let target = is_data_command.then(|| session.selected());
+    let Some(queue) = session.queue_mut() else {
         unreachable!("the dispatch queues only after MULTI");
     };
     // A transaction has no limit but the budget of clients.
@@ -651,13 +657,8 @@ fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> D
         _ => entry_of(spec).and_then(|entry| entry.script_at),
     };
     queue.scripts.extend(script_at.map(|at| args.at(at).to_vec()));
-    if is_data_command {
-        queue.push(
-            SelectedTable { table: table.clone(), number: *number },
-            spec,
-            args,
-            [writes, is_long],
-        );
+    if let Some(target) = target {
+        queue.push(target, spec, args, [writes, is_long]);
         return Ok(());
     }
     if spans_tables {
@@ -716,8 +717,8 @@ pub(crate) fn finish_attempt(
     reply: &mut Reply,
 ) -> Step {
     let is_replied = matches!(attempted, Ok(Step::Done)) && !reply.has_overflowed();
-    let position = if is_replied && session.tracking.is_none() {
-        session.reply_mode.end(reply, start);
+    let position = if is_replied && session.tracking().is_none() {
+        session.reply_mode_mut().end(reply, start);
         start..reply.len()
     } else {
         match finish_unusual_attempt(session, attempted, start, reply) {
@@ -725,7 +726,7 @@ pub(crate) fn finish_attempt(
             ControlFlow::Break(step) => return step,
         }
     };
-    session.writes.replied(position);
+    session.writes_mut().replied(position);
     Step::Done
 }
 
@@ -738,10 +739,11 @@ fn finish_unusual_attempt(
     start: usize,
     reply: &mut Reply,
 ) -> ControlFlow<Step, Range<usize>> {
-    if let Some(tracking) = &mut session.tracking
+    let written = session.writes().current();
+    if let Some(tracking) = session.tracking_mut()
         && !matches!(attempted, Ok(Step::Call | Step::Long | Step::Later(_)))
     {
-        tracking.ends(session.writes.current());
+        tracking.ends(written);
     }
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
@@ -749,8 +751,8 @@ fn finish_unusual_attempt(
         Err(Failure::Behind) => return ControlFlow::Break(Step::BehindWaiters),
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
-    session.reply_mode.end(reply, start);
-    ControlFlow::Continue(match session.tracking {
+    session.reply_mode_mut().end(reply, start);
+    ControlFlow::Continue(match session.tracking() {
         None => start..reply.len(),
         Some(_) => session.write_invalidations_around(start, reply),
     })
@@ -764,27 +766,19 @@ fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Re
         Err(failure) => failure,
     };
     let error = failure.to_string();
-    session.meter.failed(&session.server.statistics, session.command, &error);
+    session.meter().failed(session.server().statistics(), session.command(), &error);
     reply.truncate(start);
     reply.error(&error);
 }
 
 /// Refuses a command that has not begun, such as one that was too large to be read.
 pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
-    set_current_command(session, None);
-    if let Some(queue) = &mut session.queue {
+    session.receive_command(None);
+    if let Some(queue) = session.queue_mut() {
         queue.has_error = true;
     }
     let start = reply.begin(usize::MAX);
     finish_attempt(session, Err(failure), start, reply);
-}
-
-/// Makes a command the current one.
-#[inline]
-fn set_current_command(session: &mut Session, spec: Option<&'static Spec>) {
-    session.command = spec;
-    session.meter.received();
-    session.reply_mode.begin();
 }
 
 /// Counts the command that has ended. `is_last` is true if no further command has arrived.
@@ -795,8 +789,8 @@ pub(crate) fn record_command<'a>(
     args: impl FnOnce() -> Args<'a>,
     is_last: bool,
 ) {
-    let Some(spec) = session.command else { return };
-    if let Some(time) = session.meter.ended(&session.server.statistics, spec, is_last) {
+    let Some(spec) = session.command() else { return };
+    if let Some(time) = session.end_command(spec, is_last) {
         log_slow(session, spec, args(), time);
     }
 }
@@ -804,16 +798,16 @@ pub(crate) fn record_command<'a>(
 /// Adds a command to the slow log and the latency monitor, if its time exceeds their thresholds.
 #[cold]
 fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
-    let statistics = &session.server.statistics;
+    let statistics = session.server().statistics();
     if statistics.monitor.wants(time) {
         statistics.monitor.add(spec.has(FAST), time);
     }
     if statistics.slow_log.wants(time) {
-        let name = session.client.details().name.clone();
+        let name = session.client().details().name.clone();
         statistics.slow_log.add(
             time,
             redacted_args(spec, args),
-            session.client.address.to_string(),
+            session.client().address.to_string(),
             name,
         );
     }
@@ -823,7 +817,7 @@ fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
 /// clients that monitor this node.
 #[inline]
 fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
-    if let Some(found) = session.server.uses.detect(spec, args) {
+    if let Some(found) = session.server().uses().detect(spec, args) {
         session.report_use(found);
     }
     show_to_monitors(session, spec, args);
@@ -832,10 +826,10 @@ fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
 /// Shows a command that has passed its checks to the clients that monitor this node.
 #[inline]
 fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
-    let monitors = &session.server.monitors;
+    let monitors = session.server().clients().monitors();
     // As in Redis, administrative commands are hidden, because they may contain secrets.
     if monitors.is_active() && !spec.has(ADMIN) {
-        monitors.show(session.number, &session.client.address, &redacted_args(spec, args));
+        monitors.show(session.number(), &session.client().address, &redacted_args(spec, args));
     }
 }
 

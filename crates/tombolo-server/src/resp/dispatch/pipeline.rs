@@ -24,7 +24,7 @@ use tombolo_redis::{Call, Ended, Header, Notes, Replies};
 use super::exec::ExecState;
 use super::{
     Step, begin_transaction, begins_long, finish_attempt, is_client_paused, queue_command,
-    set_current_command, show_to_monitors,
+    show_to_monitors,
 };
 use crate::resp::commands::entry::Handler;
 use crate::resp::commands::handler_of;
@@ -111,10 +111,10 @@ pub(crate) enum CallOutcome {
 /// True if a transaction of this client needs nothing of its node beside the checks of each
 /// command.
 fn takes_transactions(session: &Session) -> bool {
-    session.watches.tables().next().is_none()
-        && session.tracking.is_none()
-        && session.table.is_writable()
-        && !session.table.is_paused()
+    session.watches().tables().next().is_none()
+        && session.tracking().is_none()
+        && session.table().is_writable()
+        && !session.table().is_paused()
         && session.check_not_typed().is_ok()
 }
 
@@ -145,11 +145,16 @@ impl Pipeline {
             pipeline.forward_all();
             return pipeline;
         }
-        assert!(session.queue.is_none(), "a command after MULTI is queued, and does not travel");
+        assert!(session.queue().is_none(), "a command after MULTI is queued, and does not travel");
         // A NOLOOP client must learn for each write whether it has changed its keys.
-        pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.no_loop);
+        pipeline.is_closed = session.tracking().is_some_and(|it| it.options.no_loop);
         pipeline.join(session, spec, first);
-        pipeline.push(spec, first, StoredScript::named_by(&session.server, spec, first.args), true);
+        pipeline.push(
+            spec,
+            first,
+            StoredScript::named_by(session.server(), spec, first.args),
+            true,
+        );
         pipeline
     }
 
@@ -172,7 +177,7 @@ impl Pipeline {
     /// because it would be refused or has to wait. It gets its turn in the dispatch afterwards.
     pub(crate) fn offer(&mut self, session: &Session, command: ReceivedCommand<'_>) -> bool {
         let args = command.args;
-        let Ok(Some(spec)) = session.server.commands.resolve(args) else {
+        let Ok(Some(spec)) = session.server().commands().resolve(args) else {
             return false;
         };
         let may_join = !self.is_closed
@@ -205,18 +210,20 @@ impl Pipeline {
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
-            || check_function_synced(&session.server, spec, args).is_err()
+            || check_function_synced(session.server(), spec, args).is_err()
         {
             return false;
         }
         // Monitors get the commands of a call's scripts right after its first command.
-        if matches!(spec.run, spec::Run::Script(_)) && session.server.monitors.is_active() {
+        if matches!(spec.run, spec::Run::Script(_))
+            && session.server().clients().monitors().is_active()
+        {
             return false;
         }
-        let stored = StoredScript::named_by(&session.server, spec, args);
+        let stored = StoredScript::named_by(session.server(), spec, args);
         let writes = writes(spec, args, stored.as_ref());
         // A client's cache is told of its reads on this node.
-        let joins = writes || session.tracking.is_none();
+        let joins = writes || session.tracking().is_none();
         if joins {
             self.join(session, spec, command);
             self.push(spec, command, stored, writes);
@@ -243,7 +250,8 @@ impl Pipeline {
     }
 
     fn join(&mut self, session: &Session, spec: &'static Spec, command: ReceivedCommand<'_>) {
-        let risky_use = session.server.uses.detect(spec, command.args);
+        debug_assert!(self.joined.len() < MAX_COMMANDS, "`offer` limits the pipeline");
+        let risky_use = session.server().uses().detect(spec, command.args);
         self.joined.push(JoinedCommand { spec, size: command.bytes.len(), risky_use });
     }
 
@@ -293,7 +301,7 @@ impl Pipeline {
             self.stored.get_or_insert_default().extend(exec.begin(session).await?);
         }
         let call = self.call(session, protocol, length);
-        let table = session.table.clone();
+        let table = session.table().clone();
         let result = match &self.exec {
             None => forward_call(session, &table, &call, length, &[]).await,
             Some(exec) if exec.queue().may_write() => {
@@ -320,12 +328,12 @@ impl Pipeline {
                 CallOutcome::Idle
             }
             (Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))), _) => {
-                CallOutcome::Failed(session.server.failure_of(error))
+                CallOutcome::Failed(session.server().failure_of(error))
             }
             (Err(error), _) if error.is_undone() => {
-                CallOutcome::NoEffect(session.server.failure_of(error))
+                CallOutcome::NoEffect(session.server().failure_of(error))
             }
-            (Err(error), _) => CallOutcome::Failed(session.server.failure_of(error)),
+            (Err(error), _) => CallOutcome::Failed(session.server().failure_of(error)),
         })
     }
 
@@ -341,6 +349,8 @@ impl Pipeline {
             }
         };
         let queued = self.exec.as_ref().map(|exec| exec.queue().data_commands.bytes());
+        debug_assert!(self.forwarded.commands > 0, "the current command is always forwarded");
+        debug_assert!(self.execs.iter().all(|exec| exec.end <= self.forwarded.bytes));
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
@@ -366,7 +376,7 @@ impl Pipeline {
         index: usize,
         results: &mut CallResults<'_>,
     ) -> bool {
-        index < self.len() && (results.has_more() || session.queue.is_some())
+        index < self.len() && (results.has_more() || session.queue().is_some())
     }
 
     /// Ends the command at `place` with the next results of `ran`. The first one is the current
@@ -385,10 +395,10 @@ impl Pipeline {
         let JoinedCommand { spec, risky_use, .. } = self.joined[index];
         let start = reply.begin(usize::MAX);
         if index > 0 {
-            set_current_command(session, Some(spec));
+            session.receive_command(Some(spec));
             risky_use.into_iter().for_each(|found| session.report_use(found));
-            let is_queued = session.queue.is_some() && !spec.has(AT_ONCE);
-            if is_queued || session.server.monitors.is_active() {
+            let is_queued = session.queue().is_some() && !spec.has(AT_ONCE);
+            if is_queued || session.server().clients().monitors().is_active() {
                 let args = parse();
                 show_to_monitors(session, spec, args);
                 if is_queued {
@@ -396,7 +406,7 @@ impl Pipeline {
                     return finish_attempt(session, queued, start, reply);
                 }
             }
-            session.meter.starts(&session.server.statistics, spec);
+            session.start_command(spec);
         }
         let ended = match handler_of(spec) {
             Handler::Multi => begin_transaction(session, reply),

@@ -15,7 +15,7 @@ use tombolo_data::Transaction;
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::{ClaimWait, Wait};
-use tombolo_redis::{Errand, Manners, Ticket, Yields};
+use tombolo_redis::{Errand, Manners, Ticket};
 
 use crate::resp::clients::Unblock;
 use crate::resp::failure::{dropped, of_call};
@@ -79,8 +79,10 @@ impl BlockedCommand {
         session.charge_memory(
             watches * (3 * args.size() + WAIT_QUEUE_ENTRY_BYTES * wait.keys.len()),
         )?;
-        session.ticket = wait.line.map(|_| session.new_ticket());
-        let table = session.table.clone();
+        if wait.line.is_some() {
+            session.issue_ticket();
+        }
+        let table = session.table().clone();
         let watch_keys = || table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
         let watch = watch_keys().in_line(wait.line);
         let claim = wait.claim.zip(wait.line);
@@ -99,7 +101,7 @@ impl BlockedCommand {
             line: wait.line.map(<[u8]>::to_vec),
             ticket_guard: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
-            unblocked: session.client.expect_unblock(),
+            unblocked: session.client().expect_unblock(),
         })
     }
 
@@ -366,8 +368,8 @@ impl WaiterBackoff {
         sleep(pause).await;
         self.0 += pause;
         if self.0 >= MAX_WAIT_BEHIND_WAITERS {
-            session.yields = Yields::ToMoves;
+            session.overtake_waiters();
         }
-        session.meter.restart();
+        session.meter_mut().restart();
     }
 }

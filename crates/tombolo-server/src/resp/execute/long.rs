@@ -18,6 +18,7 @@ use crate::databases::SelectedTable;
 use crate::resp::scripts::{StoredScript, cache_script, writes};
 use crate::resp::session::Session;
 use crate::resp::session::multi::KEY_WATCH_OVERHEAD;
+use crate::strict_tables::may_split_deletes;
 
 /// Number of keys that a step of a scan looks at, and bytes of keys from which a portion is full.
 const FLUSH_PORTION: (usize, usize) = (256, 256 << 10);
@@ -35,7 +36,7 @@ pub(crate) async fn execute_long(
     }
     if spec.has(FLUSHES) {
         check_flush_mode(args)?;
-        flush(session, &session.table.clone()).await?;
+        flush(session, &session.table().clone()).await?;
         reply.ok();
         return Ok(Executed::Replied);
     }
@@ -45,7 +46,7 @@ pub(crate) async fn execute_long(
         Err(Failure::Elsewhere(number)) => {
             // Opening the database would create it.
             session.authorize_database(number)?;
-            let table = session.server.open_database(number).await?;
+            let table = session.server().open_database(number).await?;
             session.note_opened(&table, number);
             session.select(SelectedTable { table, number: Some(number) });
             attempt_long(session, home.number, args, reply).await
@@ -68,7 +69,7 @@ async fn attempt_long(
         session.check_not_typed()?;
     }
     session.charge_memory(args.size())?;
-    let stored = StoredScript::named_by(&session.server, spec, args);
+    let stored = StoredScript::named_by(session.server(), spec, args);
     let rights = session.encoded_permissions();
     let header =
         script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::source));
@@ -76,14 +77,14 @@ async fn attempt_long(
     call.push(args);
     let mut declared = ScriptKeyWatches::default();
     declared.add(session, spec, args)?;
-    let table = session.table.clone();
+    let table = session.table().clone();
     let result = if writes(spec, args, stored.as_ref()) {
         let result = forward_call(session, &table, &call, RunLength::Long, &[]).await;
         let is_too_large = matches!(result, Err(WriteError::Refused(Refused::TooLarge)));
-        if is_too_large && spec.has_portions() && !table.is_strict() {
+        if is_too_large && spec.has_portions() && may_split_deletes(&table) {
             return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
         }
-        result.map_err(|error| session.server.failure_of(error))?
+        result.map_err(|error| session.server().failure_of(error))?
     } else {
         read(session, &table, call, RunLength::Long).await?
     };
@@ -96,7 +97,7 @@ async fn attempt_long(
 
 /// Executes a removal as several transactions. A node that lacks the memory for one needs it most.
 async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = session.table.clone();
+    let table = session.table().clone();
     let mut portions = Portions::new(args);
     let mut has_begun = false;
     while let Some(argument) = portions.next_call() {
@@ -104,7 +105,7 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
         let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
         let done = match call_leader(session, &table, call).await {
             Ok(result) => portions.answered(&result, reply),
-            Err(error) => Err(session.server.failure_of(error)),
+            Err(error) => Err(session.server().failure_of(error)),
         };
         // The usual errors invite the client to repeat the command, which could remove too much.
         done.map_err(|failure| match has_begun {
@@ -124,13 +125,14 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
 /// Deletes all keys in one transaction. A node that lacks the memory for it needs the flush most,
 /// so the keys then go in portions. Those of a strict table never do.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
-    session.server.notifier.flushes(table);
-    if let Some(tracking) = &mut session.tracking {
+    session.server().notifier().flushes(table);
+    if let Some(tracking) = session.tracking_mut() {
         tracking.command.flushes = true;
     }
     match execute_at_leader(session, table, &[b"flushdb"], Announces::Nothing, &[]).await {
-        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) if !table.is_strict() => {}
-        flushed => return flushed.map_err(|error| session.server.failure_of(error))?,
+        Err(WriteError::Refused(Refused::TooLarge | Refused::Memory))
+            if may_split_deletes(table) => {}
+        flushed => return flushed.map_err(|error| session.server().failure_of(error))?,
     }
     catch_up(session, table, &[]).await?;
     let mut cursor = 0;
@@ -152,7 +154,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
             }
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             let deleted = execute_at_leader(session, table, &words, Announces::Nothing, &[]).await;
-            deleted.map_err(|error| session.server.failure_of(error))??;
+            deleted.map_err(|error| session.server().failure_of(error))??;
         }
         if cursor == 0 {
             return Ok(());
@@ -176,7 +178,7 @@ impl ScriptKeyWatches {
     /// Watches the keys of a command that is about to run, if it is a script whose result the
     /// client caches.
     pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> Done {
-        let caches = session.tracking.as_ref().is_some_and(|tracking| tracking.caches());
+        let caches = session.tracking().is_some_and(|tracking| tracking.caches());
         if !caches || !matches!(spec.run, Run::Script(_)) {
             return Ok(());
         }
@@ -184,7 +186,7 @@ impl ScriptKeyWatches {
             spec.keys_of(args).map(|key| 3 * key.len() + KEY_WATCH_OVERHEAD).sum::<usize>();
         session.charge_memory(args.size() + self.held)?;
         for key in spec.keys_of(args) {
-            self.watches.entry(key.to_vec()).or_insert_with(|| session.table.watch_keys([key]));
+            self.watches.entry(key.to_vec()).or_insert_with(|| session.table().watch_keys([key]));
         }
         Ok(())
     }
@@ -192,7 +194,7 @@ impl ScriptKeyWatches {
     /// Tracks the keys that the scripts have read. One that they did not name may have changed
     /// unseen, so it is invalidated at once.
     pub(crate) fn track(self, session: &mut Session, notes: &Notes) {
-        let Some(tracking) = &mut session.tracking else { return };
+        let Some(tracking) = session.tracking_mut() else { return };
         for key in notes.read.iter().collect::<BTreeSet<_>>() {
             tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
         }

@@ -33,7 +33,6 @@ use tombolo_redis::{
 
 use super::failure;
 use super::scripts::{KillSignal, text_of};
-use super::server::ServerState;
 use super::session::Session;
 use super::settings::Settings;
 use super::statistics::RedactedArgs;
@@ -102,10 +101,11 @@ pub(crate) fn with_batch<R>(
     protocol: Protocol,
     run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
 ) -> R {
-    let handles = Arc::clone(&session.handles);
+    let handles = Arc::clone(session.handles());
+    debug_assert_eq!(handles.table.name(), session.table().name());
     let server = &*handles.server;
-    let text_of = &|reference: &[u8]| text_of(&server.node, reference);
-    let host = Host { text_of, waiters: Some(&server.waiters), ..Host::new(server.commands) };
+    let text_of = &|reference: &[u8]| text_of(server.node(), reference);
+    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
     let header = Header { manners: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
@@ -180,12 +180,13 @@ impl MeteredCommand<'_, '_> {
     // Out of line, because reads, direct transactions and staged ones each call it.
     #[inline(never)]
     fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
-        let Session { server, meter, .. } = &mut *self.session;
         self.reply.truncate(self.reply_start);
-        meter.allow(transaction, server.scheduler.allowance_after(self.earlier_work));
+        let allowance =
+            self.session.server().clients().scheduler().allowance_after(self.earlier_work);
+        self.session.meter_mut().allow(transaction, allowance);
         let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
         let executed = executed.map_err(TransactionFailure::from);
-        self.work += meter.count_work(transaction);
+        self.work += self.session.meter_mut().count_work(transaction);
         executed
     }
 }
@@ -229,11 +230,11 @@ impl MeteredTransactions<'_> {
         match outcome {
             Ok(LocalOutcome::Committed(receipt, executed)) => {
                 if let Some(receipt) = receipt {
-                    session.writes.wrote_to_selected(&session.table, receipt);
+                    session.record_local_write(receipt);
                 }
                 match executor.has_rare_state() {
                     true => self.apply_notes(session, executor),
-                    false => session.meter.looked_up(executor.notes()),
+                    false => session.meter_mut().looked_up(executor.notes()),
                 }
                 Ok(Some(executed))
             }
@@ -298,9 +299,9 @@ pub(crate) enum RunLength {
 pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
     Header {
         protocol,
-        here: session.number,
-        selected: session.number,
-        max_reply: session.server.settings.max_reply,
+        here: session.number(),
+        selected: session.number(),
+        max_reply: session.server().settings().max_reply,
         ..Header::default()
     }
 }
@@ -314,10 +315,10 @@ pub(crate) fn script_header<'a>(
 ) -> Header<'a> {
     Header {
         rights,
-        user: if rights.is_empty() { String::new() } else { session.login.name.clone() },
-        notes_reads: session.tracking.as_ref().is_some_and(|tracking| tracking.caches()),
-        shown: session.server.monitors.shown_of_script(),
-        time_limit: Some(session.server.script_time()),
+        user: if rights.is_empty() { String::new() } else { session.login().name().to_owned() },
+        notes_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
+        shown: session.server().clients().monitors().shown_of_script(),
+        time_limit: Some(session.server().script_time()),
         sources: sources.collect(),
         ..header(session, protocol)
     }
@@ -365,7 +366,7 @@ async fn call_leader(
     table: &RawTable,
     call: raw::Call<'_>,
 ) -> Result<Arc<[u8]>, WriteError> {
-    let Settings { ack, ack_timeout, .. } = session.server.settings;
+    let Settings { ack, ack_timeout, .. } = *session.server().settings();
     session.charge_memory(CALL_COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
     let result = table.call(call, ack, ack_timeout).await;
     let receipt = match &result {
@@ -373,7 +374,7 @@ async fn call_leader(
         Err(WriteError::Timeout(lacking)) => lacking.receipt,
         Err(_) => None,
     };
-    session.writes.settled(table, receipt);
+    session.writes_mut().settled(table, receipt);
     let (_, result) = result?;
     if receipt.is_some() {
         session.borrow_for_reply(result.len());
@@ -395,11 +396,12 @@ pub(crate) async fn read(
         return read_long(session, table, call).await;
     }
     let result = table.look(|at| {
-        session.meter.allow(at, session.server.scheduler.allowance());
-        let text_of = &|reference: &[u8]| text_of(&session.server.node, reference);
-        let host = Host { text_of, ..Host::new(session.server.commands) };
+        let allowance = session.server().clients().scheduler().allowance();
+        session.meter_mut().allow(at, allowance);
+        let text_of = &|reference: &[u8]| text_of(session.server().node(), reference);
+        let host = Host { text_of, ..Host::new(session.server().commands()) };
         let result = serve(at, &host, call.bytes());
-        session.meter.count_work(at);
+        session.meter_mut().count_work(at);
         result
     });
     Ok(result.into())
@@ -411,7 +413,7 @@ async fn read_long(
     table: &RawTable,
     call: Call,
 ) -> Result<Arc<[u8]>, Failure> {
-    let server = Arc::clone(&session.server);
+    let server = Arc::clone(session.server());
     let here = table.clone();
     let read = move || {
         let kill = KillSignal::default();
@@ -422,8 +424,9 @@ async fn read_long(
             }
             let began = Instant::now();
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
-            let is_killed = &|| kill.poll_killed(&server.node);
-            let result = serve(at, &Host { is_killed, ..Host::new(server.commands) }, call.bytes());
+            let is_killed = &|| kill.poll_killed(server.node());
+            let result =
+                serve(at, &Host { is_killed, ..Host::new(server.commands()) }, call.bytes());
             // A run that has hit a limit is not repeated, whatever it has read.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
@@ -438,7 +441,7 @@ async fn read_long(
         Ok(result) => Ok(result),
         Err(call) => {
             let result = forward_call(session, table, &call, RunLength::Long, &[]).await;
-            result.map_err(|error| session.server.failure_of(error))
+            result.map_err(|error| session.server().failure_of(error))
         }
     }
 }
@@ -463,12 +466,7 @@ pub(crate) fn parse_call_result<'a>(
 /// Counts and logs what commands have noted, and takes their messages.
 #[inline]
 fn apply_notes(session: &mut Session, notes: &mut Notes) {
-    session.meter.looked_up(notes);
-    if let Some(rank) = notes.rank
-        && let Some(ticket) = &mut session.ticket
-    {
-        ticket.rank = Some(rank);
-    }
+    session.record_lookups_and_rank(notes);
     if notes.has_more() {
         apply_rare_notes(session, notes);
     }
@@ -477,7 +475,8 @@ fn apply_notes(session: &mut Session, notes: &mut Notes) {
 /// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
 /// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
 fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
-    let ServerState { commands, uses, .. } = &*session.server;
+    let commands = session.server().commands();
+    let uses = session.server().uses();
     let is_news = |name: &str| {
         let found = commands.named(name.as_bytes()).and_then(|spec| uses.detect_in_script(spec));
         found.is_some_and(|found| !session.has_reported(found))
@@ -490,33 +489,33 @@ fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
 
 #[inline(never)]
 fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
-    let server = &session.server;
+    let server = session.server();
     for refusal in &notes.refused {
         session.was_refused(refusal);
     }
     for called in &notes.called {
         let words = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
-        server.monitors.show(called.database, &"lua", &words);
+        server.clients().monitors().show(called.database, &"lua", &words);
     }
     let mut found = None;
     for (name, calls) in &notes.ran {
         // A leader of another version may know more commands.
-        if let Some(spec) = server.commands.named(name.as_bytes()) {
-            server.statistics.ran_in_script(spec.number, *calls);
-            found = found.or(server.uses.detect_in_script(spec));
+        if let Some(spec) = server.commands().named(name.as_bytes()) {
+            server.statistics().ran_in_script(spec.number, *calls);
+            found = found.or(server.uses().detect_in_script(spec));
         }
     }
     if let Some(found) = found {
         session.report_use(found);
     }
-    session.outbox.extend(notes.messages.drain(..), session.writes.index_of_current());
+    session.queue_script_messages(notes);
 }
 
 /// Writes the reply that a command got in a call, and counts it if it is an error.
 pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
     if let Some(error) = replied.strip_prefix(b"-") {
-        let statistics = &session.server.statistics;
-        session.meter.failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
+        let statistics = session.server().statistics();
+        session.meter().failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
     }
     reply.raw(replied);
 }
@@ -532,7 +531,7 @@ pub(crate) async fn catch_up(
     match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
-        Err(error) if error.is_undone() => Err(session.server.failure_of(error)),
+        Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
         // The usual texts would say that the client's command was executed, or may have been.
         Err(_) => Err(Failure::other(
             "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",

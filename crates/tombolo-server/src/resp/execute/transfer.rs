@@ -61,11 +61,11 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     };
     let from = args.at(1);
     let to = args.at(transfer.to);
-    if from == to && session.server.table_name(transfer.database) == session.table.name() {
+    if from == to && session.server().table_name(transfer.database) == session.table().name() {
         return Err(Failure::other("ERR source and destination objects are the same"));
     }
     session.authorize_database(transfer.database)?;
-    let target = session.server.open_database(transfer.database).await?;
+    let target = session.server().open_database(transfer.database).await?;
     session.note_opened(&target, transfer.database);
     if target.is_typed() || target.kind() == Kind::Bag {
         let text = match target.is_typed() {
@@ -104,7 +104,8 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
 /// Makes the other writers of a key wait, once no other move does so.
 async fn lock_key(session: &Session, key: &[u8]) -> Result<TicketGuard, Failure> {
     loop {
-        let locked = TicketGuard::lock_key(session.table.clone(), session.new_ticket(), key).await;
+        let locked =
+            TicketGuard::lock_key(session.table().clone(), session.new_ticket(), key).await;
         let refusal = |_| {
             Failure::other(
                 "TRYAGAIN no reply from the cluster in time; the key was not moved, so it is safe \
@@ -125,10 +126,10 @@ async fn attempt(
     [from, to]: [&[u8]; 2],
     transfer: &Transfer,
 ) -> Result<Option<bool>, Failure> {
-    let source = session.table.clone();
+    let source = session.table().clone();
     catch_up(session, &source, &[]).await?;
     let original = source.watch_keys([from]);
-    original.check_decided().map_err(|error| session.server.failure_of(error))?;
+    original.check_decided().map_err(|error| session.server().failure_of(error))?;
     let Some(value) = Dump::read(session, &source, from).await? else { return Ok(Some(false)) };
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
@@ -136,7 +137,7 @@ async fn attempt(
     let announces = if transfer.moves { Announces::Move } else { Announces::Copy };
     match execute_at_leader(session, target, &restore, announces, &[])
         .await
-        .map_err(|it| session.server.failure_of(it))?
+        .map_err(|it| session.server().failure_of(it))?
     {
         Err(taken) if taken.to_string().starts_with("BUSYKEY") => return Ok(Some(false)),
         copied => copied?,
@@ -149,9 +150,9 @@ async fn attempt(
             Ok(Ok(())) => return Ok(Some(true)),
             Err(WriteError::Refused(Refused::Changed)) => Ok(None),
             Ok(Err(failure)) => Err(failure),
-            Err(error) if error.is_undone() => Err(session.server.failure_of(error)),
+            Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
             // The original may be gone, so the copy must stay.
-            Err(error) => return Err(session.server.failure_of(error)),
+            Err(error) => return Err(session.server().failure_of(error)),
         };
     delete_copy(session, target, to, &value).await?;
     stopped
@@ -167,6 +168,6 @@ async fn delete_copy(session: &mut Session, target: &RawTable, key: &[u8], copy:
         .await
     {
         Err(WriteError::Refused(Refused::Changed)) => Ok(()),
-        deleted => deleted.map_err(|error| session.server.failure_of(error))?,
+        deleted => deleted.map_err(|error| session.server().failure_of(error))?,
     }
 }

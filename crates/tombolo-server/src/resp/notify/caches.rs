@@ -77,7 +77,8 @@ impl TrackingClients {
     }
 
     pub(crate) fn leave(&self, client: u64) {
-        self.count.fetch_sub(1, Ordering::Relaxed);
+        let before = self.count.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(before > 0, "a client leaves only after it has entered");
         lock(&self.broadcasts).remove(&client);
     }
 
@@ -335,6 +336,7 @@ impl TrackingTable {
             self.readers.remove(key);
             self.bytes -= TRACKED_KEY_OVERHEAD + key.len();
         }
+        debug_assert_eq!(self.readers.is_empty(), self.bytes == 0, "`bytes` covers `readers`");
         removed
     }
 }

@@ -9,7 +9,7 @@ use tombolo_data::{Allowance, Transaction};
 use tombolo_redis::Notes;
 use tombolo_redis::spec::Spec;
 
-use crate::resp::server::ServerCounters;
+use crate::resp::statistics::ServerCounters;
 use crate::resp::statistics::Statistics;
 
 /// Time for which a connection may run commands before it gives way to the others, in nanoseconds.

@@ -1,6 +1,5 @@
 //! The state of a connection between two commands. `state` composes the other parts.
 
-pub(super) mod login;
 pub(super) mod meter;
 pub(crate) mod multi;
 pub(crate) mod subscriptions;
@@ -8,14 +7,18 @@ pub(super) mod tracking;
 pub(crate) mod writes;
 
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use tombolo::Receipt;
+use tombolo::SubscribeError;
 use tombolo::WriteError;
 use tombolo::raw::{Account, RawTable};
 use tombolo_platform::task;
+use tombolo_redis::Notes;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
@@ -34,11 +37,11 @@ use super::risky_uses::RiskyUse;
 use super::server::ServerState;
 use crate::databases::{SelectedTable, TABLE_POLL_INTERVAL, default_name, is_placeholder};
 use crate::permissions::{RecordPermissions, key_name_of};
-use login::Login;
+use crate::strict_tables::needs_read_barrier;
 use meter::CommandMeter;
 use multi::{MultiQueue, WatchedKeys};
 use subscriptions::{SubscriptionKind, Subscriptions};
-use tracking::Tracking;
+use tracking::{Tracking, TrackingOptions};
 use writes::{ScriptOutbox, WriteTracker};
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
@@ -57,71 +60,43 @@ const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
 /// Longest time between the drop of a strict default table and the creation of its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-// MERGED: The session: who the client is, which table it has selected, and what it has begun.
-
-/// Copies of [`Session::server`] and [`Session::table`], which a batch borrows while its commands
-/// change the session. Cloning the originals for each batch would write to reference counts that
-/// all threads share.
-pub(crate) struct BatchHandles {
-    pub(crate) server: Arc<ServerState>,
-    pub(crate) table: RawTable,
-}
-
+/// The state of one client connection that outlives a single command.
+///
+/// Only the connection's own task uses a `Session`. What other connections need to see, for
+/// example for `CLIENT LIST`, is copied to the shared [`ClientInfo`] whenever it changes.
 pub(crate) struct Session {
-    pub(crate) server: Arc<ServerState>,
-    pub(crate) client: Arc<ClientInfo>,
-    pub(crate) table: RawTable,
-    /// Invariant: `handles.table` is `table`.
-    pub(crate) handles: Arc<BatchHandles>,
-    /// Database number by which the table was selected. `None` if it was selected by name.
-    pub(crate) number: Option<u8>,
-    /// One bit for each database number that was opened while it could still be given to another
-    /// table. See `provisional.rs`.
-    pub(crate) provisional: u16,
-    /// The number of the table in [`Manners`].
-    table_number: u64,
-    /// The second in which each [`RiskyUse`] of the table was last reported, or 0.
-    reported: [u64; 2],
-    /// The ticket of the current command, once it is about to wait for an element.
-    pub(crate) ticket: Option<Ticket>,
-    /// The clients that go before the current command.
-    pub(crate) yields: Yields,
-    /// The user that the client has authenticated as.
-    pub(crate) login: Login,
-    /// The current command, or the latest one. `None` if it is unknown.
-    pub(crate) command: Option<&'static Spec>,
+    server: Arc<ServerState>,
+    client: Arc<ClientInfo>,
+    login: Login,
+    selection: Selection,
+    current: CurrentCommand,
     /// True if the connection closes once the reply to the current command is sent.
-    pub(crate) closes: bool,
-    /// Pauses of tables that this connection began.
-    pub(crate) pauses: Vec<TimedPause>,
-    /// Channels that this connection listens to.
-    pub(crate) subscriptions: Subscriptions,
-    /// Tracking state, if the client has turned on CLIENT TRACKING.
-    pub(crate) tracking: Option<Box<Tracking>>,
-    pub(crate) meter: CommandMeter,
-    /// The commands queued since MULTI; `None` outside a transaction.
-    pub(crate) queue: Option<Box<MultiQueue>>,
-    /// Keys that must not change before EXEC.
-    pub(crate) watches: WatchedKeys,
-    /// Commands of other clients that this client will be shown, if it has sent MONITOR.
-    pub(crate) monitoring: Option<Box<MonitorReceiver>>,
-    /// Reply mode that the client chose with CLIENT REPLY.
-    pub(crate) reply_mode: ReplyMode,
-    pub(crate) writes: WriteTracker,
-    pub(crate) outbox: ScriptOutbox,
-    pub(crate) barrier: ReadBarrier,
-    pub(crate) export: export::ExportRequest,
-    account: Account,
-    /// Time until which the memory of the unsent reply is borrowed, if it is.
-    pub(crate) loan_due: Option<Instant>,
-    /// Bytes of the connection's buffers, as of its last report.
-    buffer_bytes: usize,
-    /// The most bytes that the current command has held beside them.
-    command_bytes: usize,
-    /// Bytes that the account holds.
-    memory_bytes: usize,
-    /// Counts the connection for INFO while it has subscriptions.
+    ///
+    /// Invariant: it never changes back to false.
+    closes: bool,
+
+    /// The commands since `MULTI`. `None` outside a transaction, and while `EXEC` runs.
+    queue: Option<Box<MultiQueue>>,
+    watches: WatchedKeys,
+
+    subscriptions: Subscriptions,
+    /// A clone of the registry's counter while the connection has subscriptions, for `INFO`.
     subscribed: Option<Arc<()>>,
+    /// `Some` after `CLIENT TRACKING ON`.
+    tracking: Option<Box<Tracking>>,
+    /// `Some` after `MONITOR`.
+    monitoring: Option<Box<MonitorReceiver>>,
+    reply_mode: ReplyMode,
+
+    writes: WriteTracker,
+    outbox: ScriptOutbox,
+    barrier: ReadBarrier,
+    /// The table pauses that this connection began with `TOMBOLO PAUSE`. Dropping one ends it.
+    pauses: Vec<TimedPause>,
+    export: export::ExportRequest,
+
+    meter: CommandMeter,
+    memory: MemoryCharge,
 }
 
 impl Session {
@@ -131,43 +106,404 @@ impl Session {
         client.details().table = table.name().to_owned();
         client.details().is_strict = table.is_strict();
         Session {
-            account: client.open_account(&server.node),
-            handles: Arc::new(BatchHandles { server: Arc::clone(&server), table: table.clone() }),
+            memory: MemoryCharge::new(client.open_account(server.node())),
+            selection: Selection::new(&server, table),
             server,
             client,
-            table_number: Manners::number_of(table.name()),
-            reported: [0; 2],
-            ticket: None,
-            yields: Yields::ToAll,
-            table,
-            number: Some(0),
-            provisional: 0,
             login,
-            command: None,
+            current: CurrentCommand { spec: None, ticket: None, yields: Yields::ToAll },
             closes: false,
-            pauses: Vec::new(),
-            subscriptions: Subscriptions::default(),
-            tracking: None,
-            meter: CommandMeter::default(),
             queue: None,
             watches: WatchedKeys::default(),
+            subscriptions: Subscriptions::default(),
+            subscribed: None,
+            tracking: None,
             monitoring: None,
             reply_mode: ReplyMode::default(),
             writes: WriteTracker::default(),
             outbox: ScriptOutbox::default(),
             barrier: ReadBarrier::default(),
+            pauses: Vec::new(),
             export: export::ExportRequest::default(),
-            loan_due: None,
-            buffer_bytes: 0,
-            command_bytes: 0,
-            memory_bytes: IDLE_CONNECTION_BYTES,
-            subscribed: None,
+            meter: CommandMeter::default(),
         }
     }
 
+    /// Implements `RESET`: returns to the state of a new connection, which also logs the client
+    /// out. Pending writes stay, because their replies still wait for acknowledgements.
+    pub(crate) fn reset(&mut self) {
+        self.login = Login::new(&self.server, self.client.address);
+        self.select(SelectedTable { table: self.server.default_table(), number: Some(0) });
+        self.reply_mode = ReplyMode::All;
+        self.monitoring = None;
+        self.pauses.clear();
+        self.subscriptions = Subscriptions::default();
+        self.note_subscriptions();
+        self.tracking = None;
+        self.queue = None;
+        self.unwatch();
+        let mut details = self.client.details();
+        details.name.clear();
+        details.user.clone_from(&self.login.name);
+        details.user_id = None;
+        details.protocol = Protocol::Resp2;
+        details.cache = None;
+    }
+
+    /// Makes the connection close once the reply to the current command is sent.
+    pub(crate) fn close_after_reply(&mut self) {
+        self.closes = true;
+    }
+
+    // Access to the parts. A part that is handed out mutably upholds its own invariants.
+
+    #[inline]
+    pub(crate) fn server(&self) -> &Arc<ServerState> {
+        &self.server
+    }
+
+    #[inline]
+    pub(crate) fn client(&self) -> &Arc<ClientInfo> {
+        &self.client
+    }
+
+    #[inline]
+    pub(crate) fn login(&self) -> &Login {
+        &self.login
+    }
+
+    #[inline]
+    pub(crate) fn table(&self) -> &RawTable {
+        &self.selection.table
+    }
+
+    #[inline]
+    pub(crate) fn number(&self) -> Option<u8> {
+        self.selection.number
+    }
+
+    #[inline]
+    pub(crate) fn handles(&self) -> &Arc<BatchHandles> {
+        &self.selection.handles
+    }
+
+    #[inline]
+    pub(crate) fn closes(&self) -> bool {
+        self.closes
+    }
+
+    #[inline]
+    pub(crate) fn queue(&self) -> Option<&MultiQueue> {
+        self.queue.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn queue_mut(&mut self) -> Option<&mut MultiQueue> {
+        self.queue.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn watches(&self) -> &WatchedKeys {
+        &self.watches
+    }
+
+    #[inline]
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    #[inline]
+    pub(crate) fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+        &mut self.subscriptions
+    }
+
+    #[inline]
+    pub(crate) fn tracking(&self) -> Option<&Tracking> {
+        self.tracking.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn tracking_mut(&mut self) -> Option<&mut Tracking> {
+        self.tracking.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn is_monitoring(&self) -> bool {
+        self.monitoring.is_some()
+    }
+
+    #[inline]
+    pub(crate) fn monitoring_mut(&mut self) -> Option<&mut MonitorReceiver> {
+        self.monitoring.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn reply_mode(&self) -> ReplyMode {
+        self.reply_mode
+    }
+
+    #[inline]
+    pub(crate) fn reply_mode_mut(&mut self) -> &mut ReplyMode {
+        &mut self.reply_mode
+    }
+
+    #[inline]
+    pub(crate) fn writes(&self) -> &WriteTracker {
+        &self.writes
+    }
+
+    #[inline]
+    pub(crate) fn writes_mut(&mut self) -> &mut WriteTracker {
+        &mut self.writes
+    }
+
+    #[inline]
+    pub(crate) fn outbox(&self) -> &ScriptOutbox {
+        &self.outbox
+    }
+
+    #[inline]
+    pub(crate) fn pauses_mut(&mut self) -> &mut Vec<TimedPause> {
+        &mut self.pauses
+    }
+
+    #[inline]
+    pub(crate) fn export(&self) -> &export::ExportRequest {
+        &self.export
+    }
+
+    #[inline]
+    pub(crate) fn export_mut(&mut self) -> &mut export::ExportRequest {
+        &mut self.export
+    }
+
+    #[inline]
+    pub(crate) fn meter(&self) -> &CommandMeter {
+        &self.meter
+    }
+
+    #[inline]
+    pub(crate) fn meter_mut(&mut self) -> &mut CommandMeter {
+        &mut self.meter
+    }
+
+    /// Borrows the parts that a connection needs together while it waits for push messages.
+    pub(crate) fn push_sources(&mut self) -> (&ServerState, &ClientInfo, &mut Subscriptions) {
+        (&self.server, &self.client, &mut self.subscriptions)
+    }
+
+    // The current command.
+
+    /// Makes a received command the current one, before its checks. `spec` is `None` for an
+    /// unknown or unreadable command.
+    #[inline]
+    pub(crate) fn receive_command(&mut self, spec: Option<&'static Spec>) {
+        debug_assert!(self.current.ticket.is_none(), "a ticket ends with its command");
+        self.current.spec = spec;
+        self.meter.received();
+        self.reply_mode.begin();
+    }
+
+    /// Records that the current command has passed its checks, and starts to run.
+    #[inline]
+    pub(crate) fn start_command(&mut self, spec: &Spec) {
+        self.meter.starts(self.server.statistics(), spec);
+    }
+
+    /// Records that the current command has ended. Returns its run time if that is long enough
+    /// for the slow log or the latency monitor. `is_last` is true if no further command has arrived.
+    #[inline]
+    pub(crate) fn end_command(&mut self, spec: &Spec, is_last: bool) -> Option<Duration> {
+        self.meter.ended(self.server.statistics(), spec, is_last)
+    }
+
+    /// Returns the current command, or else the previous one. `None` if that command is unknown.
+    #[inline]
+    pub(crate) fn command(&self) -> Option<&'static Spec> {
+        self.current.spec
+    }
+
+    /// Replaces the current command without counting a new one. `EXEC` does so for each queued
+    /// command, so that errors and ACL refusals name that command.
+    pub(crate) fn set_command(&mut self, spec: Option<&'static Spec>) {
+        self.current.spec = spec;
+    }
+
+    /// Returns the ticket of the current command in the leader's wait queues, if it has one.
+    pub(crate) fn ticket(&self) -> Option<Ticket> {
+        self.current.ticket
+    }
+
+    /// Gives the current command, which may block, a ticket for the leader's wait queues.
+    pub(crate) fn issue_ticket(&mut self) {
+        debug_assert!(self.current.ticket.is_none(), "a command has only one ticket");
+        self.current.ticket = Some(self.new_ticket());
+    }
+
+    /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
+    /// leader has given the command's ticket.
+    #[inline]
+    pub(crate) fn record_lookups_and_rank(&mut self, notes: &Notes) {
+        self.meter.looked_up(notes);
+        if let Some(rank) = notes.rank
+            && let Some(ticket) = &mut self.current.ticket
+        {
+            ticket.rank = Some(rank);
+        }
+    }
+
+    /// Lets the current command overtake blocked clients. It still waits for a running `MOVE`.
+    pub(crate) fn overtake_waiters(&mut self) {
+        self.current.yields = Yields::ToMoves;
+    }
+
+    /// Clears the state that the current command has acquired while it waited.
+    pub(crate) fn end_wait(&mut self) {
+        self.current.ticket = None;
+        self.current.yields = Yields::ToAll;
+    }
+
+    /// Attributes the time since the last measurement to the commands that have run in it.
+    pub(crate) fn read_clock(&mut self) {
+        self.meter.read_clock(self.server.statistics());
+    }
+
+    /// Adds the commands and lookups of this connection to the counters of the server.
+    pub(crate) fn report_counts(&mut self) {
+        self.meter.report(self.server.counters());
+    }
+
+    // MULTI and WATCH.
+
+    /// Starts to queue commands. The connection must not be in a transaction.
+    pub(crate) fn begin_multi(&mut self) {
+        debug_assert!(self.queue.is_none(), "MULTI calls are not nested");
+        self.queue = Some(Box::new(MultiQueue::new(self.selected())));
+    }
+
+    /// Ends the transaction, for `EXEC` or `DISCARD`. Returns its commands and the watched keys,
+    /// which end with it. Returns `None`, and changes nothing, outside a transaction.
+    pub(crate) fn take_multi(&mut self) -> Option<(Box<MultiQueue>, WatchedKeys)> {
+        Some((self.queue.take()?, std::mem::take(&mut self.watches)))
+    }
+
+    /// Reverses [`Session::take_multi`], so that `EXEC` can be attempted again.
+    pub(crate) fn restore_multi(&mut self, queue: Box<MultiQueue>, watches: WatchedKeys) {
+        assert!(self.queue.is_none(), "no command runs between two attempts of an EXEC");
+        self.queue = Some(queue);
+        self.watches = watches;
+    }
+
+    /// Watches keys of the selected table. Fails if the connection would watch too many.
+    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
+        debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
+        self.watches.add(&self.selection.table, keys)?;
+        self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
+        Ok(())
+    }
+
+    pub(crate) fn unwatch(&mut self) {
+        self.watches = WatchedKeys::default();
+    }
+
+    // Writes and their acknowledgements.
+
+    /// Records a local write to the selected table. Its reply waits for acknowledgements.
+    #[inline]
+    pub(crate) fn record_local_write(&mut self, receipt: Receipt) {
+        self.writes.wrote_to_selected(&self.selection.table, receipt);
+    }
+
+    /// Queues the messages that the current script has published, until its write is acknowledged.
+    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
+        self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
+    }
+
+    /// Waits until the pending writes are acknowledged. For each write that times out, replaces
+    /// its reply in `reply` with a `NOACK` error, and discards the messages of its script.
+    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
+        let withheld_from = self.subscriptions.withheld_from();
+        let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
+        self.outbox.drop_of(&failed);
+        debug_assert_eq!(self.writes.pending(), 0, "no reply waits any more");
+    }
+
+    /// Sends the notifications and invalidations of the selected table, if the connection has
+    /// written since the last call.
+    #[inline]
+    pub(crate) fn notify_of_writes(&mut self) {
+        if self.writes.take_has_written() {
+            self.server.notifier().catch_up(&self.selection.table);
+        }
+    }
+
+    /// Discards the cached read barrier. Call this whenever new input may have arrived.
+    #[inline]
+    pub(crate) fn expire_barrier(&mut self) {
+        self.barrier.expire();
+    }
+
+    /// Returns the result of a barrier that covers the current command in the selected table, or
+    /// `None` if the command needs a new one.
+    pub(crate) fn barrier_result(&self) -> Option<Result<(), WriteError>> {
+        self.barrier.result(&self.selection.table)
+    }
+
+    // SUBSCRIBE, MONITOR and CLIENT TRACKING.
+
+    /// Subscribes to a channel or pattern. Its confirmation will begin at the offset `start` of the
+    /// reply buffer. Returns false if the connection had that subscription already.
+    pub(crate) fn subscribe(
+        &mut self,
+        kind: SubscriptionKind,
+        name: &[u8],
+        start: usize,
+    ) -> Result<bool, SubscribeError> {
+        let server = &self.server;
+        let limit = server.settings().max_unread;
+        let sentinel = server.failover().sentinel().filter(|_| self.client.is_sentinel);
+        let open = || {
+            sentinel
+                .map_or_else(|| server.node().subscriber(limit), |it| it.channels.subscriber(limit))
+        };
+        self.subscriptions.subscribe(kind, name, start, open)
+    }
+
+    pub(crate) fn start_monitoring(&mut self) {
+        self.monitoring = Some(Box::new(self.server.clients().monitors().join()));
+    }
+
+    /// Turns `CLIENT TRACKING` on, or replaces its options.
+    pub(crate) fn start_tracking(&mut self, options: TrackingOptions) {
+        let notifier = self.server.notifier();
+        let table = &self.selection.table;
+        Tracking::replace(&mut self.tracking, notifier, self.client.id, table, options);
+    }
+
+    pub(crate) fn stop_tracking(&mut self) {
+        self.tracking = None;
+    }
+
+    /// Takes the tracking state out of the session if the command cannot affect the client's
+    /// cache, so that the command takes the fast path. [`Session::resume_tracking`] must follow.
+    pub(crate) fn suspend_tracking_for(
+        &mut self,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Option<Box<Tracking>> {
+        self.tracking.take_if(|tracking| tracking.is_unaffected_by(spec, args))
+    }
+
+    pub(crate) fn resume_tracking(&mut self, tracking: Box<Tracking>) {
+        debug_assert!(self.tracking.is_none(), "a data command does not turn tracking on");
+        self.tracking = Some(tracking);
+    }
+
+    // What commands need to know about the connection.
+
     /// The node's Sentinel, if the client has connected to its port.
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
-        self.server.sentinel.as_ref().filter(|_| self.client.is_sentinel)
+        self.server.failover().sentinel().filter(|_| self.client.is_sentinel)
     }
 
     /// Returns true if the state of the connection gives no reason to refuse, queue or delay a
@@ -177,18 +513,19 @@ impl Session {
         self.login.is_authenticated
             && self.login.early.is_none()
             && self.queue.is_none()
-            && self.provisional == 0
+            && self.selection.provisional == 0
             && !self.client.is_sentinel
             && !self.subscriptions.restricts(protocol)
             && !self.subscriptions.has_unconfirmed()
-            && !self.table.is_typed()
-            && !self.table.is_strict()
+            && !self.selection.table.is_typed()
+            && !needs_read_barrier(&self.selection.table)
     }
 
     /// Returns the manners of the current command, which writes to the selected table.
     #[inline]
     pub(crate) fn manners(&self) -> Manners {
-        let Session { table_number: table, ticket, yields, .. } = *self;
+        let CurrentCommand { ticket, yields, .. } = self.current;
+        let table = self.selection.table_number;
         let Login { number: user, is_unrestricted, .. } = self.login;
         let announcing = self.announcing(Announces::Commands);
         Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
@@ -197,7 +534,7 @@ impl Session {
     /// Returns manners that only make announcements, if anybody wants them.
     #[inline]
     pub(crate) fn announcing(&self, announces: Announces) -> Manners {
-        let classes = self.server.notifier.publisher.classes();
+        let classes = self.server.notifier().publisher.classes();
         match classes.any() {
             true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
             false => Manners::default(),
@@ -207,19 +544,24 @@ impl Session {
     /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
     /// that needs exactly one among all nodes says so in its name, and the others report `slave`.
     pub(crate) fn role(&self) -> &'static str {
-        let is_primary = || self.server.master_choice.only_primary() == self.server.node.name();
+        let is_primary =
+            || self.server.failover().master_choice().only_primary() == self.server.node().name();
         let wants_one = self.client.details().name.contains(ONE_PRIMARY);
         if wants_one && !is_primary() { "slave" } else { "master" }
     }
 
     /// Returns a ticket without a rank.
     pub(crate) fn new_ticket(&self) -> Ticket {
-        Ticket { rank: None, node: self.server.node_number, id: tombolo_platform::random() }
+        Ticket {
+            rank: None,
+            node: self.server.run_info().node_number(),
+            id: tombolo_platform::random(),
+        }
     }
 
     /// The row of the command that is running.
     pub(crate) fn spec(&self) -> &'static Spec {
-        self.command.expect("only a known command runs")
+        self.current.spec.expect("only a known command runs")
     }
 
     /// Notes that the current command holds `bytes` bytes beside the connection's buffers, until it
@@ -230,8 +572,8 @@ impl Session {
     /// If the node's clients are over their budget, and this one holds the most. Its connection
     /// closes then.
     pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
-        self.command_bytes = self.command_bytes.max(bytes);
-        self.charge_buffers(self.buffer_bytes)
+        self.memory.command_bytes = self.memory.command_bytes.max(bytes);
+        self.charge_buffers(self.memory.buffer_bytes)
     }
 
     /// Borrows the memory for an answer of `bytes` bytes, whose write is made. If the budget closed
@@ -239,26 +581,28 @@ impl Session {
     pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
         if bytes > LARGE_REPLY_BYTES {
             let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
-            self.account.set_borrowed(2 * bytes);
-            self.loan_due = Some(Instant::now() + term);
+            self.memory.begin_loan(2 * bytes, term);
         }
     }
 
     /// Makes all memory of the connection count for the budget again.
     pub(crate) fn end_loan(&mut self) {
-        self.account.set_borrowed(0);
-        self.loan_due = None;
+        self.memory.end_loan();
+    }
+
+    /// Returns the time at which the current loan ends, if there is one.
+    pub(crate) fn loan_due(&self) -> Option<Instant> {
+        self.memory.loan_due
     }
 
     /// Gives back what the command has held.
     pub(crate) fn release_command(&mut self) {
-        self.command_bytes = 0;
+        self.memory.command_bytes = 0;
     }
 
     /// Reports the size of the connection's buffers. Fails as [`Session::charge_memory`] does.
     #[inline]
     pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
-        self.buffer_bytes = buffer_bytes;
         // A vector may have twice the room that it uses.
         let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
         let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
@@ -267,24 +611,20 @@ impl Session {
             + self.watches.memory_bytes()
             + self.writes.memory_bytes()
             + self.outbox.memory_bytes();
-        let all = (buffer_bytes + self.command_bytes + state) / IDLE_CONNECTION_BYTES
-            * IDLE_CONNECTION_BYTES
-            + IDLE_CONNECTION_BYTES;
-        self.memory_bytes = all;
-        self.account.hold(all).map_err(|_| Failure::OverBudget)
+        self.memory.report(buffer_bytes, state)
     }
 
     /// Waits until the current command may read this node's copy of `table`. Only a strict table
     /// makes it wait.
     pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
-        let passed = self.barrier.pass(table, self.server.settings.ack_timeout).await;
+        let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
         passed.map_err(|error| self.server.failure_of(error))
     }
 
     /// Lets other connections run if this one has used up its turn.
     pub(crate) async fn yield_turn(&mut self) {
         if self.meter.is_turn_over() {
-            Box::pin(self.server.scheduler.yield_turn()).await;
+            Box::pin(self.server.clients().scheduler().yield_turn()).await;
             self.meter.begin_turn();
             self.meter.restart();
         }
@@ -295,7 +635,7 @@ impl Session {
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Failure> {
-        let turn = self.server.scheduler.reserve_thread(&self.login.name).await;
+        let turn = self.server.clients().scheduler().reserve_thread(&self.login.name).await;
         let done = task::spawn_blocking(move || {
             // The turn ends with the work, even if the connection is closed before.
             let _turn = turn;
@@ -311,7 +651,7 @@ impl Session {
         while let Some(message) = self.outbox.take() {
             // The script has had its reply, so a message that is refused can only be dropped.
             let _ = self.publish(message.is_shard, &message.channel, &message.payload);
-            self.meter.read_clock(&self.server.statistics);
+            self.meter.read_clock(self.server.statistics());
             self.yield_turn().await;
         }
     }
@@ -319,7 +659,7 @@ impl Session {
     /// Writes the invalidations of all finished writes, if the client gets invalidations.
     pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
         if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
-            self.server.notifier.catch_up_all();
+            self.server.notifier().catch_up_all();
             self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
         }
     }
@@ -333,10 +673,11 @@ impl Session {
     ) -> Range<usize> {
         let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
         let command = command.unwrap_or_default();
-        if !command.keys.is_empty() || self.command.is_some_and(|spec| spec.has(READ | WRITE)) {
-            self.table.wait_for_current_write();
+        if !command.keys.is_empty() || self.current.spec.is_some_and(|spec| spec.has(READ | WRITE))
+        {
+            self.selection.table.wait_for_current_write();
         }
-        self.server.notifier.catch_up_all();
+        self.server.notifier().catch_up_all();
         match reply.protocol {
             // Such a client gets its invalidations on another connection.
             Protocol::Resp2 => start..reply.len(),
@@ -347,8 +688,8 @@ impl Session {
     /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
     /// that have no invalidations of their own.
     pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
-        self.table.wait_for_current_write();
-        self.server.notifier.catch_up_all();
+        self.selection.table.wait_for_current_write();
+        self.server.notifier().catch_up_all();
         if reply.protocol == Protocol::Resp3 {
             let moved =
                 self.client.invalidations.write_around(&CommandKeys::default(), start, reply);
@@ -359,21 +700,21 @@ impl Session {
     /// Records the time and the state of the connection for CLIENT LIST.
     pub(crate) fn touch(&self) {
         self.client.touch(ClientActivity {
-            command: self.command.map_or(u16::MAX, |spec| spec.number),
+            command: self.current.spec.map_or(u16::MAX, |spec| spec.number),
             queued: self.queue.as_ref().map(|queue| queue.order.len()),
             watched: self.watches.keys,
-            memory_bytes: self.memory_bytes,
+            memory_bytes: self.memory.reported_bytes,
         });
     }
 
     /// The line of CLIENT LIST for this connection.
     pub(crate) fn describe(&self) -> String {
-        self.client.line(&self.server.databases(), self.server.commands)
+        self.client.line(&self.server.databases(), self.server.commands())
     }
 
     /// Records the numbers of subscriptions for CLIENT LIST and INFO.
     pub(crate) fn note_subscriptions(&mut self) {
-        let counted = || Arc::clone(&self.server.registry.subscribed);
+        let counted = || Arc::clone(&self.server.clients().registry().subscribed);
         self.subscribed = self.subscriptions.is_subscribed().then(counted);
         let kinds = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
         self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
@@ -388,52 +729,48 @@ impl Session {
     ) -> Result<usize, Failure> {
         check_publish(channel)?;
         let kind = if is_shard { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
-        let receivers = self.server.node.publish(kind.topic(channel), message);
+        let receivers = self.server.node().publish(kind.topic(channel), message);
         receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
     }
 
     pub(crate) fn selected(&self) -> SelectedTable {
-        SelectedTable { table: self.table.clone(), number: self.number }
+        SelectedTable { table: self.selection.table.clone(), number: self.selection.number }
     }
 
     pub(crate) fn select(&mut self, SelectedTable { table, number }: SelectedTable) {
-        self.number = number;
         let mut details = self.client.details();
         table.name().clone_into(&mut details.table);
         details.number = number;
         details.is_strict = table.is_strict();
         drop(details);
-        self.table_number = Manners::number_of(table.name());
-        self.reported = [0; 2];
+
         self.writes.selects_another();
         if let Some(tracking) = &mut self.tracking {
             tracking.follow(&table);
         }
-        self.handles =
-            Arc::new(BatchHandles { server: Arc::clone(&self.server), table: table.clone() });
-        self.table = table;
+        self.selection.select(&self.server, table, number);
     }
 
     /// Notes that the connection has got `table` for a database number, and may write to it.
     pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
         if is_placeholder(table, number) {
-            self.provisional |= 1 << number;
+            self.selection.mark_provisional(number);
         }
     }
 
     /// Returns true if [`Session::report_use`] has had this use in the current second.
     #[inline]
     pub(crate) fn has_reported(&self, shown: RiskyUse) -> bool {
-        self.reported[shown as usize] == self.server.uses.second()
+        self.selection.reported[shown as usize] == self.server.uses().second()
     }
 
     /// Reports a use of the selected table unless that is strict, at most once a second.
     pub(crate) fn report_use(&mut self, shown: RiskyUse) {
-        let uses = &self.server.uses;
+        let uses = self.server.uses();
         let second = uses.second();
-        let before = std::mem::replace(&mut self.reported[shown as usize], second);
-        if before != second && !self.table.is_strict() {
-            uses.report(&self.server.node, self.table.name(), shown);
+        let before = std::mem::replace(&mut self.selection.reported[shown as usize], second);
+        if before != second && !self.selection.table.is_strict() {
+            uses.report(self.server.node(), self.selection.table.name(), shown);
         }
     }
 
@@ -441,31 +778,37 @@ impl Session {
     /// new table of that name.
     #[inline]
     pub(crate) fn check_open(&mut self) -> Done {
-        if self.table.is_writable() {
+        if self.selection.table.is_writable() {
             return Ok(());
         }
-        if self.table.is_withdrawn() {
-            let name = self.table.name();
-            let has_number = self.number.is_none_or(|it| self.server.table_name(it) == name);
-            let table = self.server.node.raw_table(name).filter(|_| has_number);
+        if self.selection.table.is_withdrawn() {
+            let name = self.selection.table.name();
+            let has_number =
+                self.selection.number.is_none_or(|it| self.server.table_name(it) == name);
+            let table = self.server.node().raw_table(name).filter(|_| has_number);
             // Database 0 is never dropped. It has given way to a strict one, which is on its way.
-            let gone =
-                || if self.number == Some(0) { Failure::Loading } else { dropped(&self.table) };
+            let gone = || {
+                if self.selection.number == Some(0) {
+                    Failure::Loading
+                } else {
+                    dropped(&self.selection.table)
+                }
+            };
             let table = table.ok_or_else(gone)?;
-            if let Some(number) = self.number {
+            if let Some(number) = self.selection.number {
                 self.note_opened(&table, number);
             }
-            self.select(SelectedTable { table, number: self.number });
+            self.select(SelectedTable { table, number: self.selection.number });
         }
         // A table that waits for its first sync would show too few records. Redis reports the same
         // error while it loads its data file, so clients know how to handle it.
-        if self.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
+        if self.selection.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
     }
 
     /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.
     #[inline]
     pub(crate) fn check_not_typed(&self) -> Done {
-        if self.table.is_typed() { Err(typed()) } else { Ok(()) }
+        if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
     }
 
     /// True if this connection has paused `table`, so that its writes would wait for itself.
@@ -483,7 +826,7 @@ impl Session {
         password: &[u8],
     ) -> Result<(), Failure> {
         let name = String::from_utf8_lossy(name).into_owned();
-        let users = &self.server.users;
+        let users = self.server.users();
         let early = (!users.are_known()).then(|| Some(password.into()));
         let admits =
             |user: &Arc<User>| self.server.admits(user, Some(password), self.client.address);
@@ -510,12 +853,13 @@ impl Session {
         };
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
-        self.server.registry.authenticated(self.client.id);
+        self.server.clients().registry().authenticated(self.client.id);
         Ok(())
     }
 
     /// Records the user for CLIENT LIST, and for the end of a deleted user's connections.
     fn note_user(&mut self) {
+        debug_assert_eq!(self.login.is_unrestricted, self.login.needs_no_checks());
         self.note_listener();
         let mut details = self.client.details();
         details.user.clone_from(&self.login.name);
@@ -532,7 +876,7 @@ impl Session {
     /// Applies changes of the connection's user. Returns false if the connection must close,
     /// because the user was deleted or lost a subscribed channel.
     pub(crate) fn refresh_user(&mut self) -> bool {
-        let users = &self.server.users;
+        let users = self.server.users();
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
         // A client admitted before the users were known may have too many rights, so refresh them
@@ -586,12 +930,12 @@ impl Session {
         if self.login.is_unrestricted || self.client.is_sentinel {
             return Ok(());
         }
-        let (spec, args) = self.server.commands.checked_as(spec, args);
+        let (spec, args) = self.server.commands().checked_as(spec, args);
         let database = |number| self.server.table_name(number);
         self.login.user.check(&Request {
             spec,
             args,
-            table: self.table.name(),
+            table: self.selection.table.name(),
             database: &database,
         })
     }
@@ -599,10 +943,10 @@ impl Session {
     /// Returns true for a command on a strict table that a majority serves before this node has
     /// joined. That needs a majority in which no credentials were ever changed.
     fn is_served_early(&self, spec: &Spec) -> bool {
-        self.table.is_strict()
+        self.selection.table.is_strict()
             && !spec.has(ADMIN)
-            && self.table.outage().is_none()
-            && self.server.users.are_as_configured()
+            && self.selection.table.outage().is_none()
+            && self.server.users().are_as_configured()
     }
 
     /// Refuses a command that the client may not execute, and logs the refusal.
@@ -619,7 +963,7 @@ impl Session {
             if self.login.early.is_some() {
                 return Failure::Loading;
             }
-            let (spec, args) = self.server.commands.checked_as(spec, args);
+            let (spec, args) = self.server.commands().checked_as(spec, args);
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
             Failure::NoPermission(denied.text(&self.login.name, spec))
@@ -630,8 +974,8 @@ impl Session {
     pub(crate) fn record_permissions(&self) -> RecordPermissions<'_> {
         RecordPermissions {
             user: &self.login.user,
-            node: &self.server.node,
-            commands: self.server.commands,
+            node: self.server.node(),
+            commands: self.server.commands(),
         }
     }
 
@@ -677,7 +1021,7 @@ impl Session {
     ) {
         // The entry names the current command.
         self.touch();
-        self.server.settings.refusals.add(log::Refusal {
+        self.server.settings().refusals.add(log::Refusal {
             reason,
             context,
             object: object.to_vec(),
@@ -691,7 +1035,7 @@ impl Session {
     /// and scripts.
     pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
         let database = |number| self.server.table_name(number);
-        self.login.user.rights_in(self.table.name(), &database)
+        self.login.user.rights_in(self.selection.table.name(), &database)
     }
 
     // MERGED: Connections whose database number can still be given to another table.
@@ -708,9 +1052,15 @@ impl Session {
     // A connection is closed instead if it has state in the old table: a write, a transaction, watched
     // or cached keys, or a blocking command. Its client reconnects, and gets the new table.
 
+    /// Returns true if any database number of this connection is provisional.
+    #[inline]
+    pub(crate) fn has_provisional_numbers(&self) -> bool {
+        self.selection.provisional != 0
+    }
+
     /// Returns the selected number, if it is provisional.
     fn provisional_number(&self) -> Option<u8> {
-        self.number.filter(|number| self.provisional & (1 << number) != 0)
+        self.selection.number.filter(|number| self.selection.is_provisional(*number))
     }
 
     /// Returns true if the selected number was provisional, and means another table now.
@@ -718,8 +1068,10 @@ impl Session {
         self.provisional_number().is_some_and(|number| {
             let name = self.server.table_name(number);
             // A strict default table is dropped before its number is given away.
-            let was_released = self.table.is_strict() && self.table.is_withdrawn();
-            name != self.table.name() || was_released && !self.table.was_written()
+            let was_released =
+                self.selection.table.is_strict() && self.selection.table.is_withdrawn();
+            name != self.selection.table.name()
+                || was_released && !self.selection.table.was_written()
         })
     }
 
@@ -732,13 +1084,14 @@ impl Session {
             return false;
         }
         let uses_table = command.has(READ | WRITE) || command.group == Group::Transactions;
-        self.has_moved() || uses_table && self.server.is_number_uncertain(&self.table, number)
+        self.has_moved()
+            || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
     }
 
     /// Selects the provisional number again. Sets `closes` if the connection cannot move.
     pub(crate) async fn follow_number(&mut self) -> Done {
         let Some(number) = self.provisional_number() else { return Ok(()) };
-        let old = self.table.clone();
+        let old = self.selection.table.clone();
         let server = &self.server;
         let given = async {
             while old.is_withdrawn() && server.table_name(number) == old.name() {
@@ -756,7 +1109,7 @@ impl Session {
             self.closes = true;
             return Ok(());
         }
-        self.provisional &= !(1 << number);
+        self.selection.clear_provisional(number);
         self.note_opened(&table, number);
         self.select(SelectedTable { table, number: Some(number) });
         Ok(())
@@ -771,21 +1124,205 @@ impl Session {
     /// not be sent then, because readers of that number will not find the write.
     #[cold]
     pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
-        let opened = self.provisional;
+        let opened = self.selection.provisional;
         for number in (1..DATABASES).filter(|number| opened & (1 << number) != 0) {
             let default = default_name(number);
             let is_written =
-                self.server.node.raw_table(&default).is_some_and(|it| it.was_written());
+                self.server.node().raw_table(&default).is_some_and(|it| it.was_written());
             if is_written && self.server.table_name(number) != default {
                 return Err(io::Error::other(format!("database {number} is another table now")));
             }
             // EXEC and DISCARD return to a database that was selected earlier.
-            let is_in_use = self.number == Some(number) || self.queue.is_some();
+            let is_in_use = self.selection.number == Some(number) || self.queue.is_some();
             if is_written || !is_in_use {
-                self.provisional &= !(1 << number);
+                self.selection.clear_provisional(number);
             }
         }
         Ok(())
+    }
+}
+
+/// The user that a connection acts as.
+pub(crate) struct Login {
+    name: String,
+    /// The [number](crate::resp::acl::user_number) under which the user has leases.
+    number: u64,
+    user: Arc<User>,
+    /// False if the client still has to authenticate.
+    is_authenticated: bool,
+    /// Cached result of [`Login::needs_no_checks`], which every command would have to compute.
+    is_unrestricted: bool,
+    /// Generation of the cluster's users at which `user` was looked up.
+    generation: u64,
+    /// Password that the client gave before this node knew the cluster's users. It is checked again
+    /// once they are known. `Some(None)` if the client gave none.
+    early: Option<Option<Box<[u8]>>>,
+}
+
+impl Login {
+    /// Login of a client that has not authenticated.
+    fn new(server: &ServerState, client: SocketAddr) -> Login {
+        // Check this before reading the users. If they become known in between, `refresh_user`
+        // checks again.
+        let early = (!server.users().are_known()).then_some(None);
+        let generation = server.users().refresh();
+        let user = server.users().default_user();
+        let is_authenticated = server.admits(&user, None, client);
+        let name = DEFAULT_USER.to_owned();
+        let mut login = Login {
+            name,
+            number: 0,
+            user,
+            is_authenticated,
+            is_unrestricted: false,
+            generation,
+            early,
+        };
+        login.is_unrestricted = login.needs_no_checks();
+        login
+    }
+
+    /// True if the client may do everything, and its login will not be checked again.
+    fn needs_no_checks(&self) -> bool {
+        self.is_authenticated && self.early.is_none() && self.user.is_unrestricted()
+    }
+
+    #[inline]
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    #[inline]
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated
+    }
+
+    #[inline]
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted
+    }
+}
+
+/// The table that a connection has selected, with the values that are derived from it.
+///
+/// Invariant: `handles.table` is `table`, and `table_number` is computed from that table's name.
+struct Selection {
+    table: RawTable,
+    /// The database number by which `table` was selected. `None` if it was selected by name.
+    number: Option<u8>,
+    handles: Arc<BatchHandles>,
+    /// A hash of the table's name, which identifies the table in [`Manners`].
+    table_number: u64,
+    /// For each [`RiskyUse`], the second in which it was last reported for `table`, or 0.
+    reported: [u64; 2],
+    /// One bit for each provisional database number; see the module's overview. The bits outlive a
+    /// `SELECT`, because writes to the earlier table may still be pending.
+    ///
+    /// Invariant: bit 0 is clear, because database 0 is never given to another table.
+    provisional: u16,
+}
+
+impl Selection {
+    /// Selects `table` as database 0.
+    fn new(server: &Arc<ServerState>, table: RawTable) -> Selection {
+        Selection {
+            handles: Arc::new(BatchHandles { server: Arc::clone(server), table: table.clone() }),
+            table_number: Manners::number_of(table.name()),
+            table,
+            number: Some(0),
+            reported: [0; 2],
+            provisional: 0,
+        }
+    }
+
+    fn select(&mut self, server: &Arc<ServerState>, table: RawTable, number: Option<u8>) {
+        *self =
+            Selection { number, provisional: self.provisional, ..Selection::new(server, table) };
+        debug_assert_eq!(self.handles.table.name(), self.table.name());
+    }
+
+    fn is_provisional(&self, number: u8) -> bool {
+        self.provisional & (1 << number) != 0
+    }
+
+    fn mark_provisional(&mut self, number: u8) {
+        debug_assert_ne!(number, 0, "database 0 is never given to another table");
+        self.provisional |= 1 << number;
+    }
+
+    fn clear_provisional(&mut self, number: u8) {
+        debug_assert!(self.is_provisional(number), "database {number} was provisional");
+        self.provisional &= !(1 << number);
+    }
+}
+
+// MERGED: The session: who the client is, which table it has selected, and what it has begun.
+
+/// Copies of [`Session::server`] and [`Session::table`], which a batch borrows while its commands
+/// change the session. Cloning the originals for each batch would write to reference counts that
+/// all threads share.
+pub(crate) struct BatchHandles {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) table: RawTable,
+}
+
+/// The command that a connection is running.
+///
+/// Invariant: between two commands, `ticket` is `None` and `yields` is `ToAll`.
+struct CurrentCommand {
+    /// The command table entry. It stays set after the command, for `CLIENT LIST`.
+    spec: Option<&'static Spec>,
+    /// The position of a blocking command in the leader's wait queues.
+    ticket: Option<Ticket>,
+    /// Which waiting clients the command must not overtake.
+    yields: Yields,
+}
+
+/// What a connection has charged to the node's memory budget for clients.
+///
+/// Invariant: `reported_bytes` is a positive multiple of [`IDLE_CONNECTION_BYTES`]. The rounding
+/// keeps most commands from changing the account.
+struct MemoryCharge {
+    account: Account,
+    /// The size of the connection's buffers at the last report.
+    buffer_bytes: usize,
+    /// The peak memory of the current command, apart from those buffers.
+    command_bytes: usize,
+    /// The total of the last report.
+    reported_bytes: usize,
+    /// The end of the current loan; see [`Session::borrow_for_reply`].
+    loan_due: Option<Instant>,
+}
+
+impl MemoryCharge {
+    fn new(account: Account) -> MemoryCharge {
+        MemoryCharge {
+            account,
+            buffer_bytes: 0,
+            command_bytes: 0,
+            reported_bytes: IDLE_CONNECTION_BYTES,
+            loan_due: None,
+        }
+    }
+
+    /// Reports a new total to the account. `state_bytes` is the memory of the session's parts.
+    #[inline]
+    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> Done {
+        self.buffer_bytes = buffer_bytes;
+        let used = buffer_bytes + self.command_bytes + state_bytes;
+        self.reported_bytes = (used / IDLE_CONNECTION_BYTES + 1) * IDLE_CONNECTION_BYTES;
+        debug_assert!(self.reported_bytes > used, "the account covers all memory in use");
+        self.account.hold(self.reported_bytes).map_err(|_| Failure::OverBudget)
+    }
+
+    fn begin_loan(&mut self, bytes: usize, term: Duration) {
+        self.account.set_borrowed(bytes);
+        self.loan_due = Some(Instant::now() + term);
+    }
+
+    fn end_loan(&mut self) {
+        self.account.set_borrowed(0);
+        self.loan_due = None;
     }
 }
 
@@ -854,7 +1391,7 @@ impl ReadBarrier {
     /// Waits until the current command may read `table`. A failure covers the same commands as a
     /// success, so that a pipeline without a majority waits only once.
     async fn pass(&mut self, table: &RawTable, timeout: Duration) -> Result<(), WriteError> {
-        if !table.is_strict() {
+        if !needs_read_barrier(table) {
             return Ok(());
         }
         if let Some(result) = self.result(table) {

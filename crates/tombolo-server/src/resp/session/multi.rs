@@ -128,6 +128,7 @@ impl MultiQueue {
             return false;
         }
         let mut part = self.later.remove(index);
+        debug_assert!(part.later.is_empty(), "a later part uses one table, so it has no parts");
         part.order = self.data_specs().map(|spec| (spec, QueuedCommand::First)).collect();
         swap(&mut self.target, &mut part.target);
         swap(&mut self.data_commands, &mut part.data_commands);
@@ -216,6 +217,7 @@ impl WatchedKeys {
         let watched = &mut self.tables[slot];
         watched.watches.push(table.watch_keys(new.iter().copied()));
         watched.keys.extend(new.into_iter().map(Box::from));
+        debug_assert_eq!(self.keys, self.tables.iter().map(|it| it.keys.len()).sum::<usize>());
         Ok(())
     }
 

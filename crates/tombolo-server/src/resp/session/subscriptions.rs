@@ -297,7 +297,8 @@ fn render(
 ) {
     let Published { topic, pattern, message, .. } = message;
     if let Some((server, user)) = permissions {
-        let permissions = RecordPermissions { user, node: &server.node, commands: server.commands };
+        let permissions =
+            RecordPermissions { user, node: server.node(), commands: server.commands() };
         if !node_events::may_receive(permissions, topic, message) {
             return;
         }

@@ -127,6 +127,7 @@ impl WriteTracker {
     /// Ends a command, whose reply has this position in the reply buffer.
     #[inline]
     pub(crate) fn replied(&mut self, reply: Range<usize>) {
+        debug_assert!(reply.start <= reply.end, "a reply has a position in the buffer");
         for write in &mut self.pending[self.ended..] {
             write.reply = reply.clone();
         }
@@ -165,6 +166,7 @@ impl WriteTracker {
 
     /// Frees the memory that an idle connection does not need.
     pub(crate) fn release(&mut self) {
+        debug_assert!(self.pending.is_empty(), "an idle connection has no unsent replies");
         self.pending = Vec::new();
     }
 
@@ -289,6 +291,7 @@ impl ScriptOutbox {
     /// Removes the oldest message.
     pub(super) fn take(&mut self) -> Option<Message> {
         let Some((message, _)) = self.messages.pop_front() else {
+            debug_assert_eq!(self.bytes, 0, "an empty outbox takes no memory");
             *self = ScriptOutbox::default();
             return None;
         };
