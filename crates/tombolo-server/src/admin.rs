@@ -13,7 +13,8 @@ use tombolo_redis::acl::OWN_TABLES;
 
 use crate::databases::{self, DEFAULT_TABLE, USERS};
 use crate::permissions::RecordPermissions;
-use crate::table_spec::{ADMIN_TIMEOUT, ConfigChanges};
+use crate::table_spec::ConfigChanges;
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Default limit of entries in a list of conflicts.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 1_000;

@@ -18,7 +18,8 @@ use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
-use crate::table_spec::{ADMIN_TIMEOUT, declare};
+use crate::table_spec::declare;
+use crate::timeouts::{ADMIN_TIMEOUT, TABLE_POLL_INTERVAL};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
@@ -26,9 +27,6 @@ pub(crate) const DEFAULT_TABLE: &str = "default";
 pub(crate) const SETTINGS: &str = "tombolo:settings";
 /// Table of the users and their rights.
 pub(crate) const USERS: &str = "tombolo:users";
-
-/// Interval at which a node that does not know the table of a database checks again.
-pub(crate) const TABLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the default table name for a database number. An assigned number overrides this name.
 pub(crate) fn default_name(database: u8) -> String {

@@ -17,7 +17,7 @@ use tombolo::{Ack, Node, OwnerDown, Receipt, WriteError};
 use tombolo_redis::protocol::quoted;
 
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
-use crate::table_spec::ADMIN_TIMEOUT;
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Number of leases or users that are read under one hold of a table's lock.
 const READS_PER_LOCK: usize = 1_024;

@@ -31,6 +31,7 @@ mod socket;
 mod strict_tables;
 mod table_spec;
 mod time;
+mod timeouts;
 
 pub use password::Password;
 pub use table_spec::{FRAGMENTS_REMOVED, TableSpec};

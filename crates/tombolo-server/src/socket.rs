@@ -14,14 +14,7 @@ use tombolo_platform::current;
 use tombolo_platform::net::Stream;
 use tombolo_tls::Tls;
 
-/// Time limit of a TLS handshake.
-const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Pause after a failure, because the next attempt would fail at once.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Time after which a lasting failure is logged again.
-const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+use crate::timeouts::{ACCEPT_LOG_INTERVAL, ACCEPT_RETRY_DELAY, TLS_HANDSHAKE_TIMEOUT};
 
 /// Connection of a client.
 pub(crate) enum Socket {

@@ -9,7 +9,8 @@ use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
     NUMBERS, default_name, default_number, is_placeholder, recorded, table_name,
 };
-use crate::table_spec::{ADMIN_TIMEOUT, declare, internal_table_config};
+use crate::table_spec::{declare, internal_table_config};
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Returns true if a read of this node's copy of `table` must first pass a read barrier.
 #[inline]

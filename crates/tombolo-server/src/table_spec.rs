@@ -13,17 +13,11 @@ use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
 use crate::time::unix_millis;
+use crate::timeouts::STRICT_CREATE_POLL_INTERVAL;
 
 /// The error for the option `fragments` of earlier releases, in every interface that had it.
 pub const FRAGMENTS_REMOVED: &str =
     "fragments were removed in 0.4.0, because every table is sharded internally; omit the option";
-
-/// Longest wait for a new table whose content has to come from peers first, and for an
-/// operator's write that goes through the leader.
-pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Interval at which a strict table is looked for while it is being created.
-const STRICT_CREATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The error for a request that alters the database number of a table.
 pub(crate) const INDEX_NOT_ALTERED: &str = "the database number cannot be altered; use CREATE with \

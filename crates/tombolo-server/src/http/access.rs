@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -33,13 +32,7 @@ use crate::permissions::RecordPermissions;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::acl::log::{self, Context};
 use crate::resp::commands::TABLE;
-
-/// Pause after a wrong password, which limits the speed of guessing.
-// A fuzzer would spend all its time in this pause.
-const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
-
-/// Interval at which a request that waits looks at its user.
-pub(super) const HTTP_USER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+use crate::timeouts::{HTTP_USER_POLL_INTERVAL, WRONG_PASSWORD_DELAY};
 
 /// Text that stands in for the command name when a request that needs all rights is refused.
 const EVERY_COMMAND: &str = "every command";

@@ -30,6 +30,7 @@ use super::access::ClientAddress;
 use super::budget::{self, BUFFER, ConnectionBudget};
 use crate::lock::lock;
 use crate::socket::{AcceptFailures, Socket};
+use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE};
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const SPARE_CONNECTIONS: usize = 16;
@@ -39,9 +40,6 @@ const SPARE_CONNECTIONS: usize = 16;
 const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 95\r\n\
     connection: close\r\n\r\n{\"error\":\"this node accepts only TLS from other machines: \
     use https://, or tombolo --ca FILE\"}\n";
-
-/// Time limit for the response in progress when the connection is closed by this side.
-const HTTP_LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limits of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +51,7 @@ pub(super) struct ConnectionLimits {
 }
 
 const REGULAR_LIMITS: ConnectionLimits =
-    ConnectionLimits { head_timeout: Duration::from_secs(10), max_age: Duration::from_secs(300) };
+    ConnectionLimits { head_timeout: HTTP_HEAD_TIMEOUT, max_age: HTTP_MAX_AGE };
 /// Time limits of the spare connections: just long enough for a health probe.
 pub(super) const SPARE_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use axum::body::Bytes;
 use tokio::time::{Instant, sleep_until};
@@ -23,15 +23,13 @@ use crate::resp::ServerMetrics;
 use crate::resp::server::ServerState;
 use crate::resp::statistics::{Histogram, Statistics};
 use crate::time::millis;
+use crate::timeouts::HISTORY_SAMPLE_INTERVAL;
 
 /// Largest integer up to which a double, the value type of Prometheus, represents every integer.
 const MAX_EXACT_INTEGER: u64 = (1 << 53) - 1;
 
 /// Number of buckets of command durations with a finite limit: from 2 µs to 8.6 s.
 const COMMAND_BUCKETS: usize = 23;
-
-/// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
-const HISTORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES: usize = 120;
 /// Ratio of the pause to the time of a sample, which is taken even without a viewer.
 const SAMPLE_PAUSE_FACTOR: u32 = 1_000;

@@ -24,8 +24,9 @@ use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 use crate::leases::{self, ListOptions};
 use crate::permissions::key_name_of;
 use crate::resp::{self, conflict_functions, table_creation};
-use crate::table_spec::{self, ADMIN_TIMEOUT, ConfigChanges, ConfigField, TableSpec};
+use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
 use crate::time::moment;
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Stands for the text of a listed lease, without its user, in the connection's memory budget.
 const ENTRY_TEXT: &[u8] = &[b' '; 160];

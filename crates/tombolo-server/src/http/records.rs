@@ -23,8 +23,8 @@ use super::view::{RecordView, RecordsView};
 use crate::admin::{self, AdminFailure};
 use crate::collections::{collection_at, length};
 use crate::permissions::{key_name_of, name_of, subject_of};
-use crate::table_spec::ADMIN_TIMEOUT;
 use crate::time::{moment, unix_millis};
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Default number of records on a page. `MAX_PAGE_RECORDS` is the maximum.
 const DEFAULT_PAGE_RECORDS: usize = 100;

@@ -1,7 +1,5 @@
 //! Parameters of a request: a JSON object in the body, or the query string.
 
-use std::time::Duration;
-
 use axum::Json;
 use axum::body::{self, Body, HttpBody as _};
 use axum::extract::{FromRequest, Query, Request};
@@ -14,11 +12,10 @@ use tombolo::raw::RawTable;
 use super::access::Caller;
 use super::response::{ApiError, bad};
 use crate::admin::AdminFailure;
+use crate::timeouts::HTTP_BODY_TIMEOUT;
 
 /// Longest body of a request. Larger values can be written over the Redis protocol.
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// Time limit for receiving a body.
-const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Extractor for the user that a request comes from, and the request's parameters. It refuses a
 /// user who has no right to the table that they name.

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Extension, State};
 use axum::http::{StatusCode, Uri, header};
@@ -21,18 +20,11 @@ use super::response::{self, ApiError, ApiResult, Sender, stream};
 use super::state::ApiState;
 use super::view::{LiveTable, LiveView, ReadyView, UserView};
 use crate::resp::statistics::SlowLogEntry;
+use crate::timeouts::{EVENT_STREAM_DURATION, MAX_LIVE_INTERVAL, MIN_LIVE_INTERVAL};
 
-/// Shortest pause between two events.
-const MIN_LIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest pause between two events. On a busy machine the status is slow to compute, but that is
-/// when operators need the dashboard most.
-const MAX_LIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Ratio of the pause between events to the time spent computing one. With thousands of tables a
 /// status takes milliseconds, so events become less frequent.
 const LIVE_PAUSE_FACTOR: u32 = 50;
-/// Duration of a stream. It is shorter than a connection's lifetime, so that the stream ends
-/// cleanly. Browsers then reconnect automatically.
-const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
 
 /// Maximum number of commands in an answer.
 const MAX_SLOW_COMMANDS: usize = 128;

@@ -1,7 +1,6 @@
 //! Changes of a table as server-sent events.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use axum::http::HeaderMap;
 use serde::Serialize;
@@ -13,7 +12,7 @@ use tombolo_data::Aspect;
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::access::{Caller, HTTP_USER_POLL_INTERVAL};
+use super::access::Caller;
 use super::budget::OverBudget;
 use super::request::Authorized;
 use super::request::WatchQuery;
@@ -21,13 +20,7 @@ use super::response::{self, ApiResult, Sender, bad, stream};
 use super::view::{ChangeView, ErrorView};
 use crate::admin;
 use crate::permissions::{name_of, subject_of, type_of};
-
-/// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
-/// cursor.
-const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
-
-/// Idle time after which a keep-alive comment is sent to the client.
-const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+use crate::timeouts::{EVENT_STREAM_DURATION, HTTP_USER_POLL_INTERVAL, WATCH_KEEPALIVE_INTERVAL};
 
 /// Streams the content of a table, and then its changes.
 pub(super) async fn watch(

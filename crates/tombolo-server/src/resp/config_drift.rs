@@ -1,16 +1,12 @@
 //! Warnings of the settings and files of this node that the state of its cluster overrules.
 
-use std::time::Duration;
-
 use tombolo_redis::DATABASES;
 
 use super::conflict_functions;
 use super::server::ServerState;
 use crate::databases::{default_name, hidden_databases};
 use crate::strict_tables::supports_eviction;
-
-/// Interval at which the settings are compared with the cluster.
-const CONFIG_DRIFT_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::CONFIG_DRIFT_INTERVAL;
 
 /// Logs each difference when it arises. Never returns.
 pub(super) async fn warn(server: &ServerState) {

@@ -16,7 +16,7 @@ use super::libraries::Libraries;
 use crate::admin::AdminFailure;
 use crate::lock::lock;
 use crate::permissions::RecordPermissions;
-use crate::table_spec::ADMIN_TIMEOUT;
+use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Table of the texts of the libraries that policies have named, by their digests.
 pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;

@@ -4,7 +4,6 @@
 //! last set for all databases, for those that are first used later.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tombolo::raw::RawTable;
 use tombolo::{Evict, Receipt, TableConfig};
@@ -18,15 +17,13 @@ use crate::admin::AdminFailure;
 use crate::databases::{SETTINGS, default_name};
 use crate::strict_tables::supports_eviction;
 use crate::table_spec::TableSpec;
+use crate::timeouts::EVICTION_POLICY_INTERVAL;
 
 /// Name of the setting.
 pub(crate) const POLICY: &str = "maxmemory-policy";
 
 /// Key of the policy with which a node was last started.
 const POLICY_AT_START: &str = "maxmemory-policy-at-start";
-
-/// Interval at which new databases are checked.
-const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ServerState {
     /// Returns the eviction policy of a database that is created now.

@@ -31,16 +31,10 @@ use tombolo_platform::net::Listener;
 
 use super::clients::ClientRegistry;
 use crate::lock::lock;
+use crate::timeouts::{FLAPPING_WINDOW, MASTER_ANNOUNCE_DELAY};
 
 /// Prefix of the topics of the candidates. The addresses, a tab and the node's name follow.
 const CANDIDATE_TOPICS: &str = "\0tombolo:master ";
-
-/// A node that loses its majority twice within this time is no candidate for the same time.
-const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
-
-/// Time for which a new master is named before it is announced. Clients that have lost their
-/// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
-const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
 
 /// The failover state of a server: who the master is, and whether this node turns clients away.
 pub(crate) struct Failover {

@@ -1,17 +1,14 @@
 //! The tables in which the server keeps its users, scripts, functions and settings.
 
 use std::io;
-use std::time::Duration;
 
 use tombolo::Node;
 use tombolo::raw::{Filter, RawTable};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use crate::table_spec::{ADMIN_TIMEOUT, declare, internal_table_config};
-
-/// Longest time between two checks whether a table exists.
-const INTERNAL_TABLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::table_spec::{declare, internal_table_config};
+use crate::timeouts::{ADMIN_TIMEOUT, INTERNAL_TABLE_POLL_INTERVAL};
 
 /// Opens one of these tables, or creates it. They are `eventual`, so that a node can change them
 /// without a leader.

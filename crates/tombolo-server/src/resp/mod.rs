@@ -59,6 +59,9 @@ use tombolo_redis::{Errand, PROCEDURE, Portions, Waiters};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
 use crate::socket::{AcceptBacklog, AcceptFailures, Socket};
+use crate::timeouts::{
+    OPEN_RETRY_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
+};
 use acl::{AclFile, AclFileError};
 use clients::ClientInfo;
 use clients::scheduling::in_order;
@@ -68,20 +71,9 @@ use failover::{Candidacy, Fencing, Sentinel};
 use internal_tables::keep_saved;
 use server::ServerState;
 
-/// Time that connections have to finish their work when the server stops.
-const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Interval at which a strict database 0 is tried again, if the cluster cannot have it yet.
-const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time for which the first clients wait for a strict database 0, before they get an error.
-const STARTUP_TABLES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reply to them while the node waits for its cluster.
 const JOINING_REPLY: &str =
     "-LOADING this node is waiting to get database 0 from its cluster; try again shortly\r\n";
-
-/// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
-/// the same time again. Both times are as in Redis.
-const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 
 /// Reply to a client on another machine that does not use TLS.
 const NEEDS_TLS: &str =

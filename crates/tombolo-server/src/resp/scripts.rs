@@ -20,6 +20,7 @@ use super::internal_tables::{check_synced, internal_table, script_memory_limit};
 use super::libraries::{self, LoadedLibrary};
 use super::server::ServerState;
 use super::session::Session;
+use crate::timeouts::{EVAL_CACHE_TTL, SCRIPT_SITE_ACK_TIMEOUT};
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
 const SCRIPTS: &str = "tombolo:scripts";
@@ -27,10 +28,6 @@ const SCRIPTS: &str = "tombolo:scripts";
 const MAX_LOADED: usize = 10_000;
 /// Maximum number of scripts of EVAL. Redis keeps 500.
 const MAX_CACHED: usize = 1_000;
-/// Time for which a script sent with EVAL is kept after its last use.
-const EVAL_CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Time for which a client of a zonal table waits until its site has a script.
-const SCRIPT_SITE_ACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Memory of a stored script beside its text, in bytes.
 const SCRIPT_OVERHEAD: usize = 128;
 /// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.

@@ -27,16 +27,13 @@ use super::statistics::{ServerCounters, Statistics};
 use super::table_creation::PendingTables;
 use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
-    DEFAULT_TABLE, TABLE_POLL_INTERVAL, default_name, is_placeholder, knows_numbers, open,
-    table_name, table_names, wait_for_numbers,
+    DEFAULT_TABLE, default_name, is_placeholder, knows_numbers, open, table_name, table_names,
+    wait_for_numbers,
 };
 use crate::lock::lock;
 use crate::strict_tables;
-use crate::table_spec::ADMIN_TIMEOUT;
 use crate::time::unix_millis;
-
-/// Interval at which the numbers of strict tables are compared with the log.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::{ADMIN_TIMEOUT, RECONCILE_INTERVAL, TABLE_POLL_INTERVAL};
 
 /// Maximum number of exports (`SYNC`) that run at the same time.
 const MAX_EXPORTS: usize = 4;

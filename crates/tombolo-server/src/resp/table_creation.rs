@@ -32,21 +32,17 @@ use super::internal_tables::save;
 use super::settings::Settings;
 use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
-    NUMBERS, TABLE_POLL_INTERVAL, default_name, is_placeholder, knows_numbers, table_name,
-    wait_for_numbers,
+    NUMBERS, default_name, is_placeholder, knows_numbers, table_name, wait_for_numbers,
 };
 use crate::lock::lock;
 use crate::strict_tables;
-use crate::table_spec::{ADMIN_TIMEOUT, TableSpec, declare, internal_table_config};
+use crate::table_spec::{TableSpec, declare, internal_table_config};
+use crate::timeouts::{
+    ADMIN_TIMEOUT, CREATE_RETRY_INTERVAL, FUNCTION_POLL_INTERVAL, TABLE_POLL_INTERVAL,
+};
 
 /// Number of times that a strict placeholder is dropped. A `SELECT` may create it again.
 const MAX_DROPS: usize = 3;
-
-/// Interval between two attempts to create a table.
-const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Interval at which a table checks whether its Lua function has been loaded.
-const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason why a table is pending before the first attempt, and while the node joins.
 const JOINING: &str = "this node is joining its cluster";

@@ -5,24 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_redis::protocol::quoted;
 
 use crate::lock::lock;
 use crate::time::unix_millis;
+use crate::timeouts::{ACL_LOG_GROUPING_WINDOW, WRONG_PASSWORD_LOG_INTERVAL};
 
 /// Default of the maximum number of entries in the log.
 const DEFAULT_MAX_ENTRIES: usize = 128;
 /// Number of recent entries that are searched for an equal refusal, whose count is then increased.
 const MAX_SEARCHED_ENTRIES: usize = 10;
-/// Time after which an equal refusal is a new entry.
-const ACL_LOG_GROUPING_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are kept of a key, a channel or a user name.
 const OBJECT_BYTES: usize = 1024;
-/// Minimum time between two warnings about wrong passwords, so that attackers cannot flood the log.
-const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Context in which a command was refused. The names are Redis's, except for HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ pub use log::AclLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use tombolo::raw::{RawTable, cluster_time};
 use tombolo::{Ack, Node, Receipt};
@@ -24,6 +24,7 @@ use super::internal_tables::internal_table;
 use crate::databases::{DEFAULT_TABLE, USERS};
 use crate::leases;
 use crate::lock::lock;
+use crate::timeouts::DELETED_USER_TTL;
 use file::MAX_LISTED_USERS;
 
 /// Maximum number of users in a cluster.
@@ -38,8 +39,6 @@ const IN_USE: &str = "in use";
 
 /// Last word in the record of a deleted user, which keeps the id.
 const DELETED: &str = " deleted";
-/// Time for which the record of a deleted user is kept: 90 days.
-const DELETED_USER_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
 
 /// The bits of a user's number that contain the id.
 const ID_BITS: u64 = 0xffff;

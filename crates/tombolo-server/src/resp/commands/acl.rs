@@ -14,7 +14,7 @@ use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
 use crate::resp::internal_tables;
 use crate::resp::server::ServerState;
 use crate::resp::session::Session;
-use crate::table_spec::ADMIN_TIMEOUT;
+use crate::timeouts::ADMIN_TIMEOUT;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[

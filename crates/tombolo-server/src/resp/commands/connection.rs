@@ -1,7 +1,5 @@
 //! Connection commands: PING, AUTH, HELLO, SELECT and the like.
 
-use std::time::Duration;
-
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{
     ADMIN, AT_ONCE, Done, FAST, Group, LISTENING, NO_AUTH, Spec, WHILE_JOINING,
@@ -13,6 +11,7 @@ use super::entry::{CommandEntry, boxed, later, now};
 use crate::databases::SelectedTable;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::session::Session;
+use crate::timeouts::WRONG_PASSWORD_DELAY;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -86,10 +85,6 @@ async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     reply.ok();
     Ok(())
 }
-
-/// Delay after a wrong password, which limits a connection to ten guesses per second.
-// A fuzzer would spend all its time in this pause.
-const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
 
 /// Authenticates the client. A wrong password is logged, and refused after a delay.
 async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {

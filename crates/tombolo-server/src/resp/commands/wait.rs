@@ -11,6 +11,7 @@ use super::entry::{CommandEntry, boxed, now, waits};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::strict_tables::has_durable_writes;
+use crate::timeouts::MAX_WAIT_TIMEOUT;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
@@ -22,9 +23,6 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         "Waits until this connection's writes are on disk, and counts the disks.")
         .listed_in(&[Category::Connection]).in_script(wait_for_disks_in_script)),
 ];
-
-/// Maximum duration of a wait, even if the client asks for no timeout.
-const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
     let peers = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;

@@ -15,15 +15,13 @@ use crate::resp::clients::ClientInfo;
 use crate::resp::server::ServerState;
 use crate::resp::statistics::ServerCounters;
 use crate::socket::Socket;
+use crate::timeouts::HANG_UP_POLL_INTERVAL;
 
 /// Bytes of waiting commands at which a client is disconnected, as in Redis.
 pub(super) const MAX_READ_AHEAD: usize = 1 << 30;
 
 /// Bytes of waiting commands that every budget has room for.
 const MIN_READ_AHEAD: usize = 1 << 20;
-
-/// Interval at which a blocked connection that reads no further looks for the end of its input.
-const HANG_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes to reserve for a read after an idle time.
 const FIRST_READ: usize = 16 * 1024;

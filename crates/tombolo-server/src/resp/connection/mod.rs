@@ -41,6 +41,7 @@ use super::server::ServerState;
 use super::session::Session;
 use super::session::subscriptions::{PendingConfirmations, missed};
 use crate::socket::Socket;
+use crate::timeouts::{CLOSE_LINGER, CONFIRMATION_OVERTAKE_DELAY, NOT_READING_TIMEOUT};
 use input::{MAX_READ_AHEAD, ReadBuffer, StallTimer, hung_up, poll_receive, read_ahead};
 
 /// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
@@ -58,20 +59,11 @@ const MAX_COMMAND_EXTRA_BYTES: usize = 192 << 20;
 const OVER_BUDGET: &[u8] =
     b"-OOM this client uses too much of the node's memory, and is disconnected; send smaller \
       commands and transactions\r\n";
-/// Time that a client has to read the last reply before its connection is closed.
-const CLOSE_LINGER: Duration = Duration::from_secs(1);
 
 /// Bytes of input behind a command that may travel with it. The read buffer can have far more.
 const MAX_GATHERED_BYTES: usize = 256 << 10;
 /// Bytes of that input for which a pipeline reserves memory at once. Not all of it may join.
 const PREALLOCATED_BYTES: usize = 16 << 10;
-
-/// Time without a read after which a client is taken to wait for the end of its own write.
-const NOT_READING_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time after which messages begin to overtake a confirmation. Healthy nodes answer sooner, so that
-/// the messages of one publisher keep their order even across old and new channels.
-const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(20);
 
 thread_local! {
     /// The memory for the batches that this thread parses. No batch outlasts a wait, so connections

@@ -21,33 +21,20 @@ use crate::resp::clients::Unblock;
 use crate::resp::failure::{dropped, of_call};
 use crate::resp::session::Session;
 use crate::time::unix_millis;
+use crate::timeouts::{
+    MAX_CLAIM_SLEEP, MAX_WAIT_BEHIND_WAITERS, MAX_WAITER_BACKOFF, MIN_CLAIM_STANDBY_INTERVAL,
+    MIN_WAITER_BACKOFF, TICKET_REQUEST_TIMEOUT,
+};
 
 /// Memory of the place in the line for one key, beside three copies of the key, in bytes.
 const WAIT_QUEUE_ENTRY_BYTES: usize = 768;
-
-/// Time that an errand waits for the leader.
-const TICKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Longest sleep before the cluster time is read again, because that may jump.
-const MAX_CLAIM_SLEEP: Duration = Duration::from_secs(1);
 
 /// The pause after a look at the pending entries, as a multiple of the time that the look took. It
 /// bounds the cost of a busy group with very many pending entries.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The shortest time between two looks of a consumer that is not the first in the queue.
-const MIN_CLAIM_STANDBY_INTERVAL: Duration = Duration::from_secs(2);
-
 /// The time between those looks, as a multiple of the time that a look takes.
 const STANDBY_FACTOR: u32 = 10_000;
-
-/// The first and the longest pause between two attempts.
-const MIN_WAITER_BACKOFF: Duration = Duration::from_millis(1);
-const MAX_WAITER_BACKOFF: Duration = Duration::from_millis(16);
-
-/// Time after which a command passes the waiting clients. A line that is served all the time would
-/// otherwise keep it for ever.
-const MAX_WAIT_BEHIND_WAITERS: Duration = Duration::from_secs(2);
 
 /// A client's place in the line for some keys.
 pub(crate) struct BlockedCommand {

@@ -19,7 +19,6 @@ use std::future::{pending, poll_fn};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use tombolo::raw::{Filter, RawTable, Watch, aside};
 use tombolo::{Node, Receipt, WatchEvent};
@@ -32,6 +31,7 @@ use super::failure;
 use super::internal_tables::internal_table;
 use crate::databases::{SETTINGS, table_names};
 use crate::lock::lock;
+use crate::timeouts::SKIP_POLL_INTERVAL;
 use caches::ChangedKey;
 use keyspace::{EventName, KeyEndTracker};
 
@@ -39,8 +39,6 @@ use keyspace::{EventName, KeyEndTracker};
 const MAX_BATCH_CHANGES: usize = 256;
 /// Number of such turns beyond which a connection hands the other tasks of its thread over.
 const MAX_INLINE_BATCHES: u64 = 16;
-/// Interval of the looks for skipped writes, which need not come with a change.
-const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
 /// Name of the setting with the classes of notifications.

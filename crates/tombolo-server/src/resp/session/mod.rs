@@ -35,9 +35,10 @@ use super::failover::Sentinel;
 use super::failure::{dropped, typed};
 use super::risky_uses::RiskyUse;
 use super::server::ServerState;
-use crate::databases::{SelectedTable, TABLE_POLL_INTERVAL, default_name, is_placeholder};
+use crate::databases::{SelectedTable, default_name, is_placeholder};
 use crate::permissions::{RecordPermissions, key_name_of};
 use crate::strict_tables::needs_read_barrier;
+use crate::timeouts::{HANDOVER_TIMEOUT, POP_REPLY_LOAN, TABLE_POLL_INTERVAL, WRITE_REPLY_LOAN};
 use meter::CommandMeter;
 use multi::{MultiQueue, WatchedKeys};
 use subscriptions::{SubscriptionKind, Subscriptions};
@@ -52,13 +53,6 @@ const ONE_PRIMARY: &str = "one-primary";
 
 /// Size of an answer, in bytes, from which its memory is borrowed.
 const LARGE_REPLY_BYTES: usize = 256 << 10;
-/// Time that a client has to read what its pop has taken.
-const POP_REPLY_LOAN: Duration = Duration::from_secs(10);
-/// Time that a link has to free its copies of a write and its answer, which fill the budget too.
-const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
-
-/// Longest time between the drop of a strict default table and the creation of its successor.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of one client connection that outlives a single command.
 ///

@@ -1,0 +1,211 @@
+//! The fixed timeouts and intervals of the server.
+//!
+//! The limits that an operator can set, such as `ack_timeout` and `stall_timeout`, are in
+//! [`resp::Settings`](crate::resp::Settings). Those between nodes belong to the node itself.
+//!
+//! Most values are independent of each other. These are not:
+//!
+//! - [`TABLE_POLL_INTERVAL`] is far below [`HANDOVER_TIMEOUT`] and [`ADMIN_TIMEOUT`], so that these
+//!   waits end soon after their condition holds.
+//! - [`EVENT_STREAM_DURATION`] plus one pause between events is below [`HTTP_MAX_AGE`], so that a
+//!   stream on a new connection ends cleanly instead of being cut off.
+//! - [`MAX_CLAIM_SLEEP`] is below [`MIN_CLAIM_STANDBY_INTERVAL`], so that the first consumer in a
+//!   queue claims an idle entry before the others suspect it of being stuck.
+//!
+//! The end of this file checks these relations at compile time. One limit is derived from a
+//! setting: a script may run for 4/5 of `ack_timeout` (`ServerState::script_time`), so that an
+//! endless script is stopped before the writers behind it time out.
+
+use std::time::Duration;
+
+// Startup and shutdown.
+
+/// How long startup waits for database 0, and again for the tables of the configuration, before
+/// clients get an error that says what is missing.
+pub(crate) const STARTUP_TABLES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay between two attempts to open a strict database 0, for example while its voters start.
+pub(crate) const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Delay between two attempts to create a table of the configuration.
+pub(crate) const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long connections may finish their commands at shutdown, before they are aborted.
+pub(crate) const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+// Tables and database numbers.
+
+/// Limit for one step of an administrative operation: the initial sync of a new table, an
+/// operator's write through the leader, or saving an internal table to disk.
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a waiting client checks whether its table or database number has become known.
+pub(crate) const TABLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often a node checks whether the Raft log has created a strict table.
+pub(crate) const STRICT_CREATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a connection waits for the new owner of its database number, after the strict
+/// placeholder with that number was dropped.
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the recorded database numbers are compared with those in the Raft log.
+pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a node checks whether an internal table, such as that of the users, exists yet.
+pub(crate) const INTERNAL_TABLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a table of the configuration checks whether its Lua conflict function was loaded.
+pub(crate) const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often new databases are checked for the cluster's `maxmemory-policy`.
+pub(crate) const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often this node's settings are compared with the state of the cluster.
+pub(crate) const CONFIG_DRIFT_INTERVAL: Duration = Duration::from_secs(1);
+
+// Accepting connections.
+
+/// Delay after `accept` has failed. An immediate retry would fail again, and spin.
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Minimum time between two log lines about failures of `accept`.
+pub(crate) const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Limit for a TLS handshake, and for the first byte from a client on another machine.
+pub(crate) const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Idle time after which TCP keepalive probes begin. The connection is closed if they get no reply
+/// for the same time again. Both times are as in Redis.
+pub(crate) const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
+
+// Redis connections.
+
+/// How often a blocked connection with a full read buffer checks whether its client has closed it.
+pub(crate) const HANG_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a socket must accept no output before the server assumes that the client reads no reply
+/// until it has sent its entire pipeline.
+pub(crate) const NOT_READING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a client has to read the last reply before its connection is closed.
+pub(crate) const CLOSE_LINGER: Duration = Duration::from_secs(1);
+
+/// How long a `SUBSCRIBE` may wait for other nodes before messages of older subscriptions overtake
+/// its confirmation. Healthy nodes reply sooner, so one publisher's messages normally keep their
+/// order across old and new channels.
+pub(crate) const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(20);
+
+/// How long the large reply of a command that has removed elements is exempt from the memory budget
+/// for clients. Disconnecting the client before it has read the reply would lose the elements.
+pub(crate) const POP_REPLY_LOAN: Duration = Duration::from_secs(10);
+
+/// The same exemption for any other write. It lasts until the link has freed its own copies of the
+/// request and the reply, which count towards the budget too.
+pub(crate) const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
+
+/// Upper limit for the timeout of `WAIT`, `WAITAOF` and `TOMBOLO WAITFOR`. A timeout of 0, which
+/// means "for ever" in Redis, becomes this value.
+pub(crate) const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often the notifier checks whether a table has skipped writes. A skip does not wake it.
+pub(crate) const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+// Blocking commands.
+
+/// Shortest delay before a command retries that had to let blocked clients go first.
+pub(crate) const MIN_WAITER_BACKOFF: Duration = Duration::from_millis(1);
+
+/// Longest such delay.
+pub(crate) const MAX_WAITER_BACKOFF: Duration = Duration::from_millis(16);
+
+/// How long a command lets blocked clients go first. Then it overtakes them, because a wait queue
+/// that is never empty would starve it.
+pub(crate) const MAX_WAIT_BEHIND_WAITERS: Duration = Duration::from_secs(2);
+
+/// Limit for a request to the leader that renews or removes a ticket, or locks a key for `MOVE`.
+pub(crate) const TICKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest sleep of `XREADGROUP … CLAIM` before it reads the cluster time again, which can jump.
+pub(crate) const MAX_CLAIM_SLEEP: Duration = Duration::from_secs(1);
+
+/// Minimum time between two checks for idle entries by a consumer that is not first in its queue.
+pub(crate) const MIN_CLAIM_STANDBY_INTERVAL: Duration = Duration::from_secs(2);
+
+// Scripts.
+
+/// TTL of a script that came with `EVAL`. A use in the second half of that time renews it.
+pub(crate) const EVAL_CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// How long `SCRIPT LOAD` in a zonal table waits until the nodes of its own site have the script.
+pub(crate) const SCRIPT_SITE_ACK_TIMEOUT: Duration = Duration::from_millis(500);
+
+// Users.
+
+/// Delay after a wrong password, which limits a connection to ten guesses per second. It is zero
+/// for fuzzers, which would otherwise spend all their time in it.
+pub(crate) const WRONG_PASSWORD_DELAY: Duration =
+    Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+
+/// Minimum time between two warnings about wrong passwords, so that attackers cannot flood the log.
+pub(crate) const WRONG_PASSWORD_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Equal refusals that follow each other within this time share one entry of `ACL LOG`.
+pub(crate) const ACL_LOG_GROUPING_WINDOW: Duration = Duration::from_secs(60);
+
+/// How long the record of a deleted user is kept: 90 days. It proves the deletion to other nodes.
+pub(crate) const DELETED_USER_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
+
+// Failover.
+
+/// A node that loses its majority twice within this time is not a candidate for the master until
+/// the same time has passed, unless no other node can replace it.
+pub(crate) const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
+
+/// Delay between the choice of a new master and its `+switch-master` message. Clients that have
+/// lost their connection query the Sentinel meanwhile, and ioredis stops for good if the message
+/// arrives during its query.
+pub(crate) const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+
+// HTTP.
+
+/// Limit for receiving the request line and the headers.
+pub(crate) const HTTP_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limit for receiving the body of a request, except for a restore.
+pub(crate) const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Age at which a connection is closed, so that no client occupies a slot for ever. A backup or
+/// restore that makes progress extends it.
+pub(crate) const HTTP_MAX_AGE: Duration = Duration::from_secs(300);
+
+/// How long the response in progress may still take when the server closes a connection.
+pub(crate) const HTTP_LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often a waiting request checks whether its user still has the necessary permissions.
+pub(crate) const HTTP_USER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Duration of a stream of server-sent events. Browsers then reconnect by themselves.
+pub(crate) const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
+
+/// Idle time after which `/api/v1/watch` sends a keep-alive comment.
+pub(crate) const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Shortest time between two events of the live status.
+pub(crate) const MIN_LIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Longest time between two such events. A busy machine computes the status slowly, but that is
+/// when operators need the dashboard most.
+pub(crate) const MAX_LIVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Minimum time between two samples for the charts of the dashboard.
+pub(crate) const HISTORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+const _: () = {
+    assert!(10 * TABLE_POLL_INTERVAL.as_millis() < HANDOVER_TIMEOUT.as_millis());
+    assert!(10 * TABLE_POLL_INTERVAL.as_millis() < ADMIN_TIMEOUT.as_millis());
+    let stream = EVENT_STREAM_DURATION.as_secs();
+    assert!(stream + WATCH_KEEPALIVE_INTERVAL.as_secs() < HTTP_MAX_AGE.as_secs());
+    assert!(stream + MAX_LIVE_INTERVAL.as_secs() < HTTP_MAX_AGE.as_secs());
+    assert!(MAX_CLAIM_SLEEP.as_millis() < MIN_CLAIM_STANDBY_INTERVAL.as_millis());
+};
