@@ -3,9 +3,9 @@
 //! Health, readiness and metrics are public. Any other request needs a user name and password. A
 //! request from the same machine may omit them, and then runs as the user `default`.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -13,26 +13,33 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use tombolo::Node;
+use tokio::time::Instant;
+use tombolo::raw::RawTable;
+use tombolo::{Node, Status};
+use tombolo_data::CollectionType;
 use tombolo_platform::current;
 use tombolo_platform::net::Stream;
-use tombolo_redis::acl::User;
-use tombolo_redis::spec::WHILE_JOINING;
+use tombolo_redis::acl::{Denied, User};
+use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
-use super::idle::Connection;
+use super::budget::{ConnectionBudget, MemoryShare};
+use super::connection::Connection;
+use super::request::KeyOrValue;
 use super::response::ApiError;
-use super::rights::{Caller, Needs};
-use super::settings::Access;
-use super::state::ApiState;
+use super::state::{Access, ApiState};
+use crate::admin;
+use crate::permissions::RecordPermissions;
 use crate::resp::acl::DEFAULT_USER;
+use crate::resp::acl::log::{self, Context};
+use crate::resp::commands::TABLE;
+use crate::timeouts::{HTTP_USER_POLL_INTERVAL, WRONG_PASSWORD_DELAY};
 
-/// Pause after a wrong password, which limits the speed of guessing.
-// A fuzzer would spend all its time in this pause.
-const GUESS_PAUSE: Duration = Duration::from_millis(if cfg!(fuzzing) { 0 } else { 100 });
+/// Text that stands in for the command name when a request that needs all rights is refused.
+const EVERY_COMMAND: &str = "every command";
 
-/// Address of the client, which [`accept`](super::accept) adds to every request.
+/// Address of the client, which [`accept`](crate::http::connection) adds to every request.
 #[derive(Clone, Copy)]
-pub(super) struct Peer(pub(super) SocketAddr);
+pub(super) struct ClientAddress(pub(super) SocketAddr);
 
 impl ApiState {
     fn is_password_of_default(&self, password: &[u8]) -> bool {
@@ -41,7 +48,11 @@ impl ApiState {
     }
 
     /// Finds out which user a request comes from.
-    fn identify(&self, request: &Request, peer: IpAddr) -> Result<(String, Arc<User>), Denied> {
+    fn identify(
+        &self,
+        request: &Request,
+        peer: IpAddr,
+    ) -> Result<(String, Arc<User>), AuthFailure> {
         let headers = request.headers();
         let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
@@ -50,7 +61,7 @@ impl ApiState {
             let is_local = peer.to_canonical().is_loopback();
             let admits = |user: &Arc<User>| user.needs_no_password() || is_local && user.is_on();
             let user = Some(self.users.default_user()).filter(admits);
-            return user.map(default).ok_or(Denied::NoPassword);
+            return user.map(default).ok_or(AuthFailure::NoPassword);
         };
         // A bearer token is either the password of `default`, or has the form `user:password`.
         let is_token = name == DEFAULT_USER
@@ -67,7 +78,7 @@ impl ApiState {
         // `accepts` also refuses a disabled user, so the reply does not reveal which check failed.
         if !user.accepts(&password) {
             // Never log an unknown user name: some tools send the password in that field.
-            return Err(Denied::WrongPassword { user: name });
+            return Err(AuthFailure::WrongPassword { user: name });
         }
         if user.needs_no_password() {
             // A `nopass` user accepts every password, so the credentials prove nothing.
@@ -78,7 +89,7 @@ impl ApiState {
 }
 
 /// Waits while the node is behind after a pause. Fails if the client has left during the pause.
-async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
+async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
     let now = current().steady();
     if !node.may_have_delayed(now, now) {
         return Ok(());
@@ -93,18 +104,18 @@ async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiErr
 
 /// Refuses requests that the rules do not allow.
 pub(super) async fn check(
-    State((state, needs)): State<(Arc<ApiState>, Needs)>,
-    Extension(Peer(peer)): Extension<Peer>,
+    State((state, needs)): State<(Arc<ApiState>, RouteAccess)>,
+    Extension(ClientAddress(peer)): Extension<ClientAddress>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let is_public = matches!(needs, Needs::Nothing);
+    let is_public = matches!(needs, RouteAccess::Nothing);
     // The status must answer at once, also to say that the node is behind.
-    let reads_tables = matches!(needs, Needs::Command(spec) if !spec.has(WHILE_JOINING))
-        || matches!(needs, Needs::Everything);
+    let reads_tables = matches!(needs, RouteAccess::Command(spec) if !spec.has(WHILE_JOINING))
+        || matches!(needs, RouteAccess::Everything);
     if reads_tables || !is_public && request.method() == Method::POST {
         let stream = request.extensions().get::<Stream>().cloned();
-        if let Err(refusal) = outlast_pause(&state.node, stream).await {
+        if let Err(refusal) = wait_out_process_pause(&state.node, stream).await {
             return refusal.into_response();
         }
     }
@@ -114,7 +125,7 @@ pub(super) async fn check(
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
     // and block health probes.
     if !matches!(identified, Some(Ok(_))) {
-        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.wait());
+        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.mark_idle());
     }
     let Some(identified) = identified else { return next.run(request).await };
     match identified {
@@ -129,24 +140,26 @@ pub(super) async fn check(
                 biased;
                 response = next.run(request) => response,
                 // Dropping the handler withdraws a write that waits at the leader.
-                refusal = caller.revoked(), if matches!(needs, Needs::Command(_)) => {
+                refusal = caller.revoked(), if matches!(needs, RouteAccess::Command(_)) => {
                     refusal.into_response()
                 }
             }
         }
-        Err(Denied::WrongPassword { user }) => {
+        Err(AuthFailure::WrongPassword { user }) => {
             state.settings.access.log(peer, &user, "auth", b"AUTH");
             state.settings.access.refusals.warn_of_wrong_password(peer);
             // A wait for each wrong password makes guessing slow.
-            tokio::time::sleep(GUESS_PAUSE).await;
+            tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
             unauthorized("wrong user name or password")
         }
-        Err(Denied::NoPassword) => unauthorized(
+        Err(AuthFailure::NoPassword) => unauthorized(
             "authentication required: send a user and password as HTTP Basic credentials, or as \
              `Authorization: Bearer USER:PASSWORD`. The password of the user `default` is the \
              node's --password; a node without one serves only its own machine",
         ),
-        Err(Denied::Foreign(error)) => ApiError::new(StatusCode::FORBIDDEN, error).into_response(),
+        Err(AuthFailure::Foreign(error)) => {
+            ApiError::new(StatusCode::FORBIDDEN, error).into_response()
+        }
     }
 }
 
@@ -165,7 +178,7 @@ fn unauthorized(error: &str) -> Response {
 
 /// Reason to refuse a request.
 #[derive(Debug, PartialEq, Eq)]
-enum Denied {
+enum AuthFailure {
     WrongPassword { user: String },
     NoPassword,
     Foreign(String),
@@ -183,14 +196,19 @@ enum Claim {
 }
 
 impl Access {
-    fn decide(&self, method: &Method, headers: &HeaderMap, peer: IpAddr) -> Result<Claim, Denied> {
+    fn decide(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        peer: IpAddr,
+    ) -> Result<Claim, AuthFailure> {
         // Browsers add credentials to cross-site requests, so the origin is checked before the
         // password.
         if method == Method::POST && is_foreign(headers) {
             let error = "refused a cross-site request: a web page from another origin may not \
                          change data on this node; use the node's own dashboard, or a client such \
                          as curl";
-            return Err(Denied::Foreign(error.to_owned()));
+            return Err(AuthFailure::Foreign(error.to_owned()));
         }
         if let Some(credentials) = credentials(headers) {
             return Ok(credentials);
@@ -200,16 +218,16 @@ impl Access {
 
     /// Refuses a request without a password if it comes from another machine or names an unknown
     /// host.
-    fn admit_without_password(&self, headers: &HeaderMap, peer: IpAddr) -> Result<(), Denied> {
+    fn admit_without_password(&self, headers: &HeaderMap, peer: IpAddr) -> Result<(), AuthFailure> {
         // A socket for IPv4 and IPv6 shows 127.0.0.1 as ::ffff:127.0.0.1, which counts as loopback
         // only in its canonical form.
         if !self.open && !peer.to_canonical().is_loopback() {
-            return Err(Denied::NoPassword);
+            return Err(AuthFailure::NoPassword);
         }
         // A hostile site can point its own domain at this machine (DNS rebinding). Only the `Host`
         // header then reveals that the request is not meant for this node.
         match headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes())) {
-            Some(host) if !self.knows(&host) => Err(Denied::Foreign(format!(
+            Some(host) if !self.knows(&host) => Err(AuthFailure::Foreign(format!(
                 "refused a request for the host {host:?}, which is not a known name of this node; \
                  use the node's IP address, or send the password"
             ))),
@@ -264,11 +282,206 @@ fn is_foreign(headers: &HeaderMap) -> bool {
     scheme_end.is_none_or(|end| Some(&origin[end..]) != host)
 }
 
+// MERGED: Rights of HTTP requests. Each request needs the same rights as a command of the Redis protocol.
+
+/// The rights that a route needs.
+#[derive(Clone, Copy)]
+pub(super) enum RouteAccess {
+    /// No user. For probes and scrapers; such a route must not show a record.
+    Nothing,
+    /// Any user.
+    Login,
+    /// The rights of a command of the Redis protocol.
+    Command(&'static Spec),
+    /// All rights. Backup and restore check them again for each piece.
+    Everything,
+}
+
+impl Access {
+    /// Adds a refusal of the client at `peer` to ACL LOG.
+    pub(super) fn log(&self, peer: SocketAddr, user: &str, reason: &'static str, object: &[u8]) {
+        self.refusals.add(log::Refusal {
+            reason,
+            context: Context::Http,
+            object: object.to_vec(),
+            user: user.to_owned(),
+            client: format!("id=0 addr={peer} user={user}"),
+            latest: Instant::now(),
+        });
+    }
+}
+
+/// The user that a request comes from.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) name: String,
+    pub(super) user: Arc<User>,
+    pub(super) state: Arc<ApiState>,
+    pub(super) peer: SocketAddr,
+    pub(super) needs: RouteAccess,
+    /// The memory of the request's connection.
+    pub(super) budget: Arc<ConnectionBudget>,
+    /// The memory of the parameters, which is charged for as long as the request runs.
+    pub(super) request: Option<Arc<MemoryShare>>,
+}
+
+impl Caller {
+    pub(super) fn permissions(&self) -> RecordPermissions<'_> {
+        RecordPermissions { user: &self.user, node: self.node(), commands: &TABLE }
+    }
+
+    /// Returns the node's status, without the keys that the user may not read.
+    pub(super) fn status(&self) -> Status {
+        let mut status = self.state.status();
+        self.permissions().redact_previews(&mut status.tables);
+        status
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.state.node
+    }
+
+    /// Looks up a table and a key in it, if the user has the rights on both. `named` returns the
+    /// name that the rights go by.
+    pub(super) fn locate(
+        &self,
+        name: &str,
+        key: KeyOrValue,
+        named: for<'k> fn(&RawTable, &'k [u8]) -> Cow<'k, [u8]>,
+    ) -> Result<(RawTable, Vec<u8>), ApiError> {
+        let found = admin::table(self.node(), name).and_then(|table| {
+            let key = key.key(&table)?;
+            Ok((table, key))
+        });
+        // The rights come first, because an error tells something about the table.
+        let key_name = match &found {
+            Ok((table, key)) => named(table, key),
+            Err(_) => key.bytes().into(),
+        };
+        self.check(Some(name), Some(&key_name))?;
+        Ok(found?)
+    }
+
+    /// Returns false once the user has been changed or deleted. The user's streams must end then.
+    pub(super) fn is_current(&self) -> bool {
+        let same = |user: Arc<User>| {
+            // Reloading the users may allocate an unchanged user anew, so compare the rules as
+            // well.
+            Arc::ptr_eq(&user, &self.user) || user == self.user
+        };
+        self.state.users.find(&self.name).is_some_and(same)
+    }
+
+    /// Takes over changes of the user, and checks the route again. Fails if the user was deleted.
+    pub(super) fn follow_user(&mut self) -> Result<(), ApiError> {
+        let user = self.state.users.find(&self.name).filter(|user| user.id == self.user.id);
+        self.user = user.ok_or_else(|| {
+            ApiError::new(StatusCode::FORBIDDEN, format!("the user {} was deleted", self.name))
+        })?;
+        self.check_route(false)
+    }
+
+    /// Resolves once the user is deleted, or has lost the command of the route.
+    pub(super) async fn revoked(mut self) -> ApiError {
+        loop {
+            tokio::time::sleep(HTTP_USER_POLL_INTERVAL).await;
+            if self.follow_user().is_err() {
+                let error = "the user's ACL permissions were revoked during the request; the \
+                             request may or may not have taken effect";
+                return ApiError::new(StatusCode::FORBIDDEN, error);
+            }
+        }
+    }
+
+    /// Checks that the user may use the route at all.
+    fn check_route(&self, is_joining: bool) -> Result<(), ApiError> {
+        let (command, is_allowed, works_early) = match self.needs {
+            RouteAccess::Nothing | RouteAccess::Login => return Ok(()),
+            RouteAccess::Command(spec) => {
+                (spec.name, self.user.may_run(spec), spec.has(WHILE_JOINING))
+            }
+            RouteAccess::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
+        };
+        // The cluster may have revoked the credentials that this node still knows from its files.
+        // It may also have granted a right that has not arrived yet.
+        if is_joining && !(works_early && is_allowed) {
+            let error = "this node has not joined its cluster yet; GET /ready shows what the node \
+                         is waiting for";
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
+        }
+        if is_allowed {
+            return Ok(());
+        }
+        self.log(Denied::Command, command.as_bytes());
+        Err(self.refusal(command))
+    }
+
+    /// Checks the user's rights on the request's table and key. Without a table, the request
+    /// concerns all tables.
+    pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
+        let (command, checked) = match self.needs {
+            RouteAccess::Command(spec) => (spec.name, self.permissions().permit(spec, table, key)),
+            _ if self.user.is_unrestricted() => return Ok(()),
+            _ => (EVERY_COMMAND, Err(Denied::Command)),
+        };
+        let Err(denied) = checked else { return Ok(()) };
+        let object = key.filter(|_| matches!(denied, Denied::Key(_)));
+        self.log(denied, object.unwrap_or(command.as_bytes()));
+        // The refusal names the missing right, for the administrator who can grant it.
+        let table = table.map_or(String::new(), |table| format!(" in table {table:?}"));
+        let key = if key.is_some() { ", for this key" } else { "" };
+        Err(self.refusal(&format!("{command}{table}{key}")))
+    }
+
+    /// Checks that the user may read all members of a collection.
+    pub(super) fn check_elements(
+        &self,
+        table: &RawTable,
+        key: &[u8],
+        of: CollectionType,
+    ) -> Result<(), ApiError> {
+        match self.permissions().may_read(table, key, Some(of)) {
+            true => Ok(()),
+            false => Err(self.refusal("the command that reads all members of this type")),
+        }
+    }
+
+    /// Returns the classes of requests that the user may make. The dashboard offers only these.
+    pub(super) fn classes(&self) -> Vec<String> {
+        let may = |command: &str| {
+            TABLE.named(command.as_bytes()).is_some_and(|spec| self.user.may_run(spec))
+        };
+        let classes = [
+            ("read", may("get") && may("scan")),
+            ("set", may("set")),
+            ("delete", may("del")),
+            ("slowlog", may("slowlog|get")),
+            ("write", may("set") && may("del") && may("tombolo|resolve")),
+            ("operate", may("tombolo|alter")),
+            ("inject_faults", self.user.is_unrestricted()),
+        ];
+        classes.iter().filter(|(_, may)| *may).map(|(class, _)| (*class).to_owned()).collect()
+    }
+
+    fn log(&self, denied: Denied, object: &[u8]) {
+        self.state.settings.access.log(self.peer, &self.name, denied.reason(), object);
+    }
+
+    fn refusal(&self, what: &str) -> ApiError {
+        let name = &self.name;
+        let error = format!(
+            "user {name} has no permission for this request, which needs {what}; an administrator \
+             can grant that with ACL SETUSER"
+        );
+        ApiError::new(StatusCode::FORBIDDEN, error)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn decide(access: &Access, peer: &str, headers: &[(&str, &str)]) -> Result<Claim, Denied> {
+    fn decide(access: &Access, peer: &str, headers: &[(&str, &str)]) -> Result<Claim, AuthFailure> {
         let named = |(name, value): &(&str, &str)| {
             (name.parse::<header::HeaderName>().unwrap(), value.parse().unwrap())
         };
@@ -280,14 +493,14 @@ mod tests {
         Access { hosts: vec!["node-1".into()], ..Access::default() }
     }
 
-    fn claim(name: &str, password: &str) -> Result<Claim, Denied> {
+    fn claim(name: &str, password: &str) -> Result<Claim, AuthFailure> {
         Ok(Claim::Credentials { name: name.to_owned(), password: password.as_bytes().to_vec() })
     }
 
     #[test]
     fn other_machines_need_credentials() {
         let access = known_as_node_1();
-        assert_eq!(decide(&access, "10.0.0.2", &[]), Err(Denied::NoPassword));
+        assert_eq!(decide(&access, "10.0.0.2", &[]), Err(AuthFailure::NoPassword));
         for peer in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
             assert_eq!(decide(&access, peer, &[]), Ok(Claim::Nobody));
         }
@@ -309,13 +522,13 @@ mod tests {
     #[test]
     fn without_a_password_only_known_names_are_served() {
         let access = known_as_node_1();
-        let asked = |host| decide(&access, "127.0.0.1", &[("host", host)]);
+        let decision = |host| decide(&access, "127.0.0.1", &[("host", host)]);
         for known in ["127.0.0.1:7380", "[::1]:7380", "[::1]", "10.1.2.3", "LOCALHOST:1", "node-1"]
         {
-            assert_eq!(asked(known), Ok(Claim::Nobody), "{known}");
+            assert_eq!(decision(known), Ok(Claim::Nobody), "{known}");
         }
         for foreign in ["evil.example", "evil.example:7380", "localhost.evil.example", ""] {
-            assert!(matches!(asked(foreign), Err(Denied::Foreign(_))), "{foreign}");
+            assert!(matches!(decision(foreign), Err(AuthFailure::Foreign(_))), "{foreign}");
         }
         let through_proxy = [("host", "tombolo.example"), ("authorization", "Bearer a:b")];
         assert_eq!(decide(&access, "127.0.0.1", &through_proxy), claim("default", "a:b"));
@@ -330,7 +543,7 @@ mod tests {
         };
         assert_eq!(posted("http://localhost:7380"), claim("default", "a:b"));
         for origin in ["null", "http://evil.example", "http://localhost", ""] {
-            assert!(matches!(posted(origin), Err(Denied::Foreign(_))), "{origin}");
+            assert!(matches!(posted(origin), Err(AuthFailure::Foreign(_))), "{origin}");
         }
     }
 }

@@ -18,33 +18,37 @@ use tombolo::backup::{
 use tombolo_platform::task;
 use tombolo_redis::DATABASES;
 
-use super::idle::Connection;
-use super::params::query_of;
-use super::response::{self, Answer, ApiError, bad};
-use super::rights::Caller;
-use super::stream::stream;
-use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
+use super::access::Caller;
+use super::connection::Connection;
+use super::request::query_of;
+use super::request::{RestoreQuery, TableQuery};
+use super::response::{self, ApiError, ApiResult, bad, stream};
+use super::state::ApiState;
+use super::view::{RestoreView, RestoringView};
+use crate::admin::{self, AdminFailure};
 use crate::databases::{
-    NUMBERS, SETTINGS, USERS, table_name, table_names, usual_name, usual_number,
+    NUMBERS, SETTINGS, USERS, default_name, default_number, table_name, table_names,
 };
-use crate::declare::TableSpec;
-use crate::operate::{self, OperationError};
-use crate::resp::{self, create::create_exactly};
-use crate::strict;
+use crate::resp::table_creation::create_exactly;
+use crate::table_spec::TableSpec;
+use crate::{resp, strict_tables};
 
 /// Bytes of a backup by which the progress of its restore advances.
-const STEP: usize = 32 << 10;
+const PROGRESS_STEP_BYTES: usize = 32 << 10;
 
 /// Streams a backup of all tables, or of one.
-pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+pub(super) async fn backup(
+    Extension(mut caller): Extension<Caller>,
+    request: Request,
+) -> ApiResult {
     let state = &caller.state;
     let query: TableQuery = query_of(request.uri())?;
     let advance = progress_of(&request);
     // A backup of an unknown table would be an empty file.
-    let only = query.table.as_ref().map(|name| operate::table(&state.node, name)).transpose()?;
-    let place = state.backups.take()?;
+    let only = query.table.as_ref().map(|name| admin::table(&state.node, name)).transpose()?;
+    let permit = state.backups.take()?;
     if only.is_none_or(|table| table.is_strict()) {
-        strict::record_numbers(&state.node).await?;
+        strict_tables::record_numbers(&state.node).await?;
     }
     let backup = state.node.backup(query.table.as_deref()).await;
     let backup = backup.map_err(backup_error)?;
@@ -55,16 +59,16 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     // next send fails then.
     task::spawn_blocking(move || {
         // Move the permit into the thread, so that it is held until the backup ends.
-        let _place = place;
+        let _permit = permit;
         caller.budget.set_borrowed(loan.is_ok());
-        for piece in backup {
+        for chunk in backup {
             advance();
-            let piece = piece.inspect_err(|error| tracing::warn!("{error}"));
-            let piece = match caller.follow_user() {
-                Ok(()) => piece.map_err(io::Error::other),
+            let chunk = chunk.inspect_err(|error| tracing::warn!("{error}"));
+            let chunk = match caller.follow_user() {
+                Ok(()) => chunk.map_err(io::Error::other),
                 Err(_) => Err(io::ErrorKind::PermissionDenied.into()),
             };
-            if !task::block_on(sender.send(piece)) {
+            if !task::block_on(sender.send(chunk)) {
                 break;
             }
         }
@@ -76,28 +80,29 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
 }
 
 /// Makes the keys of a backup equal to it. A dry run only reports what that would change.
-pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+pub(super) async fn restore(
+    Extension(mut caller): Extension<Caller>,
+    request: Request,
+) -> ApiResult {
     let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact, adopt } = query_of(request.uri())?;
-    let _place = state.restores.take()?;
+    let _permit = state.restores.take()?;
     // A restore may create numbered databases, and give numbers.
-    if table.as_ref().is_none_or(|it| it == NUMBERS || usual_number(it).is_some_and(|it| it > 0)) {
+    if table.as_ref().is_none_or(|it| it == NUMBERS || default_number(it).is_some_and(|it| it > 0))
+    {
         protect_strict_numbers(&state.node).await?;
     }
     // The settings go with the declarations of the tables, which a restore does not change.
-    let mut spared = vec![SETTINGS.to_owned()];
+    let mut protected = vec![SETTINGS.to_owned()];
     // The users of the backup's time may have been deleted since, and their passwords revoked.
-    let has_users = state.users.file().is_some()
-        || state.node.raw_table(USERS).is_some_and(|users| !users.is_empty());
-    let users_kept = has_users && table.is_none();
+    let users_kept = has_users(state) && table.is_none();
     if users_kept {
-        spared.push(USERS.to_owned());
+        protected.push(USERS.to_owned());
     }
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
     let only = table.clone();
-    let options =
-        RestoreOptions { only: table, protected: spared, dry_run, exact, adopt_owned: adopt };
+    let options = RestoreOptions { only: table, protected, dry_run, exact, adopt_owned: adopt };
     let mut restore = state.node.restore(options);
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
@@ -115,22 +120,22 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         if !is_replaced {
             caller.follow_user()?;
         }
-        for piece in bytes.chunks(STEP) {
-            restore.feed(piece).await.map_err(restore_error)?;
-            progress.send_modify(|view| view.done += piece.len() as u64);
+        for chunk in bytes.chunks(PROGRESS_STEP_BYTES) {
+            restore.feed(chunk).await.map_err(restore_error)?;
+            progress.send_modify(|view| view.done += chunk.len() as u64);
         }
         // A restore goes on if it has itself replaced its user.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
-        share.hold(restore.held());
-        overruled.extend(strict::overruled(&state.node).filter(|_| !dry_run));
+        share.set_bytes(restore.held());
+        overruled.extend(strict_tables::overruled(&state.node).filter(|_| !dry_run));
     }
     if !is_replaced {
         caller.follow_user()?;
     }
     if only.is_none() {
         let server = state.settings.activity.server();
-        let declared = server.as_ref().map_or(&[][..], |server| &server.settings.tables[..]);
-        spare_numbers(&state.node, declared, &mut restore);
+        let declared = server.as_ref().map_or(&[][..], |server| &server.settings().tables[..]);
+        protect_numbers(&state.node, declared, &mut restore);
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
@@ -139,18 +144,30 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     if numbers.is_some_and(|it| it.added + it.changed > 0) {
         check_numbers(&state.node, dry_run, overruled)?;
     }
-    // A dry run has not written the numbers of the backup.
-    let restored = tables.iter().filter(|_| !dry_run);
-    let mut warnings: Vec<_> =
-        restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
-    warnings.extend(assign_numbers(&caller, &tables, dry_run).await);
+    let warnings = finish_numbers(&caller, &tables, dry_run).await;
     Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
 }
 
+/// Returns true if this node has an ACL file, or the cluster has stored users.
+fn has_users(state: &ApiState) -> bool {
+    state.users.file().is_some() || state.node.raw_table(USERS).is_some_and(|it| !it.is_empty())
+}
+
+/// Gives the restored tables their database numbers. Returns a warning for each table whose keys
+/// clients will not find under the number that they had in the backup.
+async fn finish_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
+    // A dry run has not written the backup's numbers, so the current ones would mislead.
+    let restored = tables.iter().filter(|_| !dry_run);
+    let mut warnings: Vec<_> =
+        restored.filter_map(|table| warn_of_hidden_keys(caller.node(), table)).collect();
+    warnings.extend(assign_numbers(caller, tables, dry_run).await);
+    warnings
+}
+
 /// Fails if the restore of a single table did nothing, because the backup has no such table.
-fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), OperationError> {
+fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), AdminFailure> {
     match only.filter(|name| tables.iter().all(|table| table.name != *name)) {
-        Some(name) => Err(OperationError::Missing(format!(
+        Some(name) => Err(AdminFailure::Missing(format!(
             "the backup has no table {name:?}, so nothing was restored; a dry run of the entire \
              backup lists its tables"
         ))),
@@ -168,7 +185,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
     let server = caller.state.settings.activity.server();
     // A program that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
-    let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
+    let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     let owners = table_names(node);
     let mut warnings = Vec::new();
     for table in tables.iter().filter(|it| it.refused.is_none() && !owners.contains(&it.name)) {
@@ -176,10 +193,10 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
         for &number in table.numbers.iter().filter(|number| (1..DATABASES).contains(*number)) {
             let assigned = match node.raw_table(name).filter(|_| !dry_run) {
                 Some(restored) => {
-                    let declaration = restored.declaration();
-                    create_exactly(node, settings, name, &declaration, Some(number)).await
+                    let config = restored.declaration();
+                    create_exactly(node, settings, name, &config, Some(number)).await
                 }
-                None => strict::check_free(node, number, name),
+                None => strict_tables::check_free(node, number, name),
             };
             if let Err(error) = assigned {
                 warnings.push(format!(
@@ -204,12 +221,12 @@ fn has_keys(table: &RestoredTable) -> bool {
 /// table. If it also deleted the number, the next client would create `db5`, whose keys never
 /// expire. So a table that the backup lacks, or that the configuration declares with its number,
 /// loses the number only if the backup has keys in that database.
-fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
+fn protect_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
     for number in 1..DATABASES {
         let owner = table_name(node, number);
         let is_declared =
             declared.iter().any(|it| it.name() == owner && it.number() == Some(number));
-        let is_needed = restore.report_of(&usual_name(number)).is_some_and(has_keys);
+        let is_needed = restore.report_of(&default_name(number)).is_some_and(has_keys);
         if !is_needed && (is_declared || restore.report_of(&owner).is_none()) {
             restore.protect_key(NUMBERS, number.to_string().as_bytes());
         }
@@ -219,7 +236,7 @@ fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
 /// Returns a warning if a table such as `db6` has got keys, but `SELECT 6` gives another table.
 fn warn_of_hidden_keys(node: &Node, table: &RestoredTable) -> Option<String> {
     let name = &table.name;
-    let number = usual_number(name).filter(|_| has_keys(table))?;
+    let number = default_number(name).filter(|_| has_keys(table))?;
     let owner = table_name(node, number);
     (owner != *name).then(|| {
         format!(
@@ -230,16 +247,16 @@ fn warn_of_hidden_keys(node: &Node, table: &RestoredTable) -> Option<String> {
 }
 
 /// Lists the restores that are under way.
-pub(super) async fn restores(Extension(caller): Extension<Caller>) -> Answer {
+pub(super) async fn restores(Extension(caller): Extension<Caller>) -> ApiResult {
     let all: Vec<_> = caller.state.restoring().iter().map(|it| *it.borrow()).collect();
     Ok(response::ok(&all))
 }
 
 /// Makes sure that a restore cannot take a number from a strict table: the log must have them all.
-async fn protect_strict_numbers(node: &Node) -> Result<(), OperationError> {
-    (1..DATABASES).try_for_each(|number| operate::check_not_strict(node, number))?;
-    for (number, table) in strict::unlogged(node) {
-        strict::log_number(node, &table, number).await?;
+async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
+    (1..DATABASES).try_for_each(|number| admin::check_not_strict(node, number))?;
+    for (number, table) in strict_tables::unlogged(node) {
+        strict_tables::log_number(node, &table, number).await?;
     }
     Ok(())
 }

@@ -2,54 +2,66 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::Kind;
-use tombolo::raw::{RawRecord, RawTable};
-use tombolo_data::{Aspect, Members};
+use serde::ser::SerializeStruct;
+use serde::{Serialize, Serializer};
+use tombolo::raw::{AtomicOp, Edit, Expiry, RawRecord, RawTable};
+use tombolo::{Ack, Kind, Receipt};
+use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::budget::{OverBudget, Share};
-use super::given::{Given, one_of};
-use super::params::{Call, decoded};
-use super::response::{self, Answer, ApiError, bad};
-use super::rights::Caller;
-use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
-use crate::collections::members;
-use crate::operate;
-use crate::rights::{key_name_of, name_of, subject_of};
+use super::access::Caller;
+use super::budget::{MemoryShare, OverBudget};
+use super::request::{Authorized, KeyOrValue, decoded, one_of, required};
+use super::request::{DeleteQuery, MembersQuery, RecordQuery, RecordsQuery, SetQuery};
+use super::response::{self, ApiError, ApiResult, bad};
+use super::view::{RecordView, RecordsView};
+use crate::admin::{self, AdminFailure};
+use crate::collections::{collection_at, length};
+use crate::permissions::{key_name_of, name_of, subject_of};
+use crate::time::{moment, unix_millis};
+use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Default number of records on a page. `MOST` is the maximum.
-const LIMIT: usize = 100;
-const MOST: usize = 1_000;
+/// Default number of records on a page. `MAX_PAGE_RECORDS` is the maximum.
+const DEFAULT_PAGE_RECORDS: usize = 100;
+const MAX_PAGE_RECORDS: usize = 1_000;
 /// Maximum number of records that are examined for one page. A search with few matches takes
 /// several requests, so other clients are served in between.
-const MOST_SEARCHED: usize = 20_000;
+const MAX_SEARCHED: usize = 20_000;
 /// Number of records that a scan visits between two checks of the page limits.
-const STEP: usize = 16;
+const RECORDS_PER_STEP: usize = 16;
 /// Number of leading bytes of each value that a page shows. `/api/v1/record` shows more.
-const BEGINNING: usize = 1_000;
+const MAX_PREVIEW_BYTES: usize = 1_000;
 /// Maximum number of bytes shown of one value. Larger values need the Redis protocol.
-const LONGEST: usize = 1 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
 /// Prefix that marks a cursor as belonging to the scan of collections.
 const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
-    let limit = query.limit.unwrap_or(LIMIT);
-    if !(1..=MOST).contains(&limit) {
-        return Err(bad(format!("limit must be a number from 1 to {MOST}")));
+/// Number of members on a page.
+const ELEMENTS_PER_PAGE: usize = 50;
+/// Number of leading bytes that are shown of a name or a value.
+const MAX_CELL_BYTES: usize = 1_000;
+/// Number of names and values that are shown of an entry of a stream.
+const MAX_STREAM_FIELDS: usize = 64;
+
+pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) -> ApiResult {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_RECORDS);
+    if !(1..=MAX_PAGE_RECORDS).contains(&limit) {
+        return Err(bad(format!("limit must be a number from 1 to {MAX_PAGE_RECORDS}")));
     }
-    let table = operate::table_to_read(caller.node(), &query.table).await?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
     let searched = task::spawn_blocking(move || {
         let _turn = turn;
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
-        let mut page = Page::new(&table, &caller, pattern.as_bytes(), limit);
+        let mut page = SearchPage::new(&table, &caller, pattern.as_bytes(), limit);
         let next = match table.kind() {
             Kind::OrderedSet => page.walk(query.cursor.as_deref(), pattern.as_bytes())?,
             Kind::Set | Kind::Bag => page.scan(query.cursor.as_deref())?,
@@ -67,8 +79,8 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     searched.await.map_err(failed)?
 }
 
-pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
-    let table = operate::table_to_read(caller.node(), &query.table).await?;
+pub(super) async fn get_record(Authorized(caller, query): Authorized<RecordQuery>) -> ApiResult {
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "this table is a bag, so a key can have several values; list them with \
                     /api/v1/records?match=KEY, or with `tombolo scan KEY --values`";
@@ -77,7 +89,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let what = "identify the record with exactly one of the parameters key, key_base64 and id";
     let id = match (one_of(query.key, query.key_base64, what)?, query.id) {
         (Some(key), None) => key,
-        (None, Some(id)) => Given::Bytes(decoded(&id)?),
+        (None, Some(id)) => KeyOrValue::Bytes(decoded(&id)?),
         _ => return Err(bad(what)),
     };
     // Check the rights before the lookup, whose result would reveal whether the key exists.
@@ -87,7 +99,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         // As on the Redis port, the record of a member is no key.
         let record = record.filter(|_| subject_of(&table, &id).aspect == Aspect::String)?;
         let (key, value) = key_and_value(&table, &id, record);
-        Some(RecordView::new(share, &table, &id, &key, value, record.expires, LONGEST))
+        Some(RecordView::new(share, &table, &id, &key, value, record.expires, MAX_VALUE_BYTES))
     });
     let gone = || {
         let error = format!("table {:?} has no such key with a string value", query.table);
@@ -96,40 +108,55 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let view = match found {
         Some(view) => view?,
         None => {
-            let members = members(&table, &id).ok_or_else(gone)?;
-            caller.check_members(&table, &id, members.of())?;
-            RecordView::of_collection(share, &table, &id, &members, LONGEST)?
+            let members = collection_at(&table, &id).ok_or_else(gone)?;
+            caller.check_elements(&table, &id, members.of())?;
+            RecordView::of_collection(share, &table, &id, &members, MAX_VALUE_BYTES)?
         }
     };
     Ok(share.work(|| response::ok(&view)))
 }
 
 /// A page under construction.
-struct Page<'t> {
+struct SearchPage<'t> {
     table: &'t RawTable,
     /// The requesting user. The page lists only keys that this user may read.
     caller: &'t Caller,
     matcher: Matcher<'t>,
     limit: usize,
-    share: Share,
+    share: MemoryShare,
     records: Vec<Result<RecordView, OverBudget>>,
     searched: usize,
     bytes: usize,
 }
 
-impl<'t> Page<'t> {
-    fn new(table: &'t RawTable, caller: &'t Caller, pattern: &'t [u8], limit: usize) -> Page<'t> {
+impl<'t> SearchPage<'t> {
+    fn new(
+        table: &'t RawTable,
+        caller: &'t Caller,
+        pattern: &'t [u8],
+        limit: usize,
+    ) -> SearchPage<'t> {
         let matcher = Matcher::new(pattern);
         let share = caller.budget.share(0);
-        Page { table, caller, matcher, limit, share, records: Vec::new(), searched: 0, bytes: 0 }
+        SearchPage {
+            table,
+            caller,
+            matcher,
+            limit,
+            share,
+            records: Vec::new(),
+            searched: 0,
+            bytes: 0,
+        }
     }
 
-    fn see(&mut self, id: &[u8], record: RawRecord<'_>) {
+    fn visit(&mut self, id: &[u8], record: RawRecord<'_>) {
         self.searched += 1;
         let (key, value) = key_and_value(self.table, id, record);
         let name = name_of(self.table, &key);
-        if self.matcher.matches(&name) && self.caller.rights().may_read_record(self.table, id) {
-            self.bytes += id.len() + value.len().min(BEGINNING);
+        if self.matcher.matches(&name) && self.caller.permissions().may_read_record(self.table, id)
+        {
+            self.bytes += id.len() + value.len().min(MAX_PREVIEW_BYTES);
             let view = RecordView::new(
                 &mut self.share,
                 self.table,
@@ -137,29 +164,35 @@ impl<'t> Page<'t> {
                 &key,
                 value,
                 record.expires,
-                BEGINNING,
+                MAX_PREVIEW_BYTES,
             );
             self.records.push(view);
         }
     }
 
     /// Continues the scan of the collections. Returns its next cursor.
-    fn see_collections(&mut self, cursor: u64) -> u64 {
+    fn visit_collections(&mut self, cursor: u64) -> u64 {
         let (next, found) = self.table.look(|at| {
             let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
-            (at.survey(cursor, STEP, |key, members| found.push((key.to_vec(), members))), found)
+            (
+                at.survey(cursor, RECORDS_PER_STEP, |key, members| {
+                    found.push((key.to_vec(), members))
+                }),
+                found,
+            )
         });
         // Counters and expired collections are searched too, but not passed.
         self.searched += found.len().max(usize::from(next > 0));
         for (key, members) in found {
-            let may_read = || self.caller.rights().may_read(self.table, &key, Some(members.of()));
+            let may_read =
+                || self.caller.permissions().may_read(self.table, &key, Some(members.of()));
             if self.matcher.matches(&key) && may_read() {
                 let view = RecordView::of_collection(
                     &mut self.share,
                     self.table,
                     &key,
                     &members,
-                    BEGINNING,
+                    MAX_PREVIEW_BYTES,
                 );
                 self.bytes += key.len() + view.as_ref().map_or(0, |view| view.value.len());
                 self.records.push(view);
@@ -170,7 +203,7 @@ impl<'t> Page<'t> {
 
     fn is_full(&self) -> bool {
         self.records.len() >= self.limit
-            || self.searched >= MOST_SEARCHED
+            || self.searched >= MAX_SEARCHED
             || self.bytes >= PAGE_BYTES
             || self.matcher.gave_up()
     }
@@ -187,8 +220,8 @@ impl<'t> Page<'t> {
         loop {
             let table = self.table;
             cursor = match has_records {
-                true => table.scan(cursor, STEP, |id, record| self.see(id, record)),
-                false => self.see_collections(cursor),
+                true => table.scan(cursor, RECORDS_PER_STEP, |id, record| self.visit(id, record)),
+                false => self.visit_collections(cursor),
             };
             if cursor == 0 {
                 if !has_records || !table.takes_collections() {
@@ -221,7 +254,7 @@ impl<'t> Page<'t> {
             if !key.starts_with(prefix) {
                 return ControlFlow::Break(());
             }
-            self.see(key, record);
+            self.visit(key, record);
             if self.is_full() {
                 last = Some(BASE64_STANDARD.encode(key));
                 return ControlFlow::Break(());
@@ -240,4 +273,150 @@ fn key_and_value<'r>(
     record: RawRecord<'r>,
 ) -> (std::borrow::Cow<'r, [u8]>, &'r [u8]) {
     table.object_at(id, record).unwrap_or((id.into(), record.value))
+}
+
+// MERGED: The members of one collection, in pages.
+
+#[derive(Serialize)]
+struct CollectionPage {
+    columns: &'static [&'static str],
+    rows: Vec<Vec<Cell>>,
+    members: usize,
+    next: Option<String>,
+}
+
+/// The beginning of a name or a value, with its whole size.
+struct Cell {
+    shown: Vec<u8>,
+    bytes: usize,
+}
+
+impl Serialize for Cell {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut cell = serializer.serialize_struct("Cell", 3)?;
+        cell.serialize_field("text", &String::from_utf8_lossy(&self.shown))?;
+        cell.serialize_field("base64", &BASE64_STANDARD.encode(&self.shown))?;
+        cell.serialize_field("bytes", &self.bytes)?;
+        cell.end()
+    }
+}
+
+fn cell(bytes: impl AsRef<[u8]>) -> Cell {
+    let bytes = bytes.as_ref();
+    Cell { shown: bytes[..bytes.len().min(MAX_CELL_BYTES)].to_vec(), bytes: bytes.len() }
+}
+
+pub(super) async fn collection_page(
+    Authorized(caller, query): Authorized<MembersQuery>,
+) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let (_, key) = caller.locate(&query.table, key, name_of)?;
+    let table = admin::table_to_read(caller.node(), &query.table).await?;
+    let Some(members) = collection_at(&table, &key) else {
+        let error = format!("table {:?} has no collection under this key", query.table);
+        return Err(ApiError::new(StatusCode::NOT_FOUND, error));
+    };
+    caller.check_elements(&table, &key, members.of())?;
+    let cursor = query.cursor.as_deref();
+    let page = match members.of() {
+        CollectionType::Stream => of_stream(&members.into(), cursor),
+        _ => by_rank(&members, cursor),
+    };
+    let page = page.ok_or_else(|| {
+        bad("the cursor does not belong to this collection; start again without a cursor")
+    })?;
+    let mut share = caller.budget.share(0);
+    share.reserve(page.rows.iter().flatten().map(|cell| &cell.shown[..]))?;
+    Ok(share.work(|| response::ok(&page)))
+}
+
+/// Returns the page that begins at the rank `cursor`, or `None` if that is no number.
+fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
+    let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
+    let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
+    let row = |(member, rank): (Member<'_>, usize)| match members.of() {
+        CollectionType::List => vec![cell(rank.to_string()), cell(member.value())],
+        CollectionType::Set => vec![cell(member.name())],
+        CollectionType::SortedSet => vec![cell(member.name()), cell(member.score().to_string())],
+        _ => vec![cell(member.name()), cell(member.value())],
+    };
+    let columns: &[&str] = match members.of() {
+        CollectionType::List => &["index", "element"],
+        CollectionType::Set => &["member"],
+        CollectionType::SortedSet => &["member", "score"],
+        _ => &["field", "value"],
+    };
+    let ranked = members.range(first..end).zip(first..);
+    let rows = ranked.filter(|(member, _)| members.shows(member)).map(row).collect();
+    let next = (end < members.ranks()).then(|| end.to_string());
+    Some(CollectionPage { columns, rows, members: length(members), next })
+}
+
+/// Returns the page that begins at the id `cursor`, or `None` if that is no id.
+fn of_stream(stream: &Stream, cursor: Option<&str>) -> Option<CollectionPage> {
+    let (ms, seq) = cursor.unwrap_or("0-0").split_once('-')?;
+    let first = StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? };
+    let mut entries = stream.range(first..=StreamId::MAX);
+    let row = |entry: StreamEntry<'_>| {
+        let fields = entry.fields().take(MAX_STREAM_FIELDS).map(cell);
+        [cell(entry.id.to_string())].into_iter().chain(fields).collect::<Vec<_>>()
+    };
+    let rows = entries.by_ref().take(ELEMENTS_PER_PAGE).map(row).collect();
+    let next = entries.next().map(|entry| entry.id.to_string());
+    Some(CollectionPage { columns: &["id", "fields"], rows, members: stream.len(), next })
+}
+
+// MERGED: Writes of single records, for people and scripts. Programs use the Redis protocol.
+
+/// Writes a record. In a bag it adds the value to the objects of the key.
+pub(super) async fn set(Authorized(caller, query): Authorized<SetQuery>) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let value = required(query.value, query.value_base64, "value")?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
+    let value = value.value(&table, &key)?;
+    if query.keep_ttl && (query.ttl_ms.is_some() || table.kind() == Kind::Bag) {
+        return Err(bad(
+            "keep_ttl cannot be combined with ttl_ms, or used in a bag; omit keep_ttl",
+        ));
+    }
+
+    let receipt = match table.kind() {
+        // A bag has no single value that could be replaced.
+        Kind::Bag => {
+            let expires = query.ttl_ms.map(|ttl| moment(unix_millis().saturating_add(ttl)));
+            Some(table.insert_object(&key, &value, expires).map_err(AdminFailure::from)?)
+        }
+        Kind::Set | Kind::OrderedSet => {
+            let otherwise = if query.keep_ttl { Expiry::Keep } else { Expiry::Default };
+            let expiry = query.ttl_ms.map(Duration::from_millis).map_or(otherwise, Expiry::In);
+            write(&table, key, Edit::Put { value: value.into(), expiry }).await?
+        }
+    };
+    written(&table, receipt)
+}
+
+/// Deletes a record. In a bag it deletes all objects of the key.
+pub(super) async fn delete(Authorized(caller, query): Authorized<DeleteQuery>) -> ApiResult {
+    let key = required(query.key, query.key_base64, "key")?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
+    let receipt = match table.kind() {
+        Kind::Bag => table.remove(&key).map_err(AdminFailure::from)?,
+        Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,
+    };
+    written(&table, receipt)
+}
+
+/// Changes a key, through the leader unless the table is `eventual`.
+async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
+    let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, ADMIN_TIMEOUT).await;
+    Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)
+}
+
+/// Responds with the receipt of a write. There is none only after the delete of a missing key.
+pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> ApiResult {
+    let nothing = || {
+        let error = format!("table {:?} has no such key, so nothing was deleted", table.name());
+        ApiError::new(StatusCode::NOT_FOUND, error)
+    };
+    Ok(response::field("receipt", receipt.ok_or_else(nothing)?))
 }

@@ -1,17 +1,22 @@
 use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use axum::body::Body;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-
+use hyper::body::Frame;
+use tokio::sync::mpsc;
 use tombolo::WriteError;
 
-use super::budget::OverBudget;
+use super::budget::{ConnectionBudget, MemoryShare, OverBudget};
 use super::view::{ErrorView, Json};
-use crate::operate::OperationError;
+use crate::admin::AdminFailure;
 
 /// Result of a handler.
-pub(super) type Answer = Result<Response, ApiError>;
+pub(super) type ApiResult = Result<Response, ApiError>;
 
 /// A response in JSON. Ends with a line feed, so that it reads well in a terminal.
 pub(super) fn json(code: StatusCode, view: &impl Json) -> Response {
@@ -52,26 +57,26 @@ impl ApiError {
     }
 }
 
-impl From<OperationError> for ApiError {
-    fn from(error: OperationError) -> Self {
+impl From<AdminFailure> for ApiError {
+    fn from(error: AdminFailure) -> Self {
         let code = match &error {
-            OperationError::Missing(_) => StatusCode::NOT_FOUND,
-            OperationError::Bad(_)
-            | OperationError::Write(
+            AdminFailure::Missing(_) => StatusCode::NOT_FOUND,
+            AdminFailure::Bad(_)
+            | AdminFailure::Write(
                 WriteError::TooLarge { .. }
                 | WriteError::Invalid(_)
                 | WriteError::Typed
                 | WriteError::Json(_),
             ) => StatusCode::BAD_REQUEST,
-            OperationError::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
-            OperationError::Leader(..) | OperationError::Uncertain(_) => {
+            AdminFailure::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
+            AdminFailure::Leader(..) | AdminFailure::Uncertain(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            OperationError::Conflict(_)
-            | OperationError::Outdated(_)
-            | OperationError::Write(_) => StatusCode::CONFLICT,
+            AdminFailure::Conflict(_) | AdminFailure::Outdated(_) | AdminFailure::Write(_) => {
+                StatusCode::CONFLICT
+            }
         };
-        if let OperationError::Write(WriteError::Typed) = error {
+        if let AdminFailure::Write(WriteError::Typed) = error {
             // The library's text names Rust methods.
             let text = "the table is typed, so it does not accept raw bytes; send the key and the \
                         value as JSON";
@@ -90,5 +95,50 @@ impl From<OverBudget> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         json(self.code, &ErrorView { error: self.error })
+    }
+}
+
+// MERGED: A response whose body is made piece by piece while the client reads it.
+
+type Chunk = (io::Result<Vec<u8>>, MemoryShare);
+
+/// Returns a body, and the sender of its pieces. One piece is made ahead while the client reads the
+/// one before. The body ends when the sender is dropped.
+pub(super) fn stream(budget: &Arc<ConnectionBudget>) -> (Sender, Body) {
+    let (chunks, receiver) = mpsc::channel(1);
+    (Sender { chunks, budget: Arc::clone(budget) }, Body::new(ChunkBody(receiver)))
+}
+
+pub(super) struct Sender {
+    chunks: mpsc::Sender<Chunk>,
+    budget: Arc<ConnectionBudget>,
+}
+
+impl Sender {
+    /// Sends a piece, and waits until the next one may be made. Returns false if the client is
+    /// gone. An error cuts the response off, so that the client sees no end.
+    pub(super) async fn send(&self, chunk: io::Result<Vec<u8>>) -> bool {
+        let share = self.budget.share(chunk.as_ref().map_or(0, Vec::len));
+        self.chunks.send((chunk, share)).await.is_ok() && self.chunks.reserve().await.is_ok()
+    }
+
+    /// Resolves when the client is gone.
+    pub(super) async fn closed(&self) {
+        self.chunks.closed().await;
+    }
+}
+
+struct ChunkBody(mpsc::Receiver<Chunk>);
+
+impl HttpBody for ChunkBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let chunk = self.0.poll_recv(context);
+        chunk.map(|chunk| chunk.map(|(chunk, _)| Ok(Frame::data(chunk?.into()))))
     }
 }

@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tombolo::{Node, Status};
+use tombolo_tls::Tls;
 
-use super::history::History;
+use super::metrics::{History, MetricsCache};
 use super::response::ApiError;
-use super::scrapes::Scrapes;
-use super::settings::{Access, Settings};
 use super::view::RestoringView;
-use crate::resp::acl::Users;
+use crate::password::Password;
+use crate::resp::acl::{AclFile, AclLog, Users};
 use crate::resp::commands::TABLE;
-use crate::resp::uses;
+use crate::resp::{ServerMetrics, risky_uses};
 
 /// State shared by all handlers.
 pub(super) struct ApiState {
@@ -26,19 +26,19 @@ pub(super) struct ApiState {
     pub(super) searches: Arc<Semaphore>,
     /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
     /// connection closes.
-    pub(super) backups: Places,
+    pub(super) backups: ConcurrencyLimit,
     /// Lets one backup at a time borrow its memory. The budget of a full node may be smaller than
     /// one of its values.
     pub(super) backup_loan: Arc<Semaphore>,
     /// Restores. Each keeps the incoming record in memory.
-    pub(super) restores: Places,
+    pub(super) restores: ConcurrencyLimit,
     restoring: Mutex<Vec<watch::Receiver<RestoringView>>>,
     /// Clients of the live status. Each costs one status computation per second.
-    pub(super) viewers: Places,
+    pub(super) viewers: ConcurrencyLimit,
     /// Clients that watch a table.
-    pub(super) watches: Places,
+    pub(super) watches: ConcurrencyLimit,
     pub(super) history: History,
-    pub(super) scrapes: Scrapes,
+    pub(super) metrics_cache: MetricsCache,
 }
 
 impl ApiState {
@@ -50,27 +50,27 @@ impl ApiState {
             settings,
             walk: Arc::new(Semaphore::new(1)),
             searches: Arc::new(Semaphore::new(2)),
-            backups: Places::new(
+            backups: ConcurrencyLimit::new(
                 8,
                 "backups are already running, which is the limit; try again when one has finished",
             ),
             backup_loan: Arc::new(Semaphore::new(1)),
-            restores: Places::new(
+            restores: ConcurrencyLimit::new(
                 2,
                 "restores are already running, which is the limit; try again when one has finished",
             ),
             restoring: Mutex::default(),
-            viewers: Places::new(
+            viewers: ConcurrencyLimit::new(
                 32,
                 "clients already follow the live status, which is the limit; close one, such as a \
                  dashboard tab",
             ),
-            watches: Places::new(
+            watches: ConcurrencyLimit::new(
                 64,
                 "clients already watch tables, which is the limit; close one of them",
             ),
             history: History::default(),
-            scrapes: Scrapes::default(),
+            metrics_cache: MetricsCache::default(),
         })
     }
 
@@ -88,25 +88,76 @@ impl ApiState {
             status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
         }
         status.risks.extend(crate::databases::hidden_databases(&self.node));
-        status.risks.extend(uses::risks(&self.node));
+        status.risks.extend(risky_uses::risks(&self.node));
         status
     }
 }
 
 /// A limit of the requests of one kind that run at the same time.
-pub(super) struct Places {
+pub(super) struct ConcurrencyLimit {
     free: Arc<Semaphore>,
     refusal: String,
 }
 
-impl Places {
-    fn new(most: usize, are_taken: &str) -> Places {
-        Places { free: Arc::new(Semaphore::new(most)), refusal: format!("{most} {are_taken}") }
+impl ConcurrencyLimit {
+    fn new(limit: usize, are_taken: &str) -> ConcurrencyLimit {
+        ConcurrencyLimit {
+            free: Arc::new(Semaphore::new(limit)),
+            refusal: format!("{limit} {are_taken}"),
+        }
     }
 
     /// Takes a place until the permit is dropped, or refuses the request.
     pub(super) fn take(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let place = Arc::clone(&self.free).try_acquire_owned();
-        place.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
+        let permit = Arc::clone(&self.free).try_acquire_owned();
+        permit.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
     }
+}
+
+// MERGED: The options of the HTTP interface.
+
+/// Options of the HTTP interface.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Rules for requests other than those for health, readiness and metrics.
+    pub access: Access,
+    /// Certificate for clients. With one, clients on other machines must use TLS.
+    pub tls: Option<Tls>,
+    /// Allows drills: requests that cut and restore links.
+    pub fault_injection: bool,
+    /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
+    /// make room for a new one.
+    pub max_connections: usize,
+    /// Figures of the node's Redis server, for the metrics and the dashboard.
+    pub activity: Arc<ServerMetrics>,
+}
+
+impl Default for Settings {
+    /// Returns settings without a password or drills, and with enough connections for probes,
+    /// scrapers and dashboards.
+    fn default() -> Settings {
+        Settings {
+            access: Access::default(),
+            tls: None,
+            fault_injection: false,
+            max_connections: 256,
+            activity: Arc::default(),
+        }
+    }
+}
+
+/// Rules for requests that are not public.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// Password of the user `default`.
+    pub password: Option<Password>,
+    /// ACL file. Its users apply until the first change of a user in the cluster.
+    pub acl_file: Option<AclFile>,
+    /// True if requests from other machines are also served without a password.
+    pub open: bool,
+    /// Host names of the node. A request without a password must be addressed to one of them, to
+    /// `localhost` or to an IP address.
+    pub hosts: Vec<String>,
+    /// Log of wrong passwords and missing rights, for `ACL LOG`.
+    pub refusals: Arc<AclLog>,
 }

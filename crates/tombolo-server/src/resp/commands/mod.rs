@@ -2,93 +2,84 @@
 //! in the file of its group. The commands on data are in `tombolo_redis`.
 
 mod acl;
-mod census;
-mod clients;
+mod admin;
+mod all_databases;
+mod client;
 mod config;
 mod conflicts;
+mod connection;
 mod diagnostics;
-mod filters;
-mod flush;
-mod functions;
-mod greeting;
+pub(crate) mod entry;
 mod info;
 mod introspection;
-mod leases;
-mod matching;
 pub(super) mod multi;
-mod ordered;
-mod pause;
 mod pubsub;
-mod receipts;
-pub(super) mod row;
-mod scripts;
+mod range;
+mod scripting;
 mod sentinel;
-mod sync;
-mod tables;
-mod tracking;
 mod wait;
+
+pub(super) use connection::select;
+pub(super) use sentinel::check_on_sentinel;
 
 use std::sync::LazyLock;
 
-use tombolo_redis::spec::Spec;
-use tombolo_redis::{CommandTable, spec};
+use tombolo_redis::CommandTable;
+use tombolo_redis::spec::{self, Spec};
 
-use self::row::{Row, Run, boxed, help_text};
-
-pub(super) use greeting::select;
-pub(super) use sentinel::check_on_sentinel;
+use entry::{CommandEntry, Handler, boxed, help_text};
 
 /// The rows of all files. Subcommands must follow their command.
-static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
-    let files = [
-        greeting::ROWS,
-        clients::ROWS,
-        multi::ROWS,
-        scripts::ROWS,
-        functions::ROWS,
-        pubsub::ROWS,
-        wait::ROWS,
-        flush::ROWS,
-        sync::ROWS,
-        info::ROWS,
-        introspection::ROWS,
-        config::ROWS,
-        acl::ROWS,
-        diagnostics::ROWS,
-        tables::ROWS,
-        pause::ROWS,
-        conflicts::ROWS,
-        leases::ROWS,
-        receipts::ROWS,
-        ordered::ROWS,
-        sentinel::ROWS,
+static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
+    let groups = [
+        connection::COMMANDS,
+        client::COMMANDS,
+        multi::COMMANDS,
+        scripting::SCRIPT_COMMANDS,
+        scripting::FUNCTION_COMMANDS,
+        pubsub::COMMANDS,
+        wait::COMMANDS,
+        all_databases::FLUSH_COMMANDS,
+        all_databases::SYNC_COMMANDS,
+        info::COMMANDS,
+        introspection::COMMANDS,
+        config::COMMANDS,
+        acl::COMMANDS,
+        diagnostics::COMMANDS,
+        admin::COMMANDS,
+        admin::PAUSE_COMMANDS,
+        conflicts::COMMANDS,
+        admin::LEASE_COMMANDS,
+        wait::RECEIPT_COMMANDS,
+        range::COMMANDS,
+        sentinel::COMMANDS,
     ];
-    files.into_iter().flatten().collect()
+    groups.into_iter().flatten().collect()
 });
 
 /// Every command that the server knows.
 pub(crate) static TABLE: LazyLock<CommandTable> =
-    LazyLock::new(|| CommandTable::new(ROWS.iter().map(|row| row.spec)));
+    LazyLock::new(|| CommandTable::new(COMMANDS.iter().map(|entry| entry.spec)));
 
 /// Returns the row of one of the server's own commands.
-pub(super) fn row_of(spec: &Spec) -> Option<&'static Row> {
+pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
     match spec.run {
-        spec::Run::Server(position) => Some(ROWS[position]),
+        spec::Run::Server(position) => Some(COMMANDS[position]),
         _ => None,
     }
 }
 
 /// Returns the way in which a client's command runs.
 #[inline]
-pub(super) fn run_of(spec: &Spec) -> Run {
+pub(super) fn handler_of(spec: &Spec) -> Handler {
     match spec.run {
         spec::Run::Data(_) | spec::Run::OfUser(_) | spec::Run::Pop(_) | spec::Run::Script(_) => {
-            Run::OnData
+            Handler::Data
         }
-        spec::Run::Server(position) => ROWS[position].run,
-        spec::Run::Help => Run::Now(help_text),
-        spec::Run::Ping => Run::Now(greeting::ping),
-        spec::Run::Select => Run::Later(boxed!(greeting::select)),
-        spec::Run::Publish { .. } => Run::Now(pubsub::publish),
+        spec::Run::Server(position) => COMMANDS[position].run,
+        spec::Run::Help => Handler::Now(help_text),
+        spec::Run::Ping => Handler::Now(connection::ping),
+        spec::Run::Select => Handler::Later(boxed!(connection::select)),
+        spec::Run::Publish { .. } => Handler::Now(pubsub::publish),
     }
 }

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo::{Ack, Node};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Category, Done, Group, Spec};
 
-use super::row::{Row, boxed, waits};
+use super::entry::{CommandEntry, boxed, now, waits};
+use crate::resp::failure;
 use crate::resp::session::Session;
+use crate::strict_tables::has_durable_writes;
+use crate::timeouts::MAX_WAIT_TIMEOUT;
 
 #[rustfmt::skip]
-pub(super) const ROWS: &[Row] = &[
+pub(super) const COMMANDS: &[CommandEntry] = &[
     waits(boxed!(wait), Spec::server("wait", 3, 0, Group::Generic, "numreplicas timeout",
         "Waits until peers have acknowledged this connection's writes.")
         .listed_in(&[Category::Connection]).in_script(wait_in_script)),
@@ -21,23 +24,20 @@ pub(super) const ROWS: &[Row] = &[
         .listed_in(&[Category::Connection]).in_script(wait_for_disks_in_script)),
 ];
 
-/// Maximum duration of a wait, even if the client asks for no timeout.
-const LONGEST: Duration = Duration::from_secs(60);
-
 fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
     let peers = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
     // As in Redis, a negative number of peers is reached at once.
     Ok((usize::try_from(peers).unwrap_or(0), parse_timeout(args.at(2))?))
 }
 
-/// Parses a timeout in milliseconds. 0 stands for [`LONGEST`].
-pub(crate) fn parse_timeout(word: &[u8]) -> Result<Duration, Failure> {
+/// Parses a timeout in milliseconds. 0 stands for [`MAX_WAIT_TIMEOUT`].
+fn parse_timeout(word: &[u8]) -> Result<Duration, Failure> {
     let not_integer = || Failure::other("ERR timeout is not an integer or out of range");
     let millis = parse_i64(word).ok_or_else(not_integer)?;
     let millis = u64::try_from(millis).map_err(|_| Failure::other("ERR timeout is negative"))?;
     Ok(match Duration::from_millis(millis) {
-        Duration::ZERO => LONGEST,
-        given => given.min(LONGEST),
+        Duration::ZERO => MAX_WAIT_TIMEOUT,
+        given => given.min(MAX_WAIT_TIMEOUT),
     })
 }
 
@@ -47,20 +47,20 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     let (peers, timeout) = parse(args)?;
     let deadline = Instant::now() + timeout;
     let mut fewest = None;
-    for (table, receipt) in session.writes.latest_of_each() {
+    for (table, receipt) in session.writes().latest_of_each() {
         let left = deadline.saturating_duration_since(Instant::now());
         // `Ack::Count` includes this node, WAIT does not.
         let holders = Ack::Count(peers.saturating_add(1));
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
-        let by = match table.is_strict() {
-            true => rest_of_majority(&session.shared.node),
+        let by = match has_durable_writes(table) {
+            true => rest_of_majority(session.server().node()),
             false => table.acknowledged_by(receipt).len(),
         };
         // With writes to several tables, report the lowest number of acknowledging peers.
         fewest = Some(fewest.map_or(by, |fewest: usize| fewest.min(by)));
     }
-    reply.count(fewest.unwrap_or_else(|| session.shared.node.status().links.len()));
+    reply.count(fewest.unwrap_or_else(|| session.server().node().status().links.len()));
     Ok(())
 }
 
@@ -92,14 +92,14 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
 /// Executes WAITAOF. Only strict tables write to disks at once. One disk of their majority counts
 /// as the local one.
 async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let is_on_disk = session.table.is_strict()
-        && session.writes.latest_of_each().all(|(table, _)| table.is_strict());
+    let is_on_disk = has_durable_writes(session.table())
+        && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
     // A client that asks again and again must not spin.
     if peers > 0 && !is_on_disk {
         tokio::time::sleep(timeout).await;
     }
-    let others = if is_on_disk { rest_of_majority(&session.shared.node) } else { 0 };
+    let others = if is_on_disk { rest_of_majority(session.server().node()) } else { 0 };
     reply.each([is_on_disk.into(), others], Reply::count);
     Ok(())
 }
@@ -110,22 +110,81 @@ fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Returns the number of peers that are sure to have each answered write to a strict table.
 fn rest_of_majority(node: &Node) -> usize {
-    let members = node.status().strict.unwrap_or_default().nodes;
-    members.iter().filter(|member| member.votes).count() / 2
+    let nodes = node.status().strict.unwrap_or_default().nodes;
+    nodes.iter().filter(|node| node.votes).count() / 2
+}
+
+// MERGED: TOMBOLO RECEIPT and WAITFOR: the latest write of a connection, and the nodes that have it.
+
+#[rustfmt::skip]
+pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
+    now(receipt, Spec::server("tombolo|receipt", 2, 0, Group::Server, "",
+        "Returns the receipt that identifies this connection's latest write.")),
+    waits(boxed!(waitfor), Spec::server("tombolo|waitfor", 4, 0, Group::Server,
+        "ALL|STABLE|nodes milliseconds",
+        "Waits until other nodes have this connection's latest write.")),
+];
+
+/// Replies with the receipt of the latest write: the process that made it, as 16 hexadecimal digits
+/// like in `/api/v1/digest`, and its sequence number.
+fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    reply.or_null(session.writes().latest(), |reply, (_, receipt)| {
+        reply.array(2);
+        reply.text(&format!("{:016x}", receipt.origin()));
+        reply.unsigned(receipt.sequence());
+    });
+    Ok(())
+}
+
+fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
+    let word = args.at(2);
+    let ack = match word.to_ascii_lowercase().as_slice() {
+        b"all" => Ack::All,
+        b"stable" => Ack::Stable,
+        number => {
+            let nodes = parse_i64(number).and_then(|nodes| usize::try_from(nodes).ok());
+            // The count includes this node, which already has the write, so 0 is meaningless.
+            let nodes = nodes.filter(|nodes| *nodes > 0);
+            Ack::Count(nodes.ok_or_else(|| {
+                let word = quoted(word, 128);
+                Failure::Other(format!(
+                    "ERR '{word}' is not ALL, STABLE or a number of nodes (counting this node)"
+                ))
+            })?)
+        }
+    };
+    Ok((ack, parse_timeout(args.at(3))?))
+}
+
+/// Waits for the latest write of this connection, and replies with the linked peers that have it.
+async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let (ack, timeout) = parse_waitfor(args)?;
+    let Some((table, receipt)) = session.writes().latest() else {
+        return Err(Failure::other("ERR this connection has not written anything to wait for"));
+    };
+    if has_durable_writes(table) {
+        let text = "ERR there is nothing to wait for: a write to a strict table is already on the \
+                    disks of a majority when its reply is sent";
+        return Err(Failure::other(text));
+    }
+    let acknowledged = table.acknowledged(receipt, ack, timeout).await;
+    let acked = acknowledged.map_err(|lacking| failure::unacknowledged(&lacking, timeout))?;
+    reply.each(acked.by.iter(), |reply, peer| reply.text(peer));
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use super::{MAX_WAIT_TIMEOUT, parse, parse_waitfor};
+    use crate::resp::commands::entry::with_args;
     use std::time::Duration;
-
-    use super::{LONGEST, parse};
-    use crate::resp::commands::row::with_args;
+    use tombolo::Ack;
 
     #[test]
     fn numbers_are_parsed() {
         let parsed = |line| with_args(line, |args| parse(args).unwrap());
         assert_eq!(parsed("wait 2 100"), (2, Duration::from_millis(100)));
-        assert_eq!(parsed("wait 2 0"), (2, LONGEST));
+        assert_eq!(parsed("wait 2 0"), (2, MAX_WAIT_TIMEOUT));
         assert_eq!(parsed("wait -1 1"), (0, Duration::from_millis(1)));
     }
 
@@ -135,5 +194,28 @@ mod tests {
         assert_eq!(refusal("wait x 1"), "ERR value is not an integer or out of range");
         assert_eq!(refusal("wait 1 x"), "ERR timeout is not an integer or out of range");
         assert_eq!(refusal("wait 1 -1"), "ERR timeout is negative");
+    }
+
+    #[test]
+    fn targets_are_parsed() {
+        let parsed = |line| with_args(line, |args| parse_waitfor(args).unwrap());
+        assert_eq!(parsed("tombolo waitfor all 5"), (Ack::All, Duration::from_millis(5)));
+        assert_eq!(parsed("tombolo waitfor STABLE 5").0, Ack::Stable);
+        assert_eq!(parsed("tombolo waitfor 3 5").0, Ack::Count(3));
+    }
+
+    #[test]
+    fn wrong_arguments_are_refused() {
+        let cases = [
+            ("tombolo waitfor some 5", "'some' is not ALL, STABLE or a number of nodes"),
+            ("tombolo waitfor 0 5", "'0' is not ALL"),
+            ("tombolo waitfor -1 5", "'-1' is not ALL"),
+            ("tombolo waitfor all soon", "timeout is not an integer or out of range"),
+            ("tombolo waitfor all -5", "timeout is negative"),
+        ];
+        for (line, part) in cases {
+            let refusal = with_args(line, |args| parse_waitfor(args).unwrap_err().to_string());
+            assert!(refusal.contains(part), "{line}: {refusal}");
+        }
     }
 }

@@ -1,17 +1,1430 @@
 //! The state of a connection between two commands. `state` composes the other parts.
 
-mod barrier;
-pub(super) mod listening;
-pub(super) mod login;
 pub(super) mod meter;
-mod outbox;
-mod provisional;
-pub(super) mod queue;
-mod rights;
-mod state;
+pub(crate) mod multi;
+pub(crate) mod subscriptions;
 pub(super) mod tracking;
-pub(super) mod wanted;
-pub(super) mod watches;
-pub(super) mod writes;
+pub(crate) mod writes;
 
-pub(crate) use state::Session;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tombolo::Receipt;
+use tombolo::SubscribeError;
+use tombolo::WriteError;
+use tombolo::raw::{Account, RawTable};
+use tombolo_platform::task;
+use tombolo_redis::Notes;
+use tombolo_redis::acl::{Denied, Request, User};
+use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
+use tombolo_redis::spec::{
+    self, ADMIN, Done, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
+};
+use tombolo_redis::{Announces, DATABASES, Manners, Refusal, Ticket, Yields, check_publish};
+
+use super::acl::{DEFAULT_USER, log, user_number};
+use super::clients::invalidations::CommandKeys;
+use super::clients::pauses::TimedPause;
+use super::clients::{ClientActivity, ClientInfo, MonitorReceiver};
+use super::export;
+use super::failover::Sentinel;
+use super::failure::{dropped, typed};
+use super::risky_uses::RiskyUse;
+use super::server::ServerState;
+use crate::databases::{SelectedTable, default_name, is_placeholder};
+use crate::permissions::{RecordPermissions, key_name_of};
+use crate::strict_tables::needs_read_barrier;
+use crate::timeouts::{HANDOVER_TIMEOUT, POP_REPLY_LOAN, TABLE_POLL_INTERVAL, WRITE_REPLY_LOAN};
+use meter::CommandMeter;
+use multi::{MultiQueue, WatchedKeys};
+use subscriptions::{SubscriptionKind, Subscriptions};
+use tracking::{Tracking, TrackingOptions};
+use writes::{ScriptOutbox, WriteTracker};
+
+/// Memory of an idle connection, in bytes. Its account changes in steps of this size.
+const IDLE_CONNECTION_BYTES: usize = 4_096;
+
+/// Part of the name of a client that needs exactly one master among all nodes.
+const ONE_PRIMARY: &str = "one-primary";
+
+/// Size of an answer, in bytes, from which its memory is borrowed.
+const LARGE_REPLY_BYTES: usize = 256 << 10;
+
+/// The state of one client connection that outlives a single command.
+///
+/// Only the connection's own task uses a `Session`. What other connections need to see, for
+/// example for `CLIENT LIST`, is copied to the shared [`ClientInfo`] whenever it changes.
+pub(crate) struct Session {
+    server: Arc<ServerState>,
+    client: Arc<ClientInfo>,
+    login: Login,
+    selection: Selection,
+    current: CurrentCommand,
+    /// True if the connection closes once the reply to the current command is sent.
+    ///
+    /// Invariant: it never changes back to false.
+    closes: bool,
+
+    /// The commands since `MULTI`. `None` outside a transaction, and while `EXEC` runs.
+    queue: Option<Box<MultiQueue>>,
+    watches: WatchedKeys,
+
+    subscriptions: Subscriptions,
+    /// A clone of the registry's counter while the connection has subscriptions, for `INFO`.
+    subscribed: Option<Arc<()>>,
+    /// `Some` after `CLIENT TRACKING ON`.
+    tracking: Option<Box<Tracking>>,
+    /// `Some` after `MONITOR`.
+    monitoring: Option<Box<MonitorReceiver>>,
+    reply_mode: ReplyMode,
+
+    writes: WriteTracker,
+    outbox: ScriptOutbox,
+    barrier: ReadBarrier,
+    /// The table pauses that this connection began with `TOMBOLO PAUSE`. Dropping one ends it.
+    pauses: Vec<TimedPause>,
+    export: export::ExportRequest,
+
+    meter: CommandMeter,
+    memory: MemoryCharge,
+}
+
+impl Session {
+    pub(crate) fn new(server: Arc<ServerState>, client: Arc<ClientInfo>) -> Session {
+        let table = server.default_table();
+        let login = Login::new(&server, client.address);
+        client.details().table = table.name().to_owned();
+        client.details().is_strict = table.is_strict();
+        Session {
+            memory: MemoryCharge::new(client.open_account(server.node())),
+            selection: Selection::new(&server, table),
+            server,
+            client,
+            login,
+            current: CurrentCommand { spec: None, ticket: None, yields: Yields::ToAll },
+            closes: false,
+            queue: None,
+            watches: WatchedKeys::default(),
+            subscriptions: Subscriptions::default(),
+            subscribed: None,
+            tracking: None,
+            monitoring: None,
+            reply_mode: ReplyMode::default(),
+            writes: WriteTracker::default(),
+            outbox: ScriptOutbox::default(),
+            barrier: ReadBarrier::default(),
+            pauses: Vec::new(),
+            export: export::ExportRequest::default(),
+            meter: CommandMeter::default(),
+        }
+    }
+
+    /// Implements `RESET`: returns to the state of a new connection, which also logs the client
+    /// out. Pending writes stay, because their replies still wait for acknowledgements.
+    pub(crate) fn reset(&mut self) {
+        self.login = Login::new(&self.server, self.client.address);
+        self.select(SelectedTable { table: self.server.default_table(), number: Some(0) });
+        self.reply_mode = ReplyMode::All;
+        self.monitoring = None;
+        self.pauses.clear();
+        self.subscriptions = Subscriptions::default();
+        self.note_subscriptions();
+        self.tracking = None;
+        self.queue = None;
+        self.unwatch();
+        let mut details = self.client.details();
+        details.name.clear();
+        details.user.clone_from(&self.login.name);
+        details.user_id = None;
+        details.protocol = Protocol::Resp2;
+        details.cache = None;
+    }
+
+    /// Makes the connection close once the reply to the current command is sent.
+    pub(crate) fn close_after_reply(&mut self) {
+        self.closes = true;
+    }
+
+    // Access to the parts. A part that is handed out mutably upholds its own invariants.
+
+    #[inline]
+    pub(crate) fn server(&self) -> &Arc<ServerState> {
+        &self.server
+    }
+
+    #[inline]
+    pub(crate) fn client(&self) -> &Arc<ClientInfo> {
+        &self.client
+    }
+
+    #[inline]
+    pub(crate) fn login(&self) -> &Login {
+        &self.login
+    }
+
+    #[inline]
+    pub(crate) fn table(&self) -> &RawTable {
+        &self.selection.table
+    }
+
+    #[inline]
+    pub(crate) fn number(&self) -> Option<u8> {
+        self.selection.number
+    }
+
+    #[inline]
+    pub(crate) fn handles(&self) -> &Arc<BatchHandles> {
+        &self.selection.handles
+    }
+
+    #[inline]
+    pub(crate) fn closes(&self) -> bool {
+        self.closes
+    }
+
+    #[inline]
+    pub(crate) fn queue(&self) -> Option<&MultiQueue> {
+        self.queue.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn queue_mut(&mut self) -> Option<&mut MultiQueue> {
+        self.queue.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn watches(&self) -> &WatchedKeys {
+        &self.watches
+    }
+
+    #[inline]
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    #[inline]
+    pub(crate) fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+        &mut self.subscriptions
+    }
+
+    #[inline]
+    pub(crate) fn tracking(&self) -> Option<&Tracking> {
+        self.tracking.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn tracking_mut(&mut self) -> Option<&mut Tracking> {
+        self.tracking.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn is_monitoring(&self) -> bool {
+        self.monitoring.is_some()
+    }
+
+    #[inline]
+    pub(crate) fn monitoring_mut(&mut self) -> Option<&mut MonitorReceiver> {
+        self.monitoring.as_deref_mut()
+    }
+
+    #[inline]
+    pub(crate) fn reply_mode(&self) -> ReplyMode {
+        self.reply_mode
+    }
+
+    #[inline]
+    pub(crate) fn reply_mode_mut(&mut self) -> &mut ReplyMode {
+        &mut self.reply_mode
+    }
+
+    #[inline]
+    pub(crate) fn writes(&self) -> &WriteTracker {
+        &self.writes
+    }
+
+    #[inline]
+    pub(crate) fn writes_mut(&mut self) -> &mut WriteTracker {
+        &mut self.writes
+    }
+
+    #[inline]
+    pub(crate) fn outbox(&self) -> &ScriptOutbox {
+        &self.outbox
+    }
+
+    #[inline]
+    pub(crate) fn pauses_mut(&mut self) -> &mut Vec<TimedPause> {
+        &mut self.pauses
+    }
+
+    #[inline]
+    pub(crate) fn export(&self) -> &export::ExportRequest {
+        &self.export
+    }
+
+    #[inline]
+    pub(crate) fn export_mut(&mut self) -> &mut export::ExportRequest {
+        &mut self.export
+    }
+
+    #[inline]
+    pub(crate) fn meter(&self) -> &CommandMeter {
+        &self.meter
+    }
+
+    #[inline]
+    pub(crate) fn meter_mut(&mut self) -> &mut CommandMeter {
+        &mut self.meter
+    }
+
+    /// Borrows the parts that a connection needs together while it waits for push messages.
+    pub(crate) fn push_sources(&mut self) -> (&ServerState, &ClientInfo, &mut Subscriptions) {
+        (&self.server, &self.client, &mut self.subscriptions)
+    }
+
+    // The current command.
+
+    /// Makes a received command the current one, before its checks. `spec` is `None` for an
+    /// unknown or unreadable command.
+    #[inline]
+    pub(crate) fn receive_command(&mut self, spec: Option<&'static Spec>) {
+        debug_assert!(self.current.ticket.is_none(), "a ticket ends with its command");
+        self.current.spec = spec;
+        self.meter.received();
+        self.reply_mode.begin();
+    }
+
+    /// Records that the current command has passed its checks, and starts to run.
+    #[inline]
+    pub(crate) fn start_command(&mut self, spec: &Spec) {
+        self.meter.starts(self.server.statistics(), spec);
+    }
+
+    /// Records that the current command has ended. Returns its run time if that is long enough
+    /// for the slow log or the latency monitor. `is_last` is true if no further command has arrived.
+    #[inline]
+    pub(crate) fn end_command(&mut self, spec: &Spec, is_last: bool) -> Option<Duration> {
+        self.meter.ended(self.server.statistics(), spec, is_last)
+    }
+
+    /// Returns the current command, or else the previous one. `None` if that command is unknown.
+    #[inline]
+    pub(crate) fn command(&self) -> Option<&'static Spec> {
+        self.current.spec
+    }
+
+    /// Replaces the current command without counting a new one. `EXEC` does so for each queued
+    /// command, so that errors and ACL refusals name that command.
+    pub(crate) fn set_command(&mut self, spec: Option<&'static Spec>) {
+        self.current.spec = spec;
+    }
+
+    /// Returns the ticket of the current command in the leader's wait queues, if it has one.
+    pub(crate) fn ticket(&self) -> Option<Ticket> {
+        self.current.ticket
+    }
+
+    /// Gives the current command, which may block, a ticket for the leader's wait queues.
+    pub(crate) fn issue_ticket(&mut self) {
+        debug_assert!(self.current.ticket.is_none(), "a command has only one ticket");
+        self.current.ticket = Some(self.new_ticket());
+    }
+
+    /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
+    /// leader has given the command's ticket.
+    #[inline]
+    pub(crate) fn record_lookups_and_rank(&mut self, notes: &Notes) {
+        self.meter.looked_up(notes);
+        if let Some(rank) = notes.rank
+            && let Some(ticket) = &mut self.current.ticket
+        {
+            ticket.rank = Some(rank);
+        }
+    }
+
+    /// Lets the current command overtake blocked clients. It still waits for a running `MOVE`.
+    pub(crate) fn overtake_waiters(&mut self) {
+        self.current.yields = Yields::ToMoves;
+    }
+
+    /// Clears the state that the current command has acquired while it waited.
+    pub(crate) fn end_wait(&mut self) {
+        self.current.ticket = None;
+        self.current.yields = Yields::ToAll;
+    }
+
+    /// Attributes the time since the last measurement to the commands that have run in it.
+    pub(crate) fn read_clock(&mut self) {
+        self.meter.read_clock(self.server.statistics());
+    }
+
+    /// Adds the commands and lookups of this connection to the counters of the server.
+    pub(crate) fn report_counts(&mut self) {
+        self.meter.report(self.server.counters());
+    }
+
+    // MULTI and WATCH.
+
+    /// Starts to queue commands. The connection must not be in a transaction.
+    pub(crate) fn begin_multi(&mut self) {
+        debug_assert!(self.queue.is_none(), "MULTI calls are not nested");
+        self.queue = Some(Box::new(MultiQueue::new(self.selected())));
+    }
+
+    /// Ends the transaction, for `EXEC` or `DISCARD`. Returns its commands and the watched keys,
+    /// which end with it. Returns `None`, and changes nothing, outside a transaction.
+    pub(crate) fn take_multi(&mut self) -> Option<(Box<MultiQueue>, WatchedKeys)> {
+        Some((self.queue.take()?, std::mem::take(&mut self.watches)))
+    }
+
+    /// Reverses [`Session::take_multi`], so that `EXEC` can be attempted again.
+    pub(crate) fn restore_multi(&mut self, queue: Box<MultiQueue>, watches: WatchedKeys) {
+        assert!(self.queue.is_none(), "no command runs between two attempts of an EXEC");
+        self.queue = Some(queue);
+        self.watches = watches;
+    }
+
+    /// Watches keys of the selected table. Fails if the connection would watch too many.
+    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
+        debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
+        self.watches.add(&self.selection.table, keys)?;
+        self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
+        Ok(())
+    }
+
+    pub(crate) fn unwatch(&mut self) {
+        self.watches = WatchedKeys::default();
+    }
+
+    // Writes and their acknowledgements.
+
+    /// Records a local write to the selected table. Its reply waits for acknowledgements.
+    #[inline]
+    pub(crate) fn record_local_write(&mut self, receipt: Receipt) {
+        self.writes.wrote_to_selected(&self.selection.table, receipt);
+    }
+
+    /// Queues the messages that the current script has published, until its write is acknowledged.
+    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
+        self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
+    }
+
+    /// Waits until the pending writes are acknowledged. For each write that times out, replaces
+    /// its reply in `reply` with a `NOACK` error, and discards the messages of its script.
+    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
+        let withheld_from = self.subscriptions.withheld_from();
+        let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
+        self.outbox.drop_of(&failed);
+        debug_assert_eq!(self.writes.pending(), 0, "no reply waits any more");
+    }
+
+    /// Sends the notifications and invalidations of the selected table, if the connection has
+    /// written since the last call.
+    #[inline]
+    pub(crate) fn notify_of_writes(&mut self) {
+        if self.writes.take_has_written() {
+            self.server.notifier().catch_up(&self.selection.table);
+        }
+    }
+
+    /// Discards the cached read barrier. Call this whenever new input may have arrived.
+    #[inline]
+    pub(crate) fn expire_barrier(&mut self) {
+        self.barrier.expire();
+    }
+
+    /// Returns the result of a barrier that covers the current command in the selected table, or
+    /// `None` if the command needs a new one.
+    pub(crate) fn barrier_result(&self) -> Option<Result<(), WriteError>> {
+        self.barrier.result(&self.selection.table)
+    }
+
+    // SUBSCRIBE, MONITOR and CLIENT TRACKING.
+
+    /// Subscribes to a channel or pattern. Its confirmation will begin at the offset `start` of the
+    /// reply buffer. Returns false if the connection had that subscription already.
+    pub(crate) fn subscribe(
+        &mut self,
+        kind: SubscriptionKind,
+        name: &[u8],
+        start: usize,
+    ) -> Result<bool, SubscribeError> {
+        let server = &self.server;
+        let limit = server.settings().max_unread;
+        let sentinel = server.failover().sentinel().filter(|_| self.client.is_sentinel);
+        let open = || {
+            sentinel
+                .map_or_else(|| server.node().subscriber(limit), |it| it.channels.subscriber(limit))
+        };
+        self.subscriptions.subscribe(kind, name, start, open)
+    }
+
+    pub(crate) fn start_monitoring(&mut self) {
+        self.monitoring = Some(Box::new(self.server.clients().monitors().join()));
+    }
+
+    /// Turns `CLIENT TRACKING` on, or replaces its options.
+    pub(crate) fn start_tracking(&mut self, options: TrackingOptions) {
+        let notifier = self.server.notifier();
+        let table = &self.selection.table;
+        Tracking::replace(&mut self.tracking, notifier, self.client.id, table, options);
+    }
+
+    pub(crate) fn stop_tracking(&mut self) {
+        self.tracking = None;
+    }
+
+    /// Takes the tracking state out of the session if the command cannot affect the client's
+    /// cache, so that the command takes the fast path. [`Session::resume_tracking`] must follow.
+    pub(crate) fn suspend_tracking_for(
+        &mut self,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Option<Box<Tracking>> {
+        self.tracking.take_if(|tracking| tracking.is_unaffected_by(spec, args))
+    }
+
+    pub(crate) fn resume_tracking(&mut self, tracking: Box<Tracking>) {
+        debug_assert!(self.tracking.is_none(), "a data command does not turn tracking on");
+        self.tracking = Some(tracking);
+    }
+
+    // What commands need to know about the connection.
+
+    /// The node's Sentinel, if the client has connected to its port.
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.server.failover().sentinel().filter(|_| self.client.is_sentinel)
+    }
+
+    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a
+    /// command on data. No such command changes that state, so one test serves a batch.
+    #[inline]
+    pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
+        self.login.is_authenticated
+            && self.login.early.is_none()
+            && self.queue.is_none()
+            && self.selection.provisional == 0
+            && !self.client.is_sentinel
+            && !self.subscriptions.restricts(protocol)
+            && !self.subscriptions.has_unconfirmed()
+            && !self.selection.table.is_typed()
+            && !needs_read_barrier(&self.selection.table)
+    }
+
+    /// Returns the manners of the current command, which writes to the selected table.
+    #[inline]
+    pub(crate) fn manners(&self) -> Manners {
+        let CurrentCommand { ticket, yields, .. } = self.current;
+        let table = self.selection.table_number;
+        let Login { number: user, is_unrestricted, .. } = self.login;
+        let announcing = self.announcing(Announces::Commands);
+        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
+    }
+
+    /// Returns manners that only make announcements, if anybody wants them.
+    #[inline]
+    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
+        let classes = self.server.notifier().publisher.classes();
+        match classes.any() {
+            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
+            false => Manners::default(),
+        }
+    }
+
+    /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
+    /// that needs exactly one among all nodes says so in its name, and the others report `slave`.
+    pub(crate) fn role(&self) -> &'static str {
+        let is_primary =
+            || self.server.failover().master_choice().only_primary() == self.server.node().name();
+        let wants_one = self.client.details().name.contains(ONE_PRIMARY);
+        if wants_one && !is_primary() { "slave" } else { "master" }
+    }
+
+    /// Returns a ticket without a rank.
+    pub(crate) fn new_ticket(&self) -> Ticket {
+        Ticket {
+            rank: None,
+            node: self.server.run_info().node_number(),
+            id: tombolo_platform::random(),
+        }
+    }
+
+    /// The row of the command that is running.
+    pub(crate) fn spec(&self) -> &'static Spec {
+        self.current.spec.expect("only a known command runs")
+    }
+
+    /// Notes that the current command holds `bytes` bytes beside the connection's buffers, until it
+    /// ends.
+    ///
+    /// # Errors
+    ///
+    /// If the node's clients are over their budget, and this one holds the most. Its connection
+    /// closes then.
+    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
+        self.memory.command_bytes = self.memory.command_bytes.max(bytes);
+        self.charge_buffers(self.memory.buffer_bytes)
+    }
+
+    /// Borrows the memory for an answer of `bytes` bytes, whose write is made. If the budget closed
+    /// the connection now, the elements that the write has removed would be lost.
+    pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
+        if bytes > LARGE_REPLY_BYTES {
+            let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
+            self.memory.begin_loan(2 * bytes, term);
+        }
+    }
+
+    /// Makes all memory of the connection count for the budget again.
+    pub(crate) fn end_loan(&mut self) {
+        self.memory.end_loan();
+    }
+
+    /// Returns the time at which the current loan ends, if there is one.
+    pub(crate) fn loan_due(&self) -> Option<Instant> {
+        self.memory.loan_due
+    }
+
+    /// Gives back what the command has held.
+    pub(crate) fn release_command(&mut self) {
+        self.memory.command_bytes = 0;
+    }
+
+    /// Reports the size of the connection's buffers. Fails as [`Session::charge_memory`] does.
+    #[inline]
+    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
+        // A vector may have twice the room that it uses.
+        let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
+        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
+        let state = queue
+            + tracking
+            + self.watches.memory_bytes()
+            + self.writes.memory_bytes()
+            + self.outbox.memory_bytes();
+        self.memory.report(buffer_bytes, state)
+    }
+
+    /// Waits until the current command may read this node's copy of `table`. Only a strict table
+    /// makes it wait.
+    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
+        let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
+        passed.map_err(|error| self.server.failure_of(error))
+    }
+
+    /// Lets other connections run if this one has used up its turn.
+    pub(crate) async fn yield_turn(&mut self) {
+        if self.meter.is_turn_over() {
+            Box::pin(self.server.clients().scheduler().yield_turn()).await;
+            self.meter.begin_turn();
+            self.meter.restart();
+        }
+    }
+
+    /// Runs `work` on a thread that may block, once the client's user has a turn.
+    pub(crate) async fn run_blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, Failure> {
+        let turn = self.server.clients().scheduler().reserve_thread(&self.login.name).await;
+        let done = task::spawn_blocking(move || {
+            // The turn ends with the work, even if the connection is closed before.
+            let _turn = turn;
+            work()
+        });
+        // The blocking task is cancelled only when the runtime shuts down.
+        done.await.map_err(|_| Failure::Stopped)
+    }
+
+    /// Publishes the messages of scripts. Their writes must be acknowledged.
+    pub(crate) async fn flush_outbox(&mut self) {
+        self.meter.restart();
+        while let Some(message) = self.outbox.take() {
+            // The script has had its reply, so a message that is refused can only be dropped.
+            let _ = self.publish(message.is_shard, &message.channel, &message.payload);
+            self.meter.read_clock(self.server.statistics());
+            self.yield_turn().await;
+        }
+    }
+
+    /// Writes the invalidations of all finished writes, if the client gets invalidations.
+    pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
+        if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
+            self.server.notifier().catch_up_all();
+            self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
+        }
+    }
+
+    /// Ends a command of a tracking client, whose reply begins at `start`. Writes the invalidations
+    /// of all writes that the command may have seen, and returns the new position of the reply.
+    pub(crate) fn write_invalidations_around(
+        &mut self,
+        start: usize,
+        reply: &mut Reply,
+    ) -> Range<usize> {
+        let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
+        let command = command.unwrap_or_default();
+        if !command.keys.is_empty() || self.current.spec.is_some_and(|spec| spec.has(READ | WRITE))
+        {
+            self.selection.table.wait_for_current_write();
+        }
+        self.server.notifier().catch_up_all();
+        match reply.protocol {
+            // Such a client gets its invalidations on another connection.
+            Protocol::Resp2 => start..reply.len(),
+            Protocol::Resp3 => self.client.invalidations.write_around(&command, start, reply),
+        }
+    }
+
+    /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
+    /// that have no invalidations of their own.
+    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
+        self.selection.table.wait_for_current_write();
+        self.server.notifier().catch_up_all();
+        if reply.protocol == Protocol::Resp3 {
+            let moved =
+                self.client.invalidations.write_around(&CommandKeys::default(), start, reply);
+            self.writes.shift_replies(start, moved.start - start);
+        }
+    }
+
+    /// Records the time and the state of the connection for CLIENT LIST.
+    pub(crate) fn touch(&self) {
+        self.client.touch(ClientActivity {
+            command: self.current.spec.map_or(u16::MAX, |spec| spec.number),
+            queued: self.queue.as_ref().map(|queue| queue.order.len()),
+            watched: self.watches.keys,
+            memory_bytes: self.memory.reported_bytes,
+        });
+    }
+
+    /// The line of CLIENT LIST for this connection.
+    pub(crate) fn describe(&self) -> String {
+        self.client.line(&self.server.databases(), self.server.commands())
+    }
+
+    /// Records the numbers of subscriptions for CLIENT LIST and INFO.
+    pub(crate) fn note_subscriptions(&mut self) {
+        let counted = || Arc::clone(&self.server.clients().registry().subscribed);
+        self.subscribed = self.subscriptions.is_subscribed().then(counted);
+        let kinds = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
+        self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
+    }
+
+    /// Publishes a message. Returns the number of its receivers.
+    pub(crate) fn publish(
+        &self,
+        is_shard: bool,
+        channel: &[u8],
+        message: &[u8],
+    ) -> Result<usize, Failure> {
+        check_publish(channel)?;
+        let kind = if is_shard { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
+        let receivers = self.server.node().publish(kind.topic(channel), message);
+        receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
+    }
+
+    pub(crate) fn selected(&self) -> SelectedTable {
+        SelectedTable { table: self.selection.table.clone(), number: self.selection.number }
+    }
+
+    pub(crate) fn select(&mut self, SelectedTable { table, number }: SelectedTable) {
+        let mut details = self.client.details();
+        table.name().clone_into(&mut details.table);
+        details.number = number;
+        details.is_strict = table.is_strict();
+        drop(details);
+
+        self.writes.selects_another();
+        if let Some(tracking) = &mut self.tracking {
+            tracking.follow(&table);
+        }
+        self.selection.select(&self.server, table, number);
+    }
+
+    /// Notes that the connection has got `table` for a database number, and may write to it.
+    pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
+        if is_placeholder(table, number) {
+            self.selection.mark_provisional(number);
+        }
+    }
+
+    /// Returns true if [`Session::report_use`] has had this use in the current second.
+    #[inline]
+    pub(crate) fn has_reported(&self, shown: RiskyUse) -> bool {
+        self.selection.reported[shown as usize] == self.server.uses().second()
+    }
+
+    /// Reports a use of the selected table unless that is strict, at most once a second.
+    pub(crate) fn report_use(&mut self, shown: RiskyUse) {
+        let uses = self.server.uses();
+        let second = uses.second();
+        let before = std::mem::replace(&mut self.selection.reported[shown as usize], second);
+        if before != second && !self.selection.table.is_strict() {
+            uses.report(self.server.node(), self.selection.table.name(), shown);
+        }
+    }
+
+    /// Refuses a selected table that is not open. If it was dropped and created again, selects the
+    /// new table of that name.
+    #[inline]
+    pub(crate) fn check_open(&mut self) -> Done {
+        if self.selection.table.is_writable() {
+            return Ok(());
+        }
+        if self.selection.table.is_withdrawn() {
+            let name = self.selection.table.name();
+            let has_number =
+                self.selection.number.is_none_or(|it| self.server.table_name(it) == name);
+            let table = self.server.node().raw_table(name).filter(|_| has_number);
+            // Database 0 is never dropped. It has given way to a strict one, which is on its way.
+            let gone = || {
+                if self.selection.number == Some(0) {
+                    Failure::Loading
+                } else {
+                    dropped(&self.selection.table)
+                }
+            };
+            let table = table.ok_or_else(gone)?;
+            if let Some(number) = self.selection.number {
+                self.note_opened(&table, number);
+            }
+            self.select(SelectedTable { table, number: self.selection.number });
+        }
+        // A table that waits for its first sync would show too few records. Redis reports the same
+        // error while it loads its data file, so clients know how to handle it.
+        if self.selection.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
+    }
+
+    /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.
+    #[inline]
+    pub(crate) fn check_not_typed(&self) -> Done {
+        if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
+    }
+
+    /// True if this connection has paused `table`, so that its writes would wait for itself.
+    pub(crate) fn has_paused(&self, table: &RawTable) -> bool {
+        self.pauses.iter().any(|pause| pause.blocks(table.name()))
+    }
+
+    // MERGED: The login of a session, and the check of its rights.
+
+    /// Authenticates the client as a user.
+    pub(crate) fn log_in(
+        &mut self,
+        command: &[u8],
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<(), Failure> {
+        let name = String::from_utf8_lossy(name).into_owned();
+        let users = self.server.users();
+        let early = (!users.are_known()).then(|| Some(password.into()));
+        let admits =
+            |user: &Arc<User>| self.server.admits(user, Some(password), self.client.address);
+        // Read the generation before the user. A change in between only causes another lookup.
+        let generation = users.refresh();
+        let Some(user) = users.find(&name).filter(admits) else {
+            // Answer LOADING: the cluster may have this user, and clients do not retry after
+            // WRONGPASS.
+            if name != DEFAULT_USER && early.is_some() {
+                return Err(Failure::Loading);
+            }
+            self.log_refusal("auth", self.context(), command, Some(name));
+            return Err(Failure::WrongPassword);
+        };
+        let number = user_number(&name, user.id);
+        self.login = Login {
+            name,
+            number,
+            user,
+            is_authenticated: true,
+            is_unrestricted: false,
+            generation,
+            early,
+        };
+        self.login.is_unrestricted = self.login.needs_no_checks();
+        self.note_user();
+        self.server.clients().registry().authenticated(self.client.id);
+        Ok(())
+    }
+
+    /// Records the user for CLIENT LIST, and for the end of a deleted user's connections.
+    fn note_user(&mut self) {
+        debug_assert_eq!(self.login.is_unrestricted, self.login.needs_no_checks());
+        self.note_listener();
+        let mut details = self.client.details();
+        details.user.clone_from(&self.login.name);
+        details.user_id = self.login.early.is_none().then_some(self.login.user.id);
+    }
+
+    /// Gives the subscriptions the present rights of the client.
+    pub(crate) fn note_listener(&mut self) {
+        let is_restricted = !self.login.is_unrestricted && self.subscriptions.is_subscribed();
+        let permissions = || Box::new((Arc::clone(&self.server), Arc::clone(&self.login.user)));
+        self.subscriptions.permissions = is_restricted.then(permissions);
+    }
+
+    /// Applies changes of the connection's user. Returns false if the connection must close,
+    /// because the user was deleted or lost a subscribed channel.
+    pub(crate) fn refresh_user(&mut self) -> bool {
+        let users = self.server.users();
+        let early = self.login.early.clone();
+        self.login.early.take_if(|_| users.are_known());
+        // A client admitted before the users were known may have too many rights, so refresh them
+        // now.
+        let generation = if early.is_some() { users.refresh() } else { users.generation() };
+        if generation == self.login.generation && early.is_none() {
+            return true;
+        }
+        // A user that was deleted and created again is another one, whatever its name.
+        let is_same = |user: &Arc<User>| user.id == self.login.user.id || early.is_some();
+        let Some(user) = users.find(&self.login.name).filter(is_same) else { return false };
+        if early.is_some() || !self.login.is_authenticated {
+            // The user may need another password in this cluster, or need none any more.
+            let password = early.flatten();
+            self.login.is_authenticated =
+                self.server.admits(&user, password.as_deref(), self.client.address);
+        }
+        // An early login changes from the id in the ACL file to the id in the cluster.
+        self.login.number = user_number(&self.login.name, user.id);
+        self.login.user = user;
+        self.login.is_unrestricted = self.login.needs_no_checks();
+        self.note_user();
+        // These would go on sending data to a client whose early login turned out to be wrong.
+        if !self.login.is_authenticated
+            && (self.subscriptions.is_subscribed() || self.tracking.is_some())
+        {
+            return false;
+        }
+        let user = &self.login.user;
+        let kinds = [
+            (SubscriptionKind::Channel, false),
+            (SubscriptionKind::Pattern, true),
+            (SubscriptionKind::Shard, false),
+        ];
+        // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
+        let may_stay_subscribed = self.client.is_sentinel
+            || kinds.iter().all(|(kind, is_pattern)| {
+                self.subscriptions.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+            });
+        // Until the connection has ended, every further call must give the same answer.
+        if may_stay_subscribed {
+            self.login.generation = generation;
+        }
+        may_stay_subscribed
+    }
+
+    /// Tests if the client may execute a command.
+    pub(crate) fn permits(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
+        // Most servers have only an unrestricted user, and should not pay for the check.
+        // Rules are about the data, which the Sentinel port does not reach.
+        if self.login.is_unrestricted || self.client.is_sentinel {
+            return Ok(());
+        }
+        let (spec, args) = self.server.commands().checked_as(spec, args);
+        let database = |number| self.server.table_name(number);
+        self.login.user.check(&Request {
+            spec,
+            args,
+            table: self.selection.table.name(),
+            database: &database,
+        })
+    }
+
+    /// Returns true for a command on a strict table that a majority serves before this node has
+    /// joined. That needs a majority in which no credentials were ever changed.
+    fn is_served_early(&self, spec: &Spec) -> bool {
+        self.selection.table.is_strict()
+            && !spec.has(ADMIN)
+            && self.selection.table.outage().is_none()
+            && self.server.users().are_as_configured()
+    }
+
+    /// Refuses a command that the client may not execute, and logs the refusal.
+    pub(crate) fn authorize(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Failure> {
+        if !self.login.is_authenticated {
+            return Err(Failure::NotAuthenticated);
+        }
+        // The cluster may have revoked the credentials that this node still knows from its files.
+        if self.login.early.is_some() && !spec.has(WHILE_JOINING) && !self.is_served_early(spec) {
+            return Err(Failure::Loading);
+        }
+        self.permits(spec, args).map_err(|denied| {
+            // The right may be on its way, and clients do not retry after NOPERM.
+            if self.login.early.is_some() {
+                return Failure::Loading;
+            }
+            let (spec, args) = self.server.commands().checked_as(spec, args);
+            let object = denied.object(spec, args);
+            self.log_refusal(denied.reason(), self.context(), object, None);
+            Failure::NoPermission(denied.text(&self.login.name, spec))
+        })
+    }
+
+    /// Returns the client's rights on stored records.
+    pub(crate) fn record_permissions(&self) -> RecordPermissions<'_> {
+        RecordPermissions {
+            user: &self.login.user,
+            node: self.server.node(),
+            commands: self.server.commands(),
+        }
+    }
+
+    /// Checks the current command, which names a stored record, on the key that this belongs to.
+    pub(crate) fn authorize_record(&self, table: &RawTable, record: &[u8]) -> Result<(), Failure> {
+        let key = key_name_of(table, record);
+        self.record_permissions().permit(self.spec(), Some(table.name()), Some(&key)).map_err(
+            |denied| {
+                self.log_refusal(denied.reason(), self.context(), &key, None);
+                Failure::NoPermission(denied.text(&self.login.name, self.spec()))
+            },
+        )
+    }
+
+    /// Checks that the client has any right in a numbered database.
+    pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
+        let database = |number| self.server.table_name(number);
+        let may_use = self.login.user.may_use(&database(number), &database);
+        let refusal = || Denied::Database.text_in_script(&self.login.name, self.spec());
+        if may_use { Ok(()) } else { Err(Failure::Other(refusal())) }
+    }
+
+    fn context(&self) -> log::Context {
+        if self.queue.is_some() { log::Context::Multi } else { log::Context::TopLevel }
+    }
+
+    /// Notes that a script or an EXEC had a command that the client has no right to.
+    pub(crate) fn was_refused(&self, Refusal { reason, object, is_of_script }: &Refusal) {
+        let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
+        let reasons = ["key", "channel", "database"];
+        let known = reasons.into_iter().find(|known| known == reason);
+        self.log_refusal(known.unwrap_or("command"), context, object, None);
+    }
+
+    /// Adds a refusal to ACL LOG. `user` is the name given in a failed login; `None` means the
+    /// current user.
+    fn log_refusal(
+        &self,
+        reason: &'static str,
+        context: log::Context,
+        object: &[u8],
+        user: Option<String>,
+    ) {
+        // The entry names the current command.
+        self.touch();
+        self.server.settings().refusals.add(log::Refusal {
+            reason,
+            context,
+            object: object.to_vec(),
+            user: user.unwrap_or_else(|| self.login.name.clone()),
+            client: self.describe(),
+            latest: Instant::now(),
+        });
+    }
+
+    /// The rights of the client in the selected table, for the node that executes its transactions
+    /// and scripts.
+    pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
+        let database = |number| self.server.table_name(number);
+        self.login.user.rights_in(self.selection.table.name(), &database)
+    }
+
+    // MERGED: Connections whose database number can still be given to another table.
+    //
+    // A client library sends `SELECT 4` when it connects, and gets the default table `db4`. Later the
+    // program sends `TOMBOLO CREATE rooms INDEX 4`, perhaps on that very connection. The connection
+    // must then use `rooms`, without an error and without a reconnect.
+    //
+    // So a session remembers each number that it has opened while the default table was unwritten.
+    // Before each command, it checks that such a number still means the same table, and otherwise
+    // selects the number again. The checks end with the first write to the default table, which makes
+    // the number permanent. All other connections pay one comparison with 0.
+    //
+    // A connection is closed instead if it has state in the old table: a write, a transaction, watched
+    // or cached keys, or a blocking command. Its client reconnects, and gets the new table.
+
+    /// Returns true if any database number of this connection is provisional.
+    #[inline]
+    pub(crate) fn has_provisional_numbers(&self) -> bool {
+        self.selection.provisional != 0
+    }
+
+    /// Returns the selected number, if it is provisional.
+    fn provisional_number(&self) -> Option<u8> {
+        self.selection.number.filter(|number| self.selection.is_provisional(*number))
+    }
+
+    /// Returns true if the selected number was provisional, and means another table now.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.provisional_number().is_some_and(|number| {
+            let name = self.server.table_name(number);
+            // A strict default table is dropped before its number is given away.
+            let was_released =
+                self.selection.table.is_strict() && self.selection.table.is_withdrawn();
+            name != self.selection.table.name()
+                || was_released && !self.selection.table.was_written()
+        })
+    }
+
+    /// Returns true if [`Session::follow_number`] must run before a command.
+    #[cold]
+    pub(crate) fn must_follow(&self, command: &Spec) -> bool {
+        let Some(number) = self.provisional_number() else { return false };
+        // A client can always log in, leave, or select another database.
+        if command.has(NO_AUTH) || matches!(command.run, spec::Run::Select) {
+            return false;
+        }
+        let uses_table = command.has(READ | WRITE) || command.group == Group::Transactions;
+        self.has_moved()
+            || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
+    }
+
+    /// Selects the provisional number again. Sets `closes` if the connection cannot move.
+    pub(crate) async fn follow_number(&mut self) -> Done {
+        let Some(number) = self.provisional_number() else { return Ok(()) };
+        let old = self.selection.table.clone();
+        let server = &self.server;
+        let given = async {
+            while old.is_withdrawn() && server.table_name(number) == old.name() {
+                sleep(TABLE_POLL_INTERVAL).await;
+            }
+        };
+        // Without this wait, the connection would create the dropped table again at once.
+        let _ = timeout(HANDOVER_TIMEOUT, given).await;
+        let table = self.server.select_number(number).await?;
+        if table.name() == old.name() && !old.is_withdrawn() {
+            return Ok(());
+        }
+        let has_state = self.queue.is_some() || self.watches.keys > 0 || self.tracking.is_some();
+        if has_state || old.was_written() {
+            self.closes = true;
+            return Ok(());
+        }
+        self.selection.clear_provisional(number);
+        self.note_opened(&table, number);
+        self.select(SelectedTable { table, number: Some(number) });
+        Ok(())
+    }
+
+    /// Checks the provisional numbers after the writes of a batch were acknowledged, and forgets
+    /// those that need no further checks.
+    ///
+    /// # Errors
+    ///
+    /// If a write has raced with the creation of another table under its number. The replies must
+    /// not be sent then, because readers of that number will not find the write.
+    #[cold]
+    pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
+        let opened = self.selection.provisional;
+        for number in (1..DATABASES).filter(|number| opened & (1 << number) != 0) {
+            let default = default_name(number);
+            let is_written =
+                self.server.node().raw_table(&default).is_some_and(|it| it.was_written());
+            if is_written && self.server.table_name(number) != default {
+                return Err(io::Error::other(format!("database {number} is another table now")));
+            }
+            // EXEC and DISCARD return to a database that was selected earlier.
+            let is_in_use = self.selection.number == Some(number) || self.queue.is_some();
+            if is_written || !is_in_use {
+                self.selection.clear_provisional(number);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The user that a connection acts as.
+pub(crate) struct Login {
+    name: String,
+    /// The [number](crate::resp::acl::user_number) under which the user has leases.
+    number: u64,
+    user: Arc<User>,
+    /// False if the client still has to authenticate.
+    is_authenticated: bool,
+    /// Cached result of [`Login::needs_no_checks`], which every command would have to compute.
+    is_unrestricted: bool,
+    /// Generation of the cluster's users at which `user` was looked up.
+    generation: u64,
+    /// Password that the client gave before this node knew the cluster's users. It is checked again
+    /// once they are known. `Some(None)` if the client gave none.
+    early: Option<Option<Box<[u8]>>>,
+}
+
+impl Login {
+    /// Login of a client that has not authenticated.
+    fn new(server: &ServerState, client: SocketAddr) -> Login {
+        // Check this before reading the users. If they become known in between, `refresh_user`
+        // checks again.
+        let early = (!server.users().are_known()).then_some(None);
+        let generation = server.users().refresh();
+        let user = server.users().default_user();
+        let is_authenticated = server.admits(&user, None, client);
+        let name = DEFAULT_USER.to_owned();
+        let mut login = Login {
+            name,
+            number: 0,
+            user,
+            is_authenticated,
+            is_unrestricted: false,
+            generation,
+            early,
+        };
+        login.is_unrestricted = login.needs_no_checks();
+        login
+    }
+
+    /// True if the client may do everything, and its login will not be checked again.
+    fn needs_no_checks(&self) -> bool {
+        self.is_authenticated && self.early.is_none() && self.user.is_unrestricted()
+    }
+
+    #[inline]
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    #[inline]
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated
+    }
+
+    #[inline]
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted
+    }
+}
+
+/// The table that a connection has selected, with the values that are derived from it.
+///
+/// Invariant: `handles.table` is `table`, and `table_number` is computed from that table's name.
+struct Selection {
+    table: RawTable,
+    /// The database number by which `table` was selected. `None` if it was selected by name.
+    number: Option<u8>,
+    handles: Arc<BatchHandles>,
+    /// A hash of the table's name, which identifies the table in [`Manners`].
+    table_number: u64,
+    /// For each [`RiskyUse`], the second in which it was last reported for `table`, or 0.
+    reported: [u64; 2],
+    /// One bit for each provisional database number; see the module's overview. The bits outlive a
+    /// `SELECT`, because writes to the earlier table may still be pending.
+    ///
+    /// Invariant: bit 0 is clear, because database 0 is never given to another table.
+    provisional: u16,
+}
+
+impl Selection {
+    /// Selects `table` as database 0.
+    fn new(server: &Arc<ServerState>, table: RawTable) -> Selection {
+        Selection {
+            handles: Arc::new(BatchHandles { server: Arc::clone(server), table: table.clone() }),
+            table_number: Manners::number_of(table.name()),
+            table,
+            number: Some(0),
+            reported: [0; 2],
+            provisional: 0,
+        }
+    }
+
+    fn select(&mut self, server: &Arc<ServerState>, table: RawTable, number: Option<u8>) {
+        *self =
+            Selection { number, provisional: self.provisional, ..Selection::new(server, table) };
+        debug_assert_eq!(self.handles.table.name(), self.table.name());
+    }
+
+    fn is_provisional(&self, number: u8) -> bool {
+        self.provisional & (1 << number) != 0
+    }
+
+    fn mark_provisional(&mut self, number: u8) {
+        debug_assert_ne!(number, 0, "database 0 is never given to another table");
+        self.provisional |= 1 << number;
+    }
+
+    fn clear_provisional(&mut self, number: u8) {
+        debug_assert!(self.is_provisional(number), "database {number} was provisional");
+        self.provisional &= !(1 << number);
+    }
+}
+
+// MERGED: The session: who the client is, which table it has selected, and what it has begun.
+
+/// Copies of [`Session::server`] and [`Session::table`], which a batch borrows while its commands
+/// change the session. Cloning the originals for each batch would write to reference counts that
+/// all threads share.
+pub(crate) struct BatchHandles {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) table: RawTable,
+}
+
+/// The command that a connection is running.
+///
+/// Invariant: between two commands, `ticket` is `None` and `yields` is `ToAll`.
+struct CurrentCommand {
+    /// The command table entry. It stays set after the command, for `CLIENT LIST`.
+    spec: Option<&'static Spec>,
+    /// The position of a blocking command in the leader's wait queues.
+    ticket: Option<Ticket>,
+    /// Which waiting clients the command must not overtake.
+    yields: Yields,
+}
+
+/// What a connection has charged to the node's memory budget for clients.
+///
+/// Invariant: `reported_bytes` is a positive multiple of [`IDLE_CONNECTION_BYTES`]. The rounding
+/// keeps most commands from changing the account.
+struct MemoryCharge {
+    account: Account,
+    /// The size of the connection's buffers at the last report.
+    buffer_bytes: usize,
+    /// The peak memory of the current command, apart from those buffers.
+    command_bytes: usize,
+    /// The total of the last report.
+    reported_bytes: usize,
+    /// The end of the current loan; see [`Session::borrow_for_reply`].
+    loan_due: Option<Instant>,
+}
+
+impl MemoryCharge {
+    fn new(account: Account) -> MemoryCharge {
+        MemoryCharge {
+            account,
+            buffer_bytes: 0,
+            command_bytes: 0,
+            reported_bytes: IDLE_CONNECTION_BYTES,
+            loan_due: None,
+        }
+    }
+
+    /// Reports a new total to the account. `state_bytes` is the memory of the session's parts.
+    #[inline]
+    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> Done {
+        self.buffer_bytes = buffer_bytes;
+        let used = buffer_bytes + self.command_bytes + state_bytes;
+        self.reported_bytes = (used / IDLE_CONNECTION_BYTES + 1) * IDLE_CONNECTION_BYTES;
+        debug_assert!(self.reported_bytes > used, "the account covers all memory in use");
+        self.account.hold(self.reported_bytes).map_err(|_| Failure::OverBudget)
+    }
+
+    fn begin_loan(&mut self, bytes: usize, term: Duration) {
+        self.account.set_borrowed(bytes);
+        self.loan_due = Some(Instant::now() + term);
+    }
+
+    fn end_loan(&mut self) {
+        self.account.set_borrowed(0);
+        self.loan_due = None;
+    }
+}
+
+// MERGED: Reply modes that a client selects with CLIENT REPLY.
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    #[default]
+    All,
+    /// No replies are sent until CLIENT REPLY ON.
+    None,
+    /// The reply to the next command is skipped.
+    AllButNext,
+    /// The reply to the current command is skipped.
+    AllButThis,
+}
+
+impl ReplyMode {
+    /// Notes that a command begins.
+    #[inline]
+    pub(crate) fn begin(&mut self) {
+        if *self == ReplyMode::AllButNext {
+            *self = ReplyMode::AllButThis;
+        }
+    }
+
+    /// Notes that a command has ended. Removes its reply, which begins at `start`, if the client
+    /// does not want it.
+    #[inline]
+    pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
+        // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
+        if *self != ReplyMode::All && !reply.has_pushed() {
+            reply.truncate(start);
+        }
+        if *self == ReplyMode::AllButThis {
+            *self = ReplyMode::All;
+        }
+    }
+}
+
+// MERGED: The read barrier of strict tables. A read of this node's copy is linearizable if a barrier began
+// after the command had arrived. So one barrier serves all commands in the input.
+
+/// The latest barrier of a connection, if no input has arrived since it began.
+#[derive(Default)]
+pub(crate) struct ReadBarrier(Option<Box<BarrierResult>>);
+
+/// A table, its reloads at the end of the barrier, and the result.
+type BarrierResult = (RawTable, u64, Result<(), WriteError>);
+
+impl ReadBarrier {
+    /// Notes that input may arrive, which the latest barrier does not cover.
+    #[inline]
+    pub(crate) fn expire(&mut self) {
+        self.0 = None;
+    }
+
+    /// Returns the result of the barrier that covers the current command in `table`.
+    pub(crate) fn result(&self, table: &RawTable) -> Option<Result<(), WriteError>> {
+        let (known, reloads, result) = self.0.as_deref()?;
+        // Another table may have the name of a dropped one.
+        let is_same = known.name() == table.name() && !known.is_withdrawn();
+        (is_same && known.reloads() == *reloads).then(|| result.clone())
+    }
+
+    /// Waits until the current command may read `table`. A failure covers the same commands as a
+    /// success, so that a pipeline without a majority waits only once.
+    async fn pass(&mut self, table: &RawTable, timeout: Duration) -> Result<(), WriteError> {
+        if !needs_read_barrier(table) {
+            return Ok(());
+        }
+        if let Some(result) = self.result(table) {
+            return result;
+        }
+        let result = table.barrier(timeout).await;
+        self.0 = Some(Box::new((table.clone(), table.reloads(), result.clone())));
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Reply, ReplyMode};
+
+    #[test]
+    fn a_client_gets_the_replies_that_it_wants() {
+        let mut reply_mode = ReplyMode::default();
+        let mut reply = Reply::default();
+        let steps = [
+            ("a", None),
+            ("-", Some(ReplyMode::AllButNext)),
+            ("-", None),
+            ("b", None),
+            ("-", Some(ReplyMode::None)),
+            ("-", None),
+            ("-", None),
+            ("c", Some(ReplyMode::All)),
+            ("-", Some(ReplyMode::AllButNext)),
+            ("d", Some(ReplyMode::All)),
+            ("e", None),
+        ];
+        for (text, change) in steps {
+            reply_mode.begin();
+            let start = reply.len();
+            reply.simple(text);
+            reply_mode = change.unwrap_or(reply_mode);
+            reply_mode.end(&mut reply, start);
+        }
+        assert_eq!(reply.bytes(), b"+a\r\n+b\r\n+c\r\n+d\r\n+e\r\n");
+    }
+}

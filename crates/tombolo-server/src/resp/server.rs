@@ -1,0 +1,578 @@
+//! State shared by all connections of a server.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tombolo::raw::RawTable;
+use tombolo::status::Latencies;
+use tombolo::{Consistency, Node, TableConfig, WriteError};
+use tombolo_redis::acl::User;
+use tombolo_redis::protocol::Failure;
+use tombolo_redis::{CommandTable, Waiters};
+
+use super::acl::Users;
+use super::clients::Clients;
+use super::failover::{Failover, Sentinel};
+use super::failure;
+use super::libraries::Libraries;
+use super::notify::Notifier;
+use super::risky_uses::UsageDetector;
+use super::settings::{IgnoredSettings, Settings};
+use super::statistics::{ServerCounters, Statistics};
+use super::table_creation::PendingTables;
+use crate::admin::{AdminFailure, check_not_strict};
+use crate::databases::{
+    DEFAULT_TABLE, default_name, is_placeholder, knows_numbers, open, table_name, table_names,
+    wait_for_numbers,
+};
+use crate::lock::lock;
+use crate::strict_tables;
+use crate::time::unix_millis;
+use crate::timeouts::{ADMIN_TIMEOUT, RECONCILE_INTERVAL, TABLE_POLL_INTERVAL};
+
+/// Maximum number of exports (`SYNC`) that run at the same time.
+const MAX_EXPORTS: usize = 4;
+
+/// Everything that the connections of one Redis server share. There is one for each call of
+/// [`run`](super::run), behind an `Arc`.
+///
+/// The struct has no lock of its own. Each part synchronises itself, so that connections on
+/// different threads contend only for the part that they use.
+pub(crate) struct ServerState {
+    node: Node,
+    commands: &'static CommandTable,
+    settings: Settings,
+    ignored_settings: IgnoredSettings,
+    run: RunInfo,
+
+    /// Database 0 as it was at startup. [`ServerState::default_table`] falls back to this handle
+    /// while the node replaces that table with a strict one.
+    first_table: RawTable,
+    pending_tables: PendingTables,
+    /// True once the startup setting `maxmemory-policy` has been applied or skipped.
+    ///
+    /// Invariant: it changes once, from false to true.
+    has_set_policy: AtomicBool,
+
+    clients: Clients,
+    users: Users,
+    failover: Failover,
+    notifier: Arc<Notifier>,
+    libraries: Libraries,
+    /// The queues of blocked clients, such as those in `BLPOP`, for the tables that this node
+    /// leads. They include the clients of other nodes.
+    waiters: Arc<Waiters>,
+    /// Limits the number of concurrent exports. Each occupies a thread, and keeps old values of
+    /// overwritten keys in memory.
+    exports: Arc<Semaphore>,
+
+    counters: ServerCounters,
+    statistics: Statistics,
+    uses: UsageDetector,
+    /// The highest memory use that [`ServerState::peak_memory`] has sampled, in bytes.
+    peak_memory: AtomicU64,
+}
+
+impl ServerState {
+    /// Returns database 0.
+    pub(crate) fn default_table(&self) -> RawTable {
+        self.node.raw_table(DEFAULT_TABLE).unwrap_or_else(|| self.first_table.clone())
+    }
+
+    pub(crate) fn new(
+        node: Node,
+        commands: &'static CommandTable,
+        first_table: RawTable,
+        settings: Settings,
+        port: u16,
+        sentinel: Option<Sentinel>,
+        waiters: Arc<Waiters>,
+    ) -> Self {
+        let users = Users::new(
+            node.clone(),
+            commands,
+            settings.password.as_deref(),
+            settings.acl_file.clone(),
+        );
+        let clients = Clients::new(settings.idle_timeout);
+        ServerState {
+            failover: Failover::new(&node, sentinel),
+            pending_tables: PendingTables::new(&settings.tables),
+            libraries: Libraries::new(node.clone()),
+            notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(clients.registry()))),
+            node,
+            commands,
+            settings,
+            ignored_settings: IgnoredSettings::default(),
+            run: RunInfo::new(port),
+            first_table,
+            has_set_policy: AtomicBool::new(false),
+            clients,
+            users,
+            waiters,
+            exports: Arc::new(Semaphore::new(MAX_EXPORTS)),
+            counters: ServerCounters::default(),
+            statistics: Statistics::new(commands),
+            uses: UsageDetector::new(commands),
+            peak_memory: AtomicU64::new(0),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    #[inline]
+    pub(crate) fn commands(&self) -> &'static CommandTable {
+        self.commands
+    }
+
+    #[inline]
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    #[inline]
+    pub(crate) fn ignored_settings(&self) -> &IgnoredSettings {
+        &self.ignored_settings
+    }
+
+    #[inline]
+    pub(crate) fn run_info(&self) -> &RunInfo {
+        &self.run
+    }
+
+    #[inline]
+    pub(crate) fn pending_tables(&self) -> &PendingTables {
+        &self.pending_tables
+    }
+
+    #[inline]
+    pub(crate) fn clients(&self) -> &Clients {
+        &self.clients
+    }
+
+    #[inline]
+    pub(crate) fn users(&self) -> &Users {
+        &self.users
+    }
+
+    #[inline]
+    pub(crate) fn failover(&self) -> &Failover {
+        &self.failover
+    }
+
+    #[inline]
+    pub(crate) fn notifier(&self) -> &Arc<Notifier> {
+        &self.notifier
+    }
+
+    #[inline]
+    pub(crate) fn libraries(&self) -> &Libraries {
+        &self.libraries
+    }
+
+    #[inline]
+    pub(crate) fn waiters(&self) -> &Waiters {
+        &self.waiters
+    }
+
+    #[inline]
+    pub(crate) fn counters(&self) -> &ServerCounters {
+        &self.counters
+    }
+
+    #[inline]
+    pub(crate) fn statistics(&self) -> &Statistics {
+        &self.statistics
+    }
+
+    #[inline]
+    pub(crate) fn uses(&self) -> &UsageDetector {
+        &self.uses
+    }
+
+    /// Returns true once the startup setting `maxmemory-policy` has been applied or skipped.
+    pub(super) fn has_set_policy(&self) -> bool {
+        self.has_set_policy.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn mark_policy_set(&self) {
+        let was_set = self.has_set_policy.swap(true, Ordering::Relaxed);
+        debug_assert!(!was_set, "the eviction policy of the settings is applied once");
+    }
+
+    /// Returns a permit for one export, or `None` if [`MAX_EXPORTS`] are running.
+    pub(super) fn try_begin_export(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.exports).try_acquire_owned().ok()
+    }
+
+    /// Returns true if a client may act as `user`. A user without a password is limited to this
+    /// machine, unless the node is open. So a change of users cannot expose the node by accident.
+    pub(crate) fn admits(&self, user: &User, password: Option<&[u8]>, client: SocketAddr) -> bool {
+        if user.needs_no_password() {
+            return self.settings.open || client.ip().to_canonical().is_loopback();
+        }
+        password.is_some_and(|password| user.accepts(password))
+    }
+
+    /// Closes the connections of deleted users, except `own`. Wakes all other connections to
+    /// recheck their rights.
+    pub(crate) fn enforce_permissions(&self, own: Option<u64>) {
+        let users = self.users.all();
+        for client in self.clients.registry().clients() {
+            let details = client.details();
+            let is_another = |user: &Arc<User>| details.user_id.is_some_and(|id| id != user.id);
+            let is_deleted = users.get(&details.user).is_none_or(is_another);
+            drop(details);
+            if is_deleted && Some(client.id) != own {
+                client.kill();
+            } else {
+                // A connection rechecks its user whenever it wakes.
+                client.invalidations.wake();
+            }
+        }
+    }
+
+    /// Returns the reply to a request that the leader has not answered with success.
+    pub(crate) fn failure_of(&self, error: WriteError) -> Failure {
+        failure::of_call(error, self.settings.ack_timeout)
+    }
+
+    /// Processor time of a script that works on few keys. An endless script holds up other writers
+    /// for less time than a silent peer does.
+    pub(crate) fn script_time(&self) -> Duration {
+        self.settings.ack_timeout * 4 / 5
+    }
+
+    /// Maximum size of the reply to one of the server's own commands. No meter watches it grow, so
+    /// it must fit the memory that clients always have.
+    pub(crate) fn max_server_reply(&self) -> usize {
+        let reserved = self.node.memory().reserved_for_clients;
+        self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
+    }
+
+    /// Returns the most memory that any call has found in use, in bytes.
+    pub(crate) fn peak_memory(&self) -> u64 {
+        let used = self.node.memory().used;
+        self.peak_memory.fetch_max(used, Ordering::Relaxed).max(used)
+    }
+
+    // MERGED: Database numbers that clients give to tables.
+
+    /// Returns the table name for each database number, starting at 0.
+    pub(crate) fn databases(&self) -> Vec<String> {
+        table_names(&self.node)
+    }
+
+    /// Returns the table name for a database number.
+    pub(crate) fn table_name(&self, database: u8) -> String {
+        table_name(&self.node, database)
+    }
+
+    /// Returns the table for `SELECT number`. A missing default table is created.
+    pub(crate) async fn select_number(&self, number: u8) -> Result<RawTable, Failure> {
+        let known = self.node.raw_table(&self.table_name(number));
+        let table = match known.filter(|table| self.is_settled(table, number)) {
+            Some(table) => table,
+            None => self.open_database(number).await?,
+        };
+        self.settings.check_fixed(number, table.is_strict())?;
+        Ok(self.after_initial_sync(table).await)
+    }
+
+    /// Returns the table for `SELECT name`.
+    pub(crate) async fn select_name(&self, name: &str) -> Result<RawTable, Failure> {
+        self.look_up(Some(name)).await?;
+        if self.node.raw_table(name).is_none() {
+            self.pending_tables.wait_for(name, None).await?;
+        }
+        let table = self.node.raw_table(name).ok_or_else(|| {
+            Failure::Other(format!(
+                "ERR there is no table '{name}'; create it with TOMBOLO CREATE {name}, or list the \
+                 tables with TOMBOLO TABLES"
+            ))
+        })?;
+        Ok(self.after_initial_sync(table).await)
+    }
+
+    /// Waits for the initial sync of a table that another node has just created, which takes only
+    /// milliseconds. A node that is still joining may take long, so its clients get LOADING from
+    /// their next command.
+    async fn after_initial_sync(&self, table: RawTable) -> RawTable {
+        if !table.is_writable() && self.node.has_joined() {
+            let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
+        }
+        table
+    }
+
+    /// Opens or creates the table for a database number.
+    pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
+        let deadline = Instant::now() + ADMIN_TIMEOUT;
+        let consistency = self.settings.consistency_of(number);
+        let is_logged = consistency == Consistency::Strict;
+        let mut name = loop {
+            let name = self.table_name(number);
+            let known = match self.node.raw_table(&name) {
+                Some(table) if is_placeholder(&table, number) => {
+                    self.check_unclaimed(number, table.is_strict())
+                }
+                Some(table) if table.is_strict() => break name,
+                None => self.check_unclaimed(number, is_logged),
+                Some(_) if !knows_numbers(&self.node) => Err(Failure::Loading),
+                Some(_) if self.node.admin().is_told_strict(number) => {
+                    check_not_strict(&self.node, number).map_err(Failure::from)
+                }
+                Some(_) => break name,
+            };
+            match known {
+                Ok(()) => break name,
+                Err(failure) if Instant::now() >= deadline => return Err(failure),
+                Err(_) => tokio::time::sleep(TABLE_POLL_INTERVAL).await,
+            }
+        };
+        if is_logged && self.node.raw_table(&name).is_none() {
+            let config = TableConfig::database(consistency);
+            let created = strict_tables::create(&self.node, &name, &config, Some(number)).await;
+            // Another node may have been first, with any table.
+            name = self.table_name(number);
+            if self.node.raw_table(&name).is_none() {
+                created?;
+            }
+        }
+        let opened =
+            open(&self.node, &name, consistency, self.eviction_policy(), ADMIN_TIMEOUT).await;
+        let table = opened.map_err(failure::of_create)?;
+        self.settings.check_fixed(number, table.is_strict())?;
+        if self.lacks_logged_number(&table, number) {
+            strict_tables::log_number(&self.node, &table, number).await?;
+        }
+        self.notifier.opened(&table);
+        Ok(table)
+    }
+
+    /// Fails while a number may belong to another table than its default table, which is missing
+    /// or unwritten. `is_strict` describes the default table.
+    fn check_unclaimed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
+        if !knows_numbers(&self.node) {
+            return Err(Failure::Loading);
+        }
+        self.pending_tables.check("", Some(number))?;
+        // The number may be that of a strict table, whose clients must not get another. The log
+        // itself protects the clients of a strict default table.
+        if is_strict { Ok(()) } else { Ok(check_not_strict(&self.node, number)?) }
+    }
+
+    /// Returns true if `table` is an unwritten default table whose number may belong to another.
+    pub(crate) fn is_number_uncertain(&self, table: &RawTable, number: u8) -> bool {
+        // A table that still loads refuses all commands on data. They check again afterwards.
+        table.is_writable()
+            && is_placeholder(table, number)
+            && self.check_unclaimed(number, table.is_strict()).is_err()
+    }
+
+    /// Returns true if clients may have a table under a number without [`ServerState::open_database`].
+    fn is_settled(&self, table: &RawTable, number: u8) -> bool {
+        if self.is_number_uncertain(table, number) {
+            return false;
+        }
+        match table.is_strict() {
+            true => !self.lacks_logged_number(table, number),
+            false => !self.node.admin().is_told_strict(number),
+        }
+    }
+
+    /// Returns true if another node could still serve another table under this number.
+    fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
+        let admin = self.node.admin();
+        table.is_strict()
+            && number > 0
+            && admin.strict_table_of(number).is_none()
+            && !admin.is_kept_strict(number)
+    }
+
+    /// Closes the connections whose number or name has passed to another table, by a restore or at
+    /// the end of a split. Otherwise the clients of one database would use two tables.
+    ///
+    /// The connections of an unwritten default table move by themselves at their next command,
+    /// unless they wait for an element or for an invalidation from that table.
+    pub(super) fn close_renumbered(&self) {
+        let names = self.databases();
+        let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
+        for client in self.clients.registry().clients() {
+            let details = client.details();
+            let was = &details.table;
+            let now = details.number.map(|number| (number, &names[usize::from(number)]));
+            // The clients of a dropped table keep getting errors, instead of an empty database.
+            let is_given = |number: u8, is: &str| {
+                is != default_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
+            };
+            let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
+            if let Some((number, is)) = is {
+                // A strict default table is dropped before its number is given away.
+                let is_unwritten = self.node.raw_table(was).map_or_else(
+                    || details.is_strict && *was == default_name(number),
+                    |table| is_placeholder(&table, number),
+                );
+                if is_unwritten && details.cache.is_none() && !client.is_blocked() {
+                    continue;
+                }
+                tracing::warn!(
+                    "closed the Redis connection of {}, because database {number} is now the table \
+                     {is}. The client's earlier writes stay in the table {was}",
+                    client.address
+                );
+                client.kill();
+            } else if !client.is_sentinel && !details.is_strict && is_strict(was) {
+                tracing::warn!(
+                    "closed the Redis connection of {}, because its table {was} is now a strict \
+                     table; the client can reconnect",
+                    client.address
+                );
+                client.kill();
+            }
+        }
+    }
+
+    /// Acts on the changes of the strict tables. Never returns.
+    pub(super) async fn follow_strict_tables(&self) {
+        let closing = async {
+            let mut version = 0;
+            loop {
+                version = self.node.admin().strict_tables_changed(version).await;
+                self.close_renumbered();
+            }
+        };
+        let reconciling = async {
+            let mut overruled = Vec::new();
+            loop {
+                tokio::time::sleep(RECONCILE_INTERVAL).await;
+                strict_tables::reconcile(&self.node, &mut overruled).await;
+            }
+        };
+        tokio::join!(closing, reconciling);
+    }
+
+    /// Waits until this node knows all assigned database numbers.
+    pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
+        wait_for_numbers(&self.node).await.then_some(()).ok_or(Failure::Loading)
+    }
+
+    /// Waits until this node has the tables of its cluster: `only` that one, or all.
+    pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
+        self.node.look_up(only).await.map_err(|why| match self.node.has_joined() {
+            true => AdminFailure::retry_later(why).into(),
+            false => Failure::Loading,
+        })
+    }
+
+    /// Waits until this node knows the table of each database. That takes a majority if one of them
+    /// is strict, because the log may bring further ones.
+    pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
+        self.look_up(None).await?;
+        self.numbers_known().await?;
+        let databases = self.databases();
+        let has_fixed = !self.settings.strict_databases.is_empty();
+        let counts = |table: &RawTable| {
+            table.is_strict() && (has_fixed || databases.iter().any(|name| name == table.name()))
+        };
+        let Some(strict) = self.node.raw_tables().into_iter().find(counts) else { return Ok(()) };
+        strict.barrier(self.settings.ack_timeout).await.map_err(|error| {
+            let name = strict.name();
+            Failure::Other(format!("TRYAGAIN the strict table {name:?} cannot be read: {error}"))
+        })
+    }
+
+    /// Waits until this node has joined its cluster.
+    pub(super) async fn joined(&self) {
+        while !self.node.has_joined() {
+            tokio::time::sleep(10 * TABLE_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The facts that identify this run of the server. They never change.
+pub(crate) struct RunInfo {
+    /// The TCP port for Redis clients.
+    port: u16,
+    started: Instant,
+    /// The same moment as `started`, in seconds since the Unix epoch.
+    start_time: u64,
+    /// The `run_id` of `INFO`: 40 random hexadecimal digits, as in Redis.
+    run_id: String,
+    /// A random number by which a leader tells this node's blocked clients from those of others.
+    node_number: u64,
+}
+
+impl RunInfo {
+    fn new(port: u16) -> RunInfo {
+        RunInfo {
+            port,
+            started: Instant::now(),
+            start_time: unix_millis() / 1000,
+            run_id: random_id(),
+            node_number: tombolo_platform::random(),
+        }
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(crate) fn start_time(&self) -> u64 {
+        self.start_time
+    }
+
+    pub(crate) fn run_id(&self) -> &str {
+        &self.run_id
+    }
+
+    pub(crate) fn node_number(&self) -> u64 {
+        self.node_number
+    }
+}
+
+/// Returns 40 random hexadecimal digits.
+pub(crate) fn random_id() -> String {
+    let [a, b, c] = [(); 3].map(|()| tombolo_platform::random());
+    format!("{a:016x}{b:016x}{:08x}", c >> 32)
+}
+
+// MERGED: The figures of the Redis server, as the HTTP interface reads them.
+
+/// Access to the clients, counters and slow commands of a Redis server. Commands count into the
+/// server's own state, as they do for `INFO`, so a reader adds nothing to their cost.
+#[derive(Default)]
+pub struct ServerMetrics {
+    /// Times for which the replies to writes waited for acknowledgements.
+    pub(crate) acknowledged: Latencies,
+    /// Weak, because the server's settings own this value.
+    server: Mutex<Weak<ServerState>>,
+}
+
+impl ServerMetrics {
+    pub(super) fn attach(&self, server: &Arc<ServerState>) {
+        *lock(&self.server) = Arc::downgrade(server);
+    }
+
+    /// Returns the state of the Redis server, or `None` while none runs.
+    pub(crate) fn server(&self) -> Option<Arc<ServerState>> {
+        lock(&self.server).upgrade()
+    }
+}
+
+impl fmt::Debug for ServerMetrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Activity").finish_non_exhaustive()
+    }
+}
