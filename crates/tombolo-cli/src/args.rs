@@ -11,7 +11,7 @@ use crate::client::{Api, CONNECTION, DEFAULT_HTTP};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
-use crate::laws::LawsArgs;
+use crate::laws::TryFunctionArgs;
 use crate::leases::{LeasesArgs, RevokeArgs};
 use crate::upgrade::UpgradeArgs;
 
@@ -110,7 +110,7 @@ pub enum Command {
     /// Nodes may merge values in any order, in any grouping, and more than once. This command
     /// checks that the function's result does not depend on any of these. Exit status: 0 if the
     /// function passes, 1 if not.
-    TryFunction(LawsArgs),
+    TryFunction(TryFunctionArgs),
     /// Checks that all nodes have the same data.
     ///
     /// Exit status: 0 if all tables are equal, 1 if a table differs or could not be compared, 2 if
@@ -136,7 +136,7 @@ pub enum Command {
     /// All nodes free what they kept for that node, and the node loses its vote in strict tables.
     /// Writes that only the forgotten node had are lost unless it returns with its data. Do not use
     /// this command in a network partition, where the node may still be running.
-    Forget(AtNode<MemberArgs>),
+    Forget(AtNode<NodeNameArgs>),
     /// Removes a node from the cluster permanently.
     ///
     /// The node loses its vote in strict tables, stops, and is forgotten. It cannot start again
@@ -496,7 +496,7 @@ pub struct TableArgs {
 
 /// Options of `tombolo forget` and `tombolo remove`.
 #[derive(Args, Clone, Debug)]
-pub struct MemberArgs {
+pub struct NodeNameArgs {
     /// Name of the node, as `tombolo status` shows it.
     #[arg(value_name = "NODE")]
     pub member: String,
@@ -507,7 +507,7 @@ pub struct MemberArgs {
 pub struct RemoveArgs {
     /// The node to remove.
     #[command(flatten)]
-    pub node: MemberArgs,
+    pub node: NodeNameArgs,
     /// Also succeeds if the cluster has no such node, so that a script can repeat the command.
     #[arg(long)]
     pub if_exists: bool,
@@ -527,10 +527,10 @@ pub struct CreateArgs {
     /// Name of the table.
     pub table: String,
     /// set, ordered_set (sorted keys) or bag (several values per key) [default: set].
-    #[arg(long, value_parser = word::<tombolo::Kind>)]
+    #[arg(long, value_parser = validated_word::<tombolo::Kind>)]
     pub kind: Option<String>,
     /// bytes, or typed for a table of Rust values [default: bytes].
-    #[arg(long, value_parser = word::<tombolo::Encoding>)]
+    #[arg(long, value_parser = validated_word::<tombolo::Encoding>)]
     pub encoding: Option<String>,
     /// Database number for SELECT, from 1 to 15.
     ///
@@ -542,7 +542,7 @@ pub struct CreateArgs {
     pub fragments: Option<String>,
     /// The rest of the declaration.
     #[command(flatten)]
-    pub declared: DeclaredArgs,
+    pub config: TableConfigArgs,
 }
 
 /// Options of `tombolo alter`.
@@ -552,7 +552,7 @@ pub struct AlterArgs {
     pub table: String,
     /// The changes.
     #[command(flatten)]
-    pub declared: DeclaredArgs,
+    pub config: TableConfigArgs,
 }
 
 /// Options of `tombolo backup`.
@@ -591,18 +591,18 @@ pub struct RestoreArgs {
 
 /// Fields of a declaration that can be altered later.
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
-pub struct DeclaredArgs {
+pub struct TableConfigArgs {
     /// Conflict policy, which decides between concurrent writes to a key.
     ///
     /// One of last_writer_wins, newest, merge_only, last_version(/FIELD), last_modified, lua(NAME),
     /// resolve(NAME), ignore or larger_side_wins.
-    #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Policy>)]
     pub policy: Option<String>,
     /// Whether to hide a record while its node or lease is down.
-    #[arg(long, value_name = "keep|hide", value_parser = word::<tombolo::OwnerDown>)]
+    #[arg(long, value_name = "keep|hide", value_parser = validated_word::<tombolo::OwnerDown>)]
     pub owner_down: Option<String>,
     /// After a network partition: merge at once, or wait for `tombolo approve`.
-    #[arg(long, value_name = "auto|manual", value_parser = word::<tombolo::Merge>)]
+    #[arg(long, value_name = "auto|manual", value_parser = validated_word::<tombolo::Merge>)]
     pub merge: Option<String>,
     /// Default time to live, for keys written without an expiry.
     ///
@@ -615,7 +615,7 @@ pub struct DeclaredArgs {
     /// In `eventual`, every node executes writes itself. In `ordered`, one leader executes every
     /// write. In `zonal`, each site has a leader. In `strict`, a majority of the voters stores
     /// every write on disk. Only a new table can be strict.
-    #[arg(long, value_name = "MODE", value_parser = word::<tombolo::Consistency>)]
+    #[arg(long, value_name = "MODE", value_parser = validated_word::<tombolo::Consistency>)]
     pub consistency: Option<String>,
     /// Memory limit of the table on each node, such as 100MB or 2GiB.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
@@ -624,12 +624,14 @@ pub struct DeclaredArgs {
     ///
     /// One of noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu,
     /// volatile-random or volatile-ttl.
-    #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Evict>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Evict>)]
     pub evict: Option<String>,
 }
 
 /// Validates a word with the library's parser, and returns it unchanged for the node.
-fn word<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<String, String> {
+fn validated_word<T: std::str::FromStr<Err: std::fmt::Display>>(
+    text: &str,
+) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 

@@ -12,7 +12,7 @@ use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
 use crate::args::{BackupArgs, RestoreArgs};
-use crate::client::{Api, ApiError, STATUS_WITHIN, escaped};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::exit::{Exit, status_of};
 use crate::interrupt::remove_on_signal;
 use crate::progress::{self, Progress, Unit};
@@ -21,14 +21,14 @@ use crate::text::{bytes, grouped};
 
 /// Runs `tombolo backup`.
 pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
-    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
+    let table = args.table.as_ref().map(|table| format!("?table={}", percent_encoded(table)));
     let path = format!("backup{}", table.unwrap_or_default());
-    let count = write_whole(&args.file, |out| {
+    let count = write_atomically(&args.file, |out| {
         let downloaded = if progress::is_shown() {
             let progress = Progress::start("saving", Unit::Records, records(api, args));
             api.download(
                 &path,
-                &mut Saving { out: &mut *out, tally: Some(Tally::default()), progress },
+                &mut ProgressWriter { out: &mut *out, tally: Some(Tally::default()), progress },
             )
         } else {
             api.download(&path, out)
@@ -54,7 +54,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
 
 /// The tables of the backup, if the node tells its status.
 fn saved_tables(api: &Api, args: &BackupArgs) -> Option<Vec<TableStatus>> {
-    let mut tables = api.status(STATUS_WITHIN).ok()?.tables;
+    let mut tables = api.status(STATUS_TIMEOUT).ok()?.tables;
     tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
     Some(tables)
 }
@@ -96,14 +96,14 @@ fn warn_of_unresolved_keys(table: &TableStatus) {
 
 /// Passes a backup on, and counts its records. The node compresses it while it sends it, so the
 /// number of its bytes is not known in advance.
-struct Saving<W> {
+struct ProgressWriter<W> {
     out: W,
     /// `None` after bytes that this release cannot read, which are saved all the same.
     tally: Option<Tally>,
     progress: Progress,
 }
 
-impl<W: Write> Write for Saving<W> {
+impl<W: Write> Write for ProgressWriter<W> {
     fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
         let written = self.out.write(piece)?;
         match self.tally.as_mut().map(|tally| tally.feed(&piece[..written])) {
@@ -119,9 +119,9 @@ impl<W: Write> Write for Saving<W> {
 }
 
 /// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
-pub(crate) fn write_whole<T>(
+pub(crate) fn write_atomically<T>(
     path: &Path,
-    fill: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
+    write_content: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
         bail!("{} is a directory. Give the path of a file", path.display());
@@ -136,9 +136,9 @@ pub(crate) fn write_whole<T>(
     let mut new = NewFile::create(path).map_err(failed)?;
     remove_on_signal(new.temporary().to_owned())?;
     let mut out = BufWriter::with_capacity(1 << 20, new.file());
-    let filled = fill(&mut out);
+    let written = write_content(&mut out);
     // Flush first: a download would report a file error as an error of the node.
-    let result = out.flush().map_err(failed).and(filled)?;
+    let result = out.flush().map_err(failed).and(written)?;
     drop(out);
     new.keep().map_err(failed)?;
     Ok(result)
@@ -146,9 +146,9 @@ pub(crate) fn write_whole<T>(
 
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
 pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
-    let mut view = send(api, args, true)?;
+    let mut view = upload_backup(api, args, true)?;
     if !args.dry_run {
-        view = send(api, args, false).map_err(|error| match error.downcast_ref() {
+        view = upload_backup(api, args, false).map_err(|error| match error.downcast_ref() {
             Some(ApiError::NoNode(why)) => {
                 anyhow!(
                     "the restore was interrupted, and may have written some keys. Run it again. \
@@ -164,7 +164,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         "done:"
     });
     for table in &view.tables {
-        print_line(line(table, args.exact));
+        print_line(table_summary(table, args.exact));
         remarks(table).iter().for_each(|remark| print_line(format!("    {remark}")));
     }
     if view.tables.is_empty() {
@@ -190,7 +190,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     ))
 }
 
-fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
+fn upload_backup(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
     let failed = || format!("cannot read {}", args.file.display());
     let file = std::fs::File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
@@ -199,7 +199,7 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
         bail!("{} is not a regular file. Name the file of a backup", args.file.display());
     }
     let length = metadata.len();
-    let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
+    let table = args.table.as_ref().map(|table| format!("&table={}", percent_encoded(table)));
     let table = table.unwrap_or_default();
     let adopt = if args.adopt { "&adopt=true" } else { "" };
     let path = format!("restore?dry_run={dry_run}&exact={}{table}{adopt}", args.exact);
@@ -210,11 +210,11 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
         Some(all.iter().rfind(|it| it.size == Some(length)).map_or(0, |own| own.done))
     };
     let progress = Progress::start(doing, Unit::Bytes, Some(length));
-    let answer = progress.poll_during(done, || api.upload(&path, file, length));
-    Ok(api.parsed(&answer?)?)
+    let response = progress.poll_during(done, || api.upload(&path, file, length));
+    Ok(api.parsed(&response?)?)
 }
 
-fn line(table: &RestoredTable, exact: bool) -> String {
+fn table_summary(table: &RestoredTable, exact: bool) -> String {
     let name = &table.name;
     if let Some(refused) = &table.refused {
         return format!("  table {name}: not restored, because {}", refused);

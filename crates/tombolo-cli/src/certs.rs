@@ -18,30 +18,30 @@ use crate::exit::Exit;
 use crate::terminal::print_line;
 
 /// Validity of the authority in days. `ISSUED_DAYS` is that of the certificates it issues.
-const AUTHORITY_DAYS: u64 = 3_650;
-const ISSUED_DAYS: u64 = 365;
+const CA_VALID_DAYS: u64 = 3_650;
+const NODE_VALID_DAYS: u64 = 365;
 
-const DAY: u64 = 24 * 3_600;
+const SECONDS_PER_DAY: u64 = 24 * 3_600;
 
 /// Names under which programs on the same machine reach a node.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Runs `tombolo certs`.
 pub fn run(args: &CertsArgs) -> Exit {
-    let said = match &args.command {
+    let message = match &args.command {
         CertsCommand::Init => init(&args.dir)?,
         CertsCommand::Issue(issued) => issue(&args.dir, issued)?,
     };
-    said.lines().for_each(print_line);
+    message.lines().for_each(print_line);
     Ok(ExitCode::SUCCESS)
 }
 
 fn init(dir: &Path) -> anyhow::Result<String> {
     let key = KeyPair::generate()?;
-    let authority = authority()?.self_signed(&key)?;
+    let ca = ca()?.self_signed(&key)?;
     let made = disk::create_dir(dir, 0o755);
     made.with_context(|| format!("cannot create {}", dir.display()))?;
-    write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &authority.pem())?;
+    write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &ca.pem())?;
     Ok(format!(
         "created a CA. Give {dir}/ca.pem to clients and nodes, so that they can verify \
          certificates.\nKeep {dir}/ca-key.pem secret: anyone who has it can issue \
@@ -60,22 +60,21 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
         );
     }
     let file = dir.join("ca-key.pem");
-    let authority_key = fs::read_to_string(&file).map_err(|error| {
+    let ca_key = fs::read_to_string(&file).map_err(|error| {
         anyhow::anyhow!(
             "cannot read the CA's key {}: {error}. If you have no CA yet, run `tombolo certs init`",
             file.display()
         )
     })?;
-    let authority_key =
-        KeyPair::from_pem(&authority_key).context("the private key of the CA is not valid")?;
+    let ca_key = KeyPair::from_pem(&ca_key).context("the private key of the CA is not valid")?;
     // Authorities differ only in their keys, so the issuer is rebuilt. `ca.pem` is read only for
     // its expiry.
-    let issuer = Issuer::new(authority()?, authority_key);
+    let issuer = Issuer::new(ca()?, ca_key);
     let key = KeyPair::generate()?;
     let hosts: Vec<&str> =
         [name.as_str()].into_iter().chain(args.hosts.iter().map(String::as_str)).collect();
-    let authority = dir.join("ca.pem");
-    let days = days_within(&authority)?;
+    let ca = dir.join("ca.pem");
+    let days = valid_days(&ca)?;
     let mut params = params(name, &hosts, days)?;
     // All authorities have the same name. Clients that trust several find the right one by its key.
     params.use_authority_key_identifier_extension = true;
@@ -93,28 +92,28 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
         "issued a certificate, valid for {days} days. To use it for clients and for other \
          nodes:\ntombolo serve --tls-cert {certificate} --tls-key {private} \\\n    --link-cert \
          {certificate} --link-key {private} --link-ca {}",
-        authority.display()
+        ca.display()
     ))
 }
 
 /// Returns the validity of a new certificate in days. It must expire before its authority: clients
 /// would refuse it afterwards, and a node warns only about its own files.
-fn days_within(authority: &Path) -> anyhow::Result<u64> {
-    let Some(end) = End::of_authority(authority)? else { return Ok(ISSUED_DAYS) };
+fn valid_days(ca: &Path) -> anyhow::Result<u64> {
+    let Some(end) = End::of_authority(ca)? else { return Ok(NODE_VALID_DAYS) };
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let days = end.expires.saturating_sub(now) / DAY;
+    let days = end.expires.saturating_sub(now) / SECONDS_PER_DAY;
     anyhow::ensure!(
         days > 0,
         "the CA in {} has expired, or expires within a day. Create a new CA with `tombolo certs \
          init --dir NEW_DIR`",
-        authority.display()
+        ca.display()
     );
-    Ok(days.min(ISSUED_DAYS))
+    Ok(days.min(NODE_VALID_DAYS))
 }
 
 /// Content of the authority's certificate.
-fn authority() -> anyhow::Result<CertificateParams> {
-    let mut params = params("Tombolo authority", &[], AUTHORITY_DAYS)?;
+fn ca() -> anyhow::Result<CertificateParams> {
+    let mut params = params("Tombolo authority", &[], CA_VALID_DAYS)?;
     // The authority issues certificates for nodes, and none for further authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -122,7 +121,7 @@ fn authority() -> anyhow::Result<CertificateParams> {
 }
 
 fn params(name: &str, hosts: &[&str], days: u64) -> anyhow::Result<CertificateParams> {
-    let local = if hosts.is_empty() { &[][..] } else { &LOCAL };
+    let local = if hosts.is_empty() { &[][..] } else { &LOCAL_HOSTS };
     let mut names: Vec<String> = Vec::new();
     for host in hosts.iter().chain(local) {
         if !names.iter().any(|known| known == host) {
@@ -133,7 +132,7 @@ fn params(name: &str, hosts: &[&str], days: u64) -> anyhow::Result<CertificatePa
     params.distinguished_name.push(DnType::CommonName, name);
     // Backdate by an hour, because the clocks of clients may be behind.
     params.not_before = (SystemTime::now() - Duration::from_secs(3_600)).into();
-    params.not_after = (SystemTime::now() + Duration::from_secs(days * DAY)).into();
+    params.not_after = (SystemTime::now() + Duration::from_secs(days * SECONDS_PER_DAY)).into();
     Ok(params)
 }
 

@@ -21,29 +21,29 @@ use crate::terminal::print_line;
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
 /// be guessed over the network.
-const WEAK_SECRET: usize = 16;
-const WEAK_PASSWORD: usize = 12;
+const MIN_SECRET_LENGTH: usize = 16;
+const MIN_PASSWORD_LENGTH: usize = 12;
 
 /// The configuration of the packaged service.
-const PACKAGED: &str = "/etc/tombolo/tombolo.toml";
+const PACKAGED_CONFIG: &str = "/etc/tombolo/tombolo.toml";
 
 /// Runs `tombolo check`.
 pub fn run(args: &ServeArgs) -> Exit {
     let given = Sources::of_process(None, &args.settings);
-    let asked = args.settings.http_alone().or_else(|| given.as_ref().ok()?.http_of_client());
-    if let Some(address) = asked.filter(|_| args.config.is_none()) {
-        return Ok(conclude(&check_cluster(&Api::new(address))?));
+    let running_node = args.settings.http_alone().or_else(|| given.as_ref().ok()?.http_of_client());
+    if let Some(address) = running_node.filter(|_| args.config.is_none()) {
+        return Ok(print_result(&check_cluster(&Api::new(address))?));
     }
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
-    let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
+    let packaged = Some(Path::new(PACKAGED_CONFIG)).filter(|file| is_bare && file.exists());
     if packaged.is_some() {
-        print_line(format!("checking the configuration of the service, {PACKAGED}:"));
+        print_line(format!("checking the configuration of the service, {PACKAGED_CONFIG}:"));
     }
     let file = args.config.as_deref().or(packaged);
     let sources = Sources::of_process(file, &args.settings)?;
     let config = Config::new(&sources)?;
     sources.overruled(&config).iter().for_each(print_line);
-    doors(&config).iter().for_each(print_line);
+    port_access(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty()
         || config.password.is_some()
@@ -55,13 +55,13 @@ pub fn run(args: &ServeArgs) -> Exit {
         config.link_key.as_deref(),
         config.acl_file.as_deref(),
     ];
-    weak.extend(private.into_iter().flatten().filter_map(readable));
+    weak.extend(private.into_iter().flatten().filter_map(readable_by_others));
     // A node would not start with these files.
     let unusable = |error| Misuse(format!("{error:#}"));
     if let Some(dir) = &config.data_dir {
         tombolo::raw::check_data_dir(dir).map_err(|error| Misuse(error.to_string()))?;
     }
-    weak.extend(certificates(&config).map_err(unusable)?);
+    weak.extend(expiring_certificates(&config).map_err(unusable)?);
     if let Some(users) = users(&config).map_err(unusable)? {
         users.summary().for_each(print_line);
         weak.extend(short_password(&users));
@@ -75,7 +75,7 @@ pub fn run(args: &ServeArgs) -> Exit {
         Ok(of_cluster) => problems.extend(of_cluster),
         Err(ApiError::NoNode(why)) => {
             print_line(format!("only the settings were checked, not the cluster: {why}"));
-            let risk = risk_of_the_start(&config).inspect(print_risk);
+            let risk = bootstrap_risk(&config).inspect(print_risk);
             problems.extend(count_of(risk.iter().count(), "risk"));
         }
         Err(ApiError::Refused(why)) => {
@@ -83,11 +83,11 @@ pub fn run(args: &ServeArgs) -> Exit {
             problems.push("the cluster was not checked".to_owned());
         }
     }
-    Ok(conclude(&problems))
+    Ok(print_result(&problems))
 }
 
 /// Prints the last line, which agrees with the exit status that is returned.
-fn conclude(problems: &[String]) -> ExitCode {
+fn print_result(problems: &[String]) -> ExitCode {
     match problems {
         [] => print_line("result: no problems found"),
         _ => print_line(format!("result: {}", problems.join("; "))),
@@ -102,27 +102,27 @@ fn count_of(count: usize, noun: &str) -> Option<String> {
 
 /// The part of a node's status that is shown.
 #[derive(Deserialize)]
-struct Report {
+struct StatusSummary {
     name: String,
     cluster: String,
     cluster_state: ClusterState,
     strict: Option<StrictStatus>,
     risks: Vec<Risk>,
     #[serde(default)]
-    tables: Vec<TableReport>,
+    tables: Vec<TableSummary>,
 }
 
 /// The part of a table's status that is shown.
 #[derive(Deserialize)]
-struct TableReport {
+struct TableSummary {
     name: String,
     missing_function: Option<String>,
 }
 
 /// Prints the risks that a node names. Returns the problems for the last line.
 fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
-    let report: Report = api.get("status")?;
-    let Report { name, cluster, cluster_state, strict, risks, tables } = report;
+    let report: StatusSummary = api.get("status")?;
+    let StatusSummary { name, cluster, cluster_state, strict, risks, tables } = report;
     let blind_spot = match cluster_state {
         ClusterState::Joining => Some("has not joined its cluster; check again when it has joined"),
         ClusterState::Degraded | ClusterState::Split => {
@@ -161,7 +161,7 @@ fn print_risk(risk: &Risk) {
 }
 
 /// Returns the risk that a running node would name too late, because it hurts at the start.
-fn risk_of_the_start(config: &Config) -> Option<Risk> {
+fn bootstrap_risk(config: &Config) -> Option<Risk> {
     let lacks_expect = !config.discovery.is_empty()
         && config.expect.is_none()
         && config.bootstrap_timeout.is_some();
@@ -195,7 +195,7 @@ pub fn users(config: &Config) -> anyhow::Result<Option<AclFile>> {
 }
 
 /// Describes for each port who may use it, and what for.
-pub fn doors(config: &Config) -> Vec<String> {
+pub fn port_access(config: &Config) -> Vec<String> {
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let password = config.password.is_some();
     let has_users = config.acl_file.is_some();
@@ -238,19 +238,19 @@ pub fn doors(config: &Config) -> Vec<String> {
         }
         (false, false, false) => "join with the secret, encrypted",
     };
-    let mut doors = vec![
+    let mut port_access = vec![
         format!("Redis clients on {}: {redis}{}", config.resp, tls(config.resp)),
         format!("HTTP on {}: {http}{}", config.http, tls(config.http)),
         format!("other nodes on {}: {nodes}", config.listen),
     ];
-    doors.extend(config.sentinel.map(|address| {
+    port_access.extend(config.sentinel.map(|address| {
         format!(
             "Sentinel clients on {address}: every Redis user may read the addresses of the \
              nodes{}",
             tls(address)
         )
     }));
-    doors
+    port_access
 }
 
 /// Lists the settings that give or could give unauthorised access, each with its remedy.
@@ -280,7 +280,7 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
          and --secret instead",
     );
     note(
-        config.secrets.iter().any(|secret| is_guessable(secret, WEAK_SECRET)),
+        config.secrets.iter().any(|secret| is_guessable(secret, MIN_SECRET_LENGTH)),
         "a secret has fewer than 16 characters, or too few different characters, and could be \
          guessed. Generate a strong one with `tombolo secret`",
     );
@@ -289,7 +289,7 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
         "the password is also the secret, so every client can join as a node. Generate a separate \
          cluster secret with `tombolo secret`",
     );
-    let short = |password: &String| is_guessable(password, WEAK_PASSWORD);
+    let short = |password: &String| is_guessable(password, MIN_PASSWORD_LENGTH);
     note(
         clients && config.password.as_ref().is_some_and(short),
         "the password has fewer than 12 characters, or too few different characters. Generate a \
@@ -312,7 +312,7 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
          can read the network",
     );
     note(
-        is_outside(config.http) && config.drills,
+        is_outside(config.http) && config.fault_injection,
         "--fault-injection: whoever has the password can cut this node's links. Remove this flag \
          in production",
     );
@@ -332,16 +332,16 @@ fn has_password(text: &str) -> bool {
 
 /// Describes the weakness of an ACL file that has a short password in plain text.
 fn short_password(file: &AclFile) -> Option<String> {
-    (file.shortest_password()? < WEAK_PASSWORD).then(|| {
+    (file.shortest_password()? < MIN_PASSWORD_LENGTH).then(|| {
         format!(
-            "a password in the ACL file has fewer than {WEAK_PASSWORD} characters: `tombolo \
+            "a password in the ACL file has fewer than {MIN_PASSWORD_LENGTH} characters: `tombolo \
              secret` prints a strong one"
         )
     })
 }
 
 /// Returns a warning if other users of the machine can read a file.
-fn readable(file: &Path) -> Option<String> {
+fn readable_by_others(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     let file = file.display();
     // 0o044 are the read permissions of the group and of all other users.
@@ -349,7 +349,7 @@ fn readable(file: &Path) -> Option<String> {
 }
 
 /// Lists the certificates that expire soon. Fails if one is unusable.
-fn certificates(config: &Config) -> anyhow::Result<Vec<String>> {
+fn expiring_certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let clients = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
     let clients = clients.map(|(file, key)| ("clients", Tls::open(file, key).map(|it| it.ends())));
     let nodes = config.link_cert.as_deref().zip(config.link_key.as_deref());
@@ -393,7 +393,7 @@ mod tests {
             assert!(weak.contains(word), "{word}: {weak}");
         }
         assert!(!weak.contains("hunter2"));
-        let [redis, http, nodes] = <[String; 3]>::try_from(doors(&config(outside))).unwrap();
+        let [redis, http, nodes] = <[String; 3]>::try_from(port_access(&config(outside))).unwrap();
         assert!(redis.ends_with("full access with the password"), "{redis}");
         assert!(http.ends_with("full access, only from this machine"), "{http}");
         assert!(nodes.contains("unencrypted if both"), "{nodes}");

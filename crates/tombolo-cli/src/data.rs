@@ -10,13 +10,14 @@ use serde_json::json;
 use tombolo_server::http::view::{ChangeView, ErrorView, RecordView, RecordsView};
 
 use crate::args::{DelArgs, GetArgs, ScanArgs, SetArgs, WatchArgs};
-use crate::client::{Api, escaped};
+use crate::client::{Api, percent_encoded};
 use crate::exit::{Exit, report};
 use crate::terminal::{print_fields, print_line, print_value};
 
 /// Runs `tombolo get`. Exit status: 0 if the key is there, 1 if it is not.
 pub fn get(api: &Api, args: &GetArgs) -> Exit {
-    let path = format!("record?table={}&key={}", escaped(&args.table), escaped(&args.key));
+    let path =
+        format!("record?table={}&key={}", percent_encoded(&args.table), percent_encoded(&args.key));
     let record: RecordView = api.get(&path)?;
     let value = STANDARD.decode(&record.value_base64).unwrap_or_default();
     // The HTTP interface truncates long values, and a partial value must not be printed.
@@ -53,8 +54,9 @@ pub fn del(api: &Api, args: &DelArgs) -> Exit {
 
 /// Runs `tombolo scan`.
 pub fn scan(api: &Api, args: &ScanArgs) -> Exit {
-    let pattern = escaped(&args.pattern);
-    let start = format!("records?limit=1000&table={}&match={pattern}", escaped(&args.table));
+    let pattern = percent_encoded(&args.pattern);
+    let start =
+        format!("records?limit=1000&table={}&match={pattern}", percent_encoded(&args.table));
     let mut path = start.clone();
     loop {
         let page: RecordsView = api.get(&path)?;
@@ -66,35 +68,36 @@ pub fn scan(api: &Api, args: &ScanArgs) -> Exit {
         }
         let Some(next) = page.next else { return Ok(ExitCode::SUCCESS) };
         // The cursor is opaque, and may contain characters that a URL must escape.
-        path = format!("{start}&cursor={}", escaped(&next));
+        path = format!("{start}&cursor={}", percent_encoded(&next));
     }
 }
 
 /// Runs `tombolo watch` until the node ends or the user interrupts it.
 pub fn watch(api: &Api, args: &WatchArgs) -> Exit {
-    let table = escaped(&args.table);
-    let pattern = escaped(&args.pattern);
-    let mut events = Events { line: Vec::new(), cursor: None, error: None };
+    let table = percent_encoded(&args.table);
+    let pattern = percent_encoded(&args.pattern);
+    let mut printer = ChangePrinter { line: Vec::new(), cursor: None, error: None };
     loop {
-        let cursor = events.cursor.as_ref().map(|cursor| format!("&cursor={}", escaped(cursor)));
+        let cursor =
+            printer.cursor.as_ref().map(|cursor| format!("&cursor={}", percent_encoded(cursor)));
         let path = format!("watch?table={table}&match={pattern}{}", cursor.unwrap_or_default());
         // The node ends a stream after a few minutes. The next request resumes at the cursor.
-        api.download(&path, &mut events)?;
-        if let Some(error) = events.error {
+        api.download(&path, &mut printer)?;
+        if let Some(error) = printer.error {
             bail!(error);
         }
     }
 }
 
 /// Prints the events of a stream as they arrive.
-struct Events {
+struct ChangePrinter {
     line: Vec<u8>,
     cursor: Option<String>,
     /// The reason why the node has ended the stream early.
     error: Option<String>,
 }
 
-impl Write for Events {
+impl Write for ChangePrinter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         for byte in bytes {
             if *byte == b'\n' {
@@ -112,7 +115,7 @@ impl Write for Events {
     }
 }
 
-impl Events {
+impl ChangePrinter {
     fn line(&mut self, line: &str) {
         // In a server-sent event, `id` is the cursor to resume from, and `data` is the change.
         if let Some(cursor) = line.strip_prefix("id: ") {

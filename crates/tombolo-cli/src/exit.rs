@@ -10,7 +10,7 @@ use crate::terminal::print_error;
 pub type Exit = anyhow::Result<ExitCode>;
 
 /// Exit status of a command that could not begin. clap uses the same for unknown flags.
-pub const NOT_BEGUN: u8 = 2;
+pub const NOT_STARTED: u8 = 2;
 
 /// Exit status of an export that has written its file, but has left data out.
 pub const INCOMPLETE: u8 = 3;
@@ -20,9 +20,9 @@ pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))
 }
 
-/// Prints an error. Returns [`NOT_BEGUN`] for a [`Misuse`] and if no node answers, otherwise 1.
+/// Prints an error. Returns [`NOT_STARTED`] for a [`Misuse`] and if no node answers, otherwise 1.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     print_error(format!("{error:#}"));
-    let is_unanswered = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
-    if is_unanswered || error.is::<Misuse>() { NOT_BEGUN.into() } else { ExitCode::FAILURE }
+    let is_unreachable = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
+    if is_unreachable || error.is::<Misuse>() { NOT_STARTED.into() } else { ExitCode::FAILURE }
 }

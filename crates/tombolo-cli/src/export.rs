@@ -10,18 +10,18 @@ use clap::Args;
 use tombolo_platform::disk::File;
 use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader, WARNING};
 
-use crate::backup::write_whole;
+use crate::backup::write_atomically;
 use crate::client::{Client, NodeAddress};
 use crate::exit::{Exit, INCOMPLETE};
-use crate::progress::Reading;
+use crate::progress::ProgressReader;
 use crate::terminal::{print_error, print_line};
 use crate::text::{bytes, grouped};
 use crate::transfer;
 
 /// Longest wait for the node. It counts the members of a collection before it sends the first.
-const PATIENCE: Duration = Duration::from_secs(120);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
-const NAME_IT: &str = "Redis and Valkey cannot both load a file with this data. Name the target \
+const NAME_THE_SERVER: &str = "Redis and Valkey cannot both load a file with this data. Name the target \
                        server, for example with --for redis-8.0 or --for valkey-9.1";
 
 /// Options of `tombolo export`.
@@ -53,7 +53,7 @@ fn known_server(name: &str) -> Result<String, &'static str> {
 
 /// The content of an exported file.
 #[derive(Default)]
-struct Summary {
+struct ExportSummary {
     keys: u64,
     libraries: u64,
     size: u64,
@@ -63,16 +63,17 @@ struct Summary {
 
 /// Runs `tombolo export`. The file gets its final name only once it is complete and checked.
 pub fn run(args: &ExportArgs) -> Exit {
-    let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
-    let Summary { keys, libraries, size, left_out, warnings } = write_whole(&args.file, |out| {
-        download(&mut client, args.server.as_deref(), out)?;
-        let file = &mut **out.get_mut();
-        let size = file.stream_position()?;
-        file.rewind()?;
-        let input = Reading::start("checking", file, Some(size));
-        summarize(input, args.server.is_some())
-            .context("the export failed, and no file was written")
-    })?;
+    let mut client = Client::to_node(&args.node.resp, EXPORT_TIMEOUT)?;
+    let ExportSummary { keys, libraries, size, left_out, warnings } =
+        write_atomically(&args.file, |out| {
+            download(&mut client, args.server.as_deref(), out)?;
+            let file = &mut **out.get_mut();
+            let size = file.stream_position()?;
+            file.rewind()?;
+            let input = ProgressReader::start("checking", file, Some(size));
+            summarize(input, args.server.is_some())
+                .context("the export failed, and no file was written")
+        })?;
     let [keys, libraries] = [keys, libraries].map(grouped);
     let file = args.file.display();
     print_line(format!("wrote {} to {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
@@ -118,16 +119,16 @@ fn download(
 }
 
 /// Reads the whole file. Unless it is for one server, fails at data from which some do not start.
-fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<Summary> {
+fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<ExportSummary> {
     let mut file = Reader::open(BufReader::with_capacity(1 << 16, input))?;
-    let mut summary = Summary::default();
+    let mut summary = ExportSummary::default();
     while let Some(entry) = file.next_entry()? {
         match entry {
             Entry::Key(key) => {
                 summary.keys += 1;
                 file.items(|item| match Dialect::disputed_item(item) {
                     Some(what) if !is_for_one => {
-                        bail!("the key {} has {what}. {NAME_IT}", key.name.escape_ascii())
+                        bail!("the key {} has {what}. {NAME_THE_SERVER}", key.name.escape_ascii())
                     }
                     _ => Ok(()),
                 })?;
@@ -135,7 +136,7 @@ fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<Summary> {
             Entry::Library(source) => {
                 summary.libraries += 1;
                 if !is_for_one && let Some(what) = Dialect::disputed_library(&source) {
-                    bail!("{what}. {NAME_IT}");
+                    bail!("{what}. {NAME_THE_SERVER}");
                 }
             }
             Entry::Aux { name, value } if name == LEFT_OUT.as_bytes() => {
@@ -147,5 +148,5 @@ fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<Summary> {
             _ => {}
         }
     }
-    Ok(Summary { size: file.position(), ..summary })
+    Ok(ExportSummary { size: file.position(), ..summary })
 }

@@ -15,7 +15,7 @@ use crate::terminal::print_line;
 
 /// Arguments of `tombolo try-function`.
 #[derive(Args, Debug)]
-pub struct LawsArgs {
+pub struct TryFunctionArgs {
     /// File with the Lua library, in the format of FUNCTION LOAD.
     pub file: PathBuf,
     /// The name of the function.
@@ -38,8 +38,8 @@ struct Term {
 type Merge<'m> = &'m dyn Fn(&[&Term]) -> Result<Term, String>;
 
 /// Runs `tombolo try-function`.
-pub fn run(args: &LawsArgs) -> Exit {
-    let LawsArgs { file, function, values, key } = args;
+pub fn run(args: &TryFunctionArgs) -> Exit {
+    let TryFunctionArgs { file, function, values, key } = args;
     let source =
         disk::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let library = Library::load(source.as_bytes(), None).map_err(Misuse)?;
@@ -59,12 +59,12 @@ pub fn run(args: &LawsArgs) -> Exit {
     };
     let terms: Vec<_> =
         values.iter().map(|it| Term { value: Some(it.clone().into()), text: it.clone() }).collect();
-    let mut holds = true;
+    let mut all_hold = true;
     for (law, broken) in broken_laws(&terms, &merge) {
-        holds &= broken.is_none();
+        all_hold &= broken.is_none();
         print_line(format!("{law}: {}", broken.as_deref().unwrap_or("holds for these values")));
     }
-    Ok(status_of(holds))
+    Ok(status_of(all_hold))
 }
 
 /// Returns each law with the first example that breaks it.

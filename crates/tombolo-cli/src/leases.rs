@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tombolo_server::http::view::{Json, LeaseView, LeasesView};
 
-use crate::client::{Api, ApiError, escaped};
+use crate::client::{Api, ApiError, percent_encoded};
 use crate::exit::Exit;
 use crate::terminal::{print_json, print_line, wants_colours};
 use crate::text::{Grid, grouped, span};
@@ -66,12 +66,13 @@ pub fn list(api: &Api, args: &LeasesArgs) -> Exit {
 }
 
 fn all_pages(api: &Api, args: &LeasesArgs) -> Result<Vec<LeaseView>, ApiError> {
-    let user = args.of.as_ref().map(|user| format!("&user={}", escaped(user))).unwrap_or_default();
-    let first_page = format!("leases?table={}{user}", escaped(&args.table));
+    let user =
+        args.of.as_ref().map(|user| format!("&user={}", percent_encoded(user))).unwrap_or_default();
+    let first_page = format!("leases?table={}{user}", percent_encoded(&args.table));
     let mut page: LeasesView = api.get(&first_page)?;
     let mut leases = page.leases;
     while let Some(after) = page.next {
-        page = api.get(&format!("{first_page}&after={}", escaped(&after)))?;
+        page = api.get(&format!("{first_page}&after={}", percent_encoded(&after)))?;
         leases.extend(page.leases);
     }
     Ok(leases)
@@ -83,8 +84,9 @@ pub fn revoke(api: &Api, args: &RevokeArgs) -> Exit {
     let ids = Vec::from_iter(distinct);
     let mut revoked = 0;
     for some_ids in ids.chunks(IDS_PER_REQUEST) {
-        let answer = api.post("leases/revoke", &json!({ "table": args.table, "ids": some_ids }))?;
-        revoked += api.parsed::<Value>(&answer)?["revoked"].as_u64().unwrap_or(0);
+        let response =
+            api.post("leases/revoke", &json!({ "table": args.table, "ids": some_ids }))?;
+        revoked += api.parsed::<Value>(&response)?["revoked"].as_u64().unwrap_or(0);
     }
     let table = &args.table;
     print_line(format!("table {table}: revoked {revoked} of {} leases", ids.len()));

@@ -6,14 +6,14 @@ use anyhow::{anyhow, bail};
 use serde_json::json;
 use tombolo::status::ClusterState;
 
-use crate::args::{MemberArgs, RemoveArgs};
-use crate::client::{Api, ApiError, STATUS_WITHIN};
+use crate::args::{NodeNameArgs, RemoveArgs};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::Exit;
 use crate::terminal::print_line;
 use crate::text::suggestion;
 
 /// Runs `tombolo forget`.
-pub fn forget(api: &Api, args: &MemberArgs) -> Exit {
+pub fn forget(api: &Api, args: &NodeNameArgs) -> Exit {
     let name = &args.member;
     if let Err(error) = api.post("nodes/forget", &json!({ "name": name })) {
         return Err(unknown_node(api, name, &error).unwrap_or_else(|| error.into()));
@@ -46,7 +46,7 @@ pub fn remove(api: &Api, args: &RemoveArgs) -> Exit {
 /// node called `name`.
 fn unknown_node(api: &Api, name: &str, error: &ApiError) -> Option<anyhow::Error> {
     let ApiError::Refused(_) = error else { return None };
-    let status = api.status(STATUS_WITHIN).ok()?;
+    let status = api.status(STATUS_TIMEOUT).ok()?;
     // A node that has not joined does not know the other nodes.
     if status.cluster_state == ClusterState::Joining {
         return None;

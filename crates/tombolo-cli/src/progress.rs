@@ -14,7 +14,7 @@ use crate::terminal::{print_line, printable};
 use crate::text::{bytes, grouped, span};
 
 /// Interval for redrawing the progress.
-pub(crate) const DRAW_EVERY: Duration = Duration::from_millis(200);
+pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
 const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";
@@ -46,22 +46,22 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 /// A line that is drawn again in its place. Dropping it clears it.
-pub(crate) struct Line(ProgressBar);
+pub(crate) struct LiveLine(ProgressBar);
 
-impl Line {
-    fn new(style: ProgressStyle, total: Option<u64>) -> Line {
+impl LiveLine {
+    fn new(style: ProgressStyle, total: Option<u64>) -> LiveLine {
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden());
-        Line(LINES.add(bar.with_style(style)))
+        LiveLine(LINES.add(bar.with_style(style)))
     }
 
     /// Creates a line of text.
-    pub(crate) fn plain() -> Line {
-        Line::new(style("{msg}"), None)
+    pub(crate) fn plain() -> LiveLine {
+        LiveLine::new(style("{msg}"), None)
     }
 
     /// Creates a line that has a bar before its text.
-    pub(crate) fn with_bar() -> Line {
-        Line::new(style(BAR_TEMPLATE), Some(100))
+    pub(crate) fn with_bar() -> LiveLine {
+        LiveLine::new(style(BAR_TEMPLATE), Some(100))
     }
 
     /// Replaces the text.
@@ -75,7 +75,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for LiveLine {
     fn drop(&mut self) {
         self.0.finish_and_clear();
         LINES.remove(&self.0);
@@ -118,7 +118,7 @@ impl Unit {
 
 /// A line with the share of some work that is done, its rate and the time that is left.
 pub(crate) struct Progress {
-    line: Line,
+    line: LiveLine,
     ticking: Once,
 }
 
@@ -131,7 +131,7 @@ impl Progress {
         };
         let template =
             if total.is_some() { "{msg} [{bar:16}] {numbers}" } else { "{msg}: {numbers}" };
-        let line = Line::new(style(template).with_key("numbers", numbers), total);
+        let line = LiveLine::new(style(template).with_key("numbers", numbers), total);
         line.show(doing);
         Progress { line, ticking: Once::new() }
     }
@@ -145,7 +145,7 @@ impl Progress {
         // The first step is drawn at once. Then a thread draws, so that a stall lowers the rate.
         self.ticking.call_once(|| {
             if is_shown() {
-                self.line.0.enable_steady_tick(DRAW_EVERY);
+                self.line.0.enable_steady_tick(REDRAW_INTERVAL);
             }
         });
     }
@@ -161,7 +161,7 @@ impl Progress {
             let (_running, ended) = mpsc::channel::<()>();
             if is_shown() {
                 scope.spawn(move || {
-                    while ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout)
+                    while ended.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout)
                         && let Some(done) = done()
                     {
                         self.advance(done.saturating_sub(self.line.0.position()));
@@ -174,19 +174,19 @@ impl Progress {
 }
 
 /// A reader that shows its progress in bytes, until it is dropped.
-pub(crate) struct Reading<R> {
+pub(crate) struct ProgressReader<R> {
     input: R,
     progress: Progress,
 }
 
-impl<R> Reading<R> {
+impl<R> ProgressReader<R> {
     /// Begins to read `input`, whose length is `total`.
-    pub(crate) fn start(doing: &'static str, input: R, total: Option<u64>) -> Reading<R> {
-        Reading { input, progress: Progress::start(doing, Unit::Bytes, total) }
+    pub(crate) fn start(doing: &'static str, input: R, total: Option<u64>) -> ProgressReader<R> {
+        ProgressReader { input, progress: Progress::start(doing, Unit::Bytes, total) }
     }
 }
 
-impl<R: Read> Read for Reading<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
         self.progress.advance(count as u64);

@@ -23,7 +23,7 @@ const WARNING: &str = "nothing was done, because a recovery can lose acknowledge
 /// Runs `tombolo recover`.
 pub fn run(api: &Api, args: &RecoverArgs) -> Exit {
     ensure!(args.yes, Misuse(WARNING.to_owned()));
-    let answer = api.post("strict/recover", &json!({ "accept_loss": true }))?;
-    print_line(api.parsed::<RecoveredView>(&answer)?.recovered);
+    let response = api.post("strict/recover", &json!({ "accept_loss": true }))?;
+    print_line(api.parsed::<RecoveredView>(&response)?.recovered);
     Ok(ExitCode::SUCCESS)
 }

@@ -6,8 +6,8 @@ use anyhow::{bail, ensure};
 use serde_json::{Value, json};
 use tombolo::status::TableStatus;
 
-use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, TableArgs};
-use crate::client::{Api, ApiError, STATUS_WITHIN};
+use crate::args::{AlterArgs, CreateArgs, TableArgs, TableConfigArgs};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::Exit;
 use crate::misuse::Misuse;
 use crate::terminal::print_line;
@@ -15,25 +15,25 @@ use crate::text::suggestion;
 
 /// Runs `tombolo create`.
 pub fn create(api: &Api, args: &CreateArgs) -> Exit {
-    let mut declared = args.declared.clone();
+    let mut config = args.config.clone();
     // On the command line 0 means "none", but the node refuses 0 for a new table. So omit it.
-    declared.ttl.take_if(|millis| *millis == 0);
-    declared.max_memory.take_if(|bytes| *bytes == 0);
-    let mut body = json!(declared);
+    config.ttl.take_if(|millis| *millis == 0);
+    config.max_memory.take_if(|bytes| *bytes == 0);
+    let mut body = json!(config);
     body["kind"] = json!(args.kind);
     body["encoding"] = json!(args.encoding);
     if let Some(index) = args.index {
         body["index"] = json!(index);
     }
-    declare(api, "tables/create", &args.table, body)
+    post_config(api, "tables/create", &args.table, body)
 }
 
 /// Runs `tombolo alter`.
 pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
     let nothing = "nothing to alter. Give at least one of --policy, --owner-down, --merge, --ttl, \
                    --consistency, --max-memory or --evict";
-    ensure!(args.declared != DeclaredArgs::default(), Misuse(nothing.to_owned()));
-    declare(api, "tables/alter", &args.table, json!(args.declared))
+    ensure!(args.config != TableConfigArgs::default(), Misuse(nothing.to_owned()));
+    post_config(api, "tables/alter", &args.table, json!(args.config))
 }
 
 /// Runs `tombolo drop`.
@@ -48,7 +48,7 @@ pub fn drop(api: &Api, args: &TableArgs) -> Exit {
 pub(crate) fn post_to_table(api: &Api, path: &str, name: &str) -> anyhow::Result<()> {
     let Err(error) = api.post(path, &json!({ "name": name })) else { return Ok(()) };
     let ApiError::Refused(_) = error else { bail!(error) };
-    let tables = api.status(STATUS_WITHIN).map(|status| status.tables).unwrap_or_default();
+    let tables = api.status(STATUS_TIMEOUT).map(|status| status.tables).unwrap_or_default();
     let known = tables.iter().map(|table| table.name.as_str());
     let exists = tables.iter().any(|table| table.name == name);
     match suggestion(name, known).filter(|_| !exists) {
@@ -58,16 +58,16 @@ pub(crate) fn post_to_table(api: &Api, path: &str, name: &str) -> anyhow::Result
 }
 
 /// Sends the fields of a declaration, and prints the declaration that the table has then.
-fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
+fn post_config(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
-    let epoch = if table.config_version > 0 {
+    let version = if table.config_version > 0 {
         format!(" config_version={}", table.config_version)
     } else {
         String::new()
     };
     let index = body.get("index").map(|index| format!(" index={index}")).unwrap_or_default();
-    print_line(format!("table {}: {}{epoch}{index}", table.name, table.config));
+    print_line(format!("table {}: {}{version}{index}", table.name, table.config));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -76,11 +76,11 @@ mod tests {
     use clap::{Args, Command};
     use tombolo::Policy;
 
-    use crate::args::DeclaredArgs;
+    use crate::args::TableConfigArgs;
 
     #[test]
     fn every_policy_is_documented() {
-        let help = DeclaredArgs::augment_args(Command::new("create")).render_long_help();
+        let help = TableConfigArgs::augment_args(Command::new("create")).render_long_help();
         let help = help.to_string();
         let policies = include_str!("../docs/policies.md");
         let protocol = include_str!("../docs/protocol.md");

@@ -72,9 +72,9 @@ pub fn bytes(count: u64) -> String {
 }
 
 /// Cuts a text to at most `most` characters.
-pub fn shortened(text: &str, most: usize) -> String {
+pub fn shortened(text: &str, limit: usize) -> String {
     // Cut at a character boundary, because slicing inside a character would panic.
-    match text.char_indices().nth(most) {
+    match text.char_indices().nth(limit) {
         Some((end, _)) => text[..end].to_owned() + "…",
         None => text.to_owned(),
     }

@@ -10,15 +10,15 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{LinkStatus, TableStatus};
 
-use crate::client::{Api, STATUS_WITHIN};
+use crate::client::{Api, STATUS_TIMEOUT};
 use crate::exit::Exit;
-use crate::status::verdict_line;
+use crate::status::cluster_state_line;
 use crate::terminal::{Page, Tone, wants_colours};
 use crate::text::{Grid, counted, grouped, measured};
 
-const PAUSE: Duration = Duration::from_secs(1);
+const TOP_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
-const TABLES: usize = 20;
+const DEFAULT_TABLE_ROWS: usize = 20;
 /// Number of lines besides links and tables: the verdict, two headings, two empty lines, and two
 /// for the cursor.
 const OTHER_LINES: usize = 7;
@@ -27,10 +27,10 @@ const OTHER_LINES: usize = 7;
 pub fn run(api: &Api) -> Exit {
     let mut before: Option<Status> = None;
     loop {
-        let now = api.status(STATUS_WITHIN)?;
+        let now = api.status(STATUS_TIMEOUT)?;
         if let Some(before) = &before {
             let rest = now.links.len() + OTHER_LINES;
-            let lines = height().map_or(TABLES, |lines| lines.saturating_sub(rest));
+            let lines = height().map_or(DEFAULT_TABLE_ROWS, |lines| lines.saturating_sub(rest));
             let picture = render(before, &now, lines.max(1), wants_colours());
             if !std::io::stdout().is_terminal() {
                 picture.print();
@@ -42,7 +42,7 @@ pub fn run(api: &Api) -> Exit {
             Page::new(false).fill_screen();
         }
         before = Some(now);
-        thread::sleep(PAUSE);
+        thread::sleep(TOP_INTERVAL);
     }
 }
 
@@ -52,7 +52,7 @@ fn height() -> Option<usize> {
 }
 
 /// Renders one frame, with the rates since `before` and at most `most` tables.
-fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
+fn render(before: &Status, now: &Status, limit: usize, colours: bool) -> Page {
     let passed = now.now.duration_since(before.now).unwrap_or_default();
     let seconds = passed.max(Duration::from_millis(1)).as_secs_f64();
     let rate = |now: u64, before: u64| (now.saturating_sub(before) as f64 / seconds).round() as u64;
@@ -72,12 +72,12 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
     let writes = |it: &TableStatus| old.get(&it.name).map_or(0, |old| rate(written(it), *old));
     let mut busiest: Vec<_> = now.tables.iter().collect();
     busiest.sort_by_cached_key(|table| (Reverse(writes(table)), &table.name));
-    let tables = Grid::of(busiest.into_iter().take(most))
+    let tables = Grid::of(busiest.into_iter().take(limit))
         .column("TABLE", |table| &table.name)
         .column(">WRITES/S", |table| grouped(writes(table)))
         .column(">RECORDS", |table| grouped(table.records as u64))
         .toned(">UNRESOLVED", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad));
-    let mut page = verdict_line(now, colours);
+    let mut page = cluster_state_line(now, colours);
     page.gap().add("", &links.render("", colours)).gap().add("", &tables.render("", colours));
     page
 }

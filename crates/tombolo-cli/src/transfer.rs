@@ -8,11 +8,11 @@ use std::io::{self, BufReader, Read, Write};
 use tombolo_redis::rdb::{Entry, Reader};
 
 use crate::client::{Client, Reply};
-use crate::progress::{self, Progress, Reading, Unit};
+use crate::progress::{self, Progress, ProgressReader, Unit};
 
 /// The side on which a transfer has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum TransferError {
     #[error(transparent)]
     Input(io::Error),
     #[error(transparent)]
@@ -38,14 +38,14 @@ pub(crate) fn receive(
     input: impl Read,
     out: &mut dyn Write,
     keys: Option<u64>,
-) -> Result<(), Broken> {
+) -> Result<(), TransferError> {
     let mut tee = Tee { input, out, failure: None };
     if keys.is_some() {
         // Damage only ends the counting. The check of the whole file reports it.
         let _ = count_keys(&mut tee, &Progress::start("receiving", Unit::Keys, keys));
     }
-    let mut rest = Reading::start("receiving", &mut tee, None);
-    io::copy(&mut rest, &mut io::sink()).map_err(Broken::Input)?;
+    let mut rest = ProgressReader::start("receiving", &mut tee, None);
+    io::copy(&mut rest, &mut io::sink()).map_err(TransferError::Input)?;
     tee.failure.map_or(Ok(()), Err)
 }
 
@@ -61,7 +61,7 @@ fn count_keys(input: impl Read, progress: &Progress) -> anyhow::Result<()> {
 struct Tee<'a, R> {
     input: R,
     out: &'a mut dyn Write,
-    failure: Option<Broken>,
+    failure: Option<TransferError>,
 }
 
 impl<R: Read> Read for Tee<'_, R> {
@@ -70,10 +70,10 @@ impl<R: Read> Read for Tee<'_, R> {
             match self.input.read(buffer) {
                 Ok(count) => match self.out.write_all(&buffer[..count]) {
                     Ok(()) => return Ok(count),
-                    Err(error) => self.failure = Some(Broken::Output(error)),
+                    Err(error) => self.failure = Some(TransferError::Output(error)),
                 },
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => self.failure = Some(Broken::Input(error)),
+                Err(error) => self.failure = Some(TransferError::Input(error)),
             }
         }
         Ok(0)
@@ -92,6 +92,9 @@ mod tests {
         receive(&damaged[..], &mut copy, Some(1)).unwrap();
         assert!(copy == damaged);
         let mut small = io::Cursor::new([0_u8; 8]);
-        assert!(matches!(receive(&damaged[..], &mut small, Some(1)), Err(Broken::Output(_))));
+        assert!(matches!(
+            receive(&damaged[..], &mut small, Some(1)),
+            Err(TransferError::Output(_))
+        ));
     }
 }

@@ -35,8 +35,10 @@ pub enum UpgradeCommand {
 pub fn run(args: &UpgradeArgs) -> Exit {
     let UpgradeCommand::Finish = args.command;
     let api = Api::new(&args.http);
-    let answer: Value = api.parsed(&api.post("upgrade/finish", &json!({}))?)?;
-    let level = &answer["protocol_version"];
-    print_line(format!("the cluster uses protocol version {level}; no upgrade is left to finish"));
+    let response: Value = api.parsed(&api.post("upgrade/finish", &json!({}))?)?;
+    let version = &response["protocol_version"];
+    print_line(format!(
+        "the cluster uses protocol version {version}; no upgrade is left to finish"
+    ));
     Ok(ExitCode::SUCCESS)
 }

@@ -11,13 +11,13 @@ use super::login::credentials;
 use super::socket::connection_failure;
 
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
-const PATIENCE: Duration = Duration::from_secs(30);
+const HTTP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time limit for the response to an upload. A restore writes, deletes and waits for peers first.
-const UPLOAD_PATIENCE: Duration = Duration::from_secs(300);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Usual time limit for a status.
-pub const STATUS_WITHIN: Duration = Duration::from_secs(5);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Default HTTP address of `tombolo serve`.
 pub const DEFAULT_HTTP: &str = "127.0.0.1:7380";
@@ -41,9 +41,9 @@ pub enum ApiError {
 }
 
 impl Api {
-    /// The interface of the node at `written`, in any notation that [`dialled`] accepts.
+    /// The interface of the node at `written`, in any notation that [`dial_address`] accepts.
     pub fn new(written: &str) -> Api {
-        Api { address: dialled(written) }
+        Api { address: dial_address(written) }
     }
 
     /// Address of the node.
@@ -71,8 +71,8 @@ impl Api {
 
     /// Gets the status as text, like [`Api::status`].
     pub(crate) fn status_text(&self, timeout: Duration) -> Result<String, ApiError> {
-        let answer = http::request(&self.address, "GET", "/api/v1/status", timeout);
-        self.checked(answer).map_err(|error| ApiError::NoNode(error.to_string()))
+        let response = http::request(&self.address, "GET", "/api/v1/status", timeout);
+        self.success_body(response).map_err(|error| ApiError::NoNode(error.to_string()))
     }
 
     /// Gets the resource at `path`, below `/api/v1`.
@@ -90,7 +90,7 @@ impl Api {
     ///
     /// If the text is not the JSON that a node of this version sends.
     pub fn parsed<T: DeserializeOwned>(&self, text: &str) -> Result<T, ApiError> {
-        let wrong = |error| self.no_node(&format!("cannot read its response: {error}"));
+        let wrong = |error| self.not_a_node(&format!("cannot read its response: {error}"));
         serde_json::from_str(text).map_err(wrong)
     }
 
@@ -100,7 +100,7 @@ impl Api {
     ///
     /// As [`Api::get`].
     pub fn get_text(&self, path: &str) -> Result<String, ApiError> {
-        self.checked(self.request("GET", path).exchange(io::empty(), 0))
+        self.success_body(self.request("GET", path).exchange(io::empty(), 0))
     }
 
     /// Posts `body` to `path`.
@@ -110,7 +110,7 @@ impl Api {
     /// As [`Api::get`].
     pub fn post(&self, path: &str, body: &Value) -> Result<String, ApiError> {
         let json = body.to_string();
-        self.checked(self.request("POST", path).exchange(json.as_bytes(), json.len() as u64))
+        self.success_body(self.request("POST", path).exchange(json.as_bytes(), json.len() as u64))
     }
 
     /// Copies the resource at `path`, which may be of any length, to `out`. Returns its length.
@@ -119,12 +119,16 @@ impl Api {
     ///
     /// As [`Api::get`], and if writing to `out` fails.
     pub fn download(&self, path: &str, out: &mut dyn Write) -> Result<u64, ApiError> {
-        match self.request("GET", path).download(out).map_err(|error| self.silent(&error))? {
+        match self
+            .request("GET", path)
+            .download(out)
+            .map_err(|error| self.unreachable_error(&error))?
+        {
             Ok(count) => Ok(count),
             // A node streams every successful response, so any other response is an error.
-            Err(answer) => {
-                self.checked(Ok(answer)).and(Err(self.no_node("its response is not streamed")))
-            }
+            Err(response) => self
+                .success_body(Ok(response))
+                .and(Err(self.not_a_node("its response is not streamed"))),
         }
     }
 
@@ -134,8 +138,8 @@ impl Api {
     ///
     /// As [`Api::get`].
     pub fn upload(&self, path: &str, file: impl Read, length: u64) -> Result<String, ApiError> {
-        let request = Request { timeout: UPLOAD_PATIENCE, ..self.request("POST", path) };
-        self.checked(request.exchange(file, length))
+        let request = Request { timeout: UPLOAD_TIMEOUT, ..self.request("POST", path) };
+        self.success_body(request.exchange(file, length))
     }
 
     fn request<'a>(&'a self, method: &'a str, path: &str) -> Request<'a> {
@@ -143,21 +147,21 @@ impl Api {
             address: &self.address,
             method,
             path: format!("/api/v1/{path}"),
-            timeout: PATIENCE,
+            timeout: HTTP_RESPONSE_TIMEOUT,
         }
     }
 
-    fn checked(&self, answer: io::Result<http::Answer>) -> Result<String, ApiError> {
-        let answer = answer.map_err(|error| self.silent(&error))?;
-        if answer.code == 200 {
-            return Ok(answer.body);
+    fn success_body(&self, response: io::Result<http::HttpResponse>) -> Result<String, ApiError> {
+        let response = response.map_err(|error| self.unreachable_error(&error))?;
+        if response.code == 200 {
+            return Ok(response.body);
         }
         // A node explains every refusal in JSON, so any other body comes from a different program.
-        match serde_json::from_str::<ErrorView>(&answer.body) {
+        match serde_json::from_str::<ErrorView>(&response.body) {
             // The node's text is about HTTP headers, which a user of this program does not write.
-            Ok(_) if answer.code == 401 => Err(ApiError::Refused(self.login_advice())),
+            Ok(_) if response.code == 401 => Err(ApiError::Refused(self.login_advice())),
             Ok(body) => Err(ApiError::Refused(body.error)),
-            Err(_) => Err(self.no_node(&format!("HTTP {}", answer.code))),
+            Err(_) => Err(self.not_a_node(&format!("HTTP {}", response.code))),
         }
     }
 
@@ -175,11 +179,11 @@ impl Api {
         }
     }
 
-    fn silent(&self, error: &io::Error) -> ApiError {
+    fn unreachable_error(&self, error: &io::Error) -> ApiError {
         ApiError::NoNode(connection_failure(&self.address, "--http", error))
     }
 
-    fn no_node(&self, why: &str) -> ApiError {
+    fn not_a_node(&self, why: &str) -> ApiError {
         ApiError::NoNode(format!(
             "the server at {} is not a Tombolo node of this version ({why}). Give the node's HTTP \
              address with --http HOST:PORT",
@@ -190,7 +194,7 @@ impl Api {
 
 /// Converts an address from an operator into one that can be dialled. Accepts a URL, and the
 /// wildcard address that a node may listen on.
-pub fn dialled(written: &str) -> String {
+pub fn dial_address(written: &str) -> String {
     let address = written.strip_prefix("http://").unwrap_or(written).trim_end_matches('/');
     // A node can listen on the wildcard address, but not every system can dial it.
     if let Some(port) = address.strip_prefix("0.0.0.0:") {
@@ -203,7 +207,7 @@ pub fn dialled(written: &str) -> String {
 }
 
 /// Percent-encodes `text` for a query string.
-pub fn escaped(text: &str) -> String {
+pub fn percent_encoded(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
     let escape = |byte: u8| match plain(byte) {
         true => char::from(byte).to_string(),
@@ -218,40 +222,42 @@ mod tests {
 
     #[test]
     fn addresses_are_accepted_as_people_write_them() {
-        assert_eq!(dialled("http://node-1:7380/"), "node-1:7380");
-        assert_eq!(dialled("0.0.0.0:7380"), "127.0.0.1:7380");
-        assert_eq!(dialled("[::]:7380"), "[::1]:7380");
-        assert_eq!(dialled("10.0.0.1:80"), "10.0.0.1:80");
+        assert_eq!(dial_address("http://node-1:7380/"), "node-1:7380");
+        assert_eq!(dial_address("0.0.0.0:7380"), "127.0.0.1:7380");
+        assert_eq!(dial_address("[::]:7380"), "[::1]:7380");
+        assert_eq!(dial_address("10.0.0.1:80"), "10.0.0.1:80");
     }
 
     #[test]
     fn a_query_takes_any_name() {
-        assert_eq!(escaped("a-b.c"), "a-b.c");
-        assert_eq!(escaped("a&b=ü "), "a%26b%3D%C3%BC%20");
+        assert_eq!(percent_encoded("a-b.c"), "a-b.c");
+        assert_eq!(percent_encoded("a&b=ü "), "a%26b%3D%C3%BC%20");
     }
 
     #[test]
     fn an_error_of_the_node_is_shown_as_it_is() {
-        let answer = |code, body: &str| Ok(http::Answer { code, body: body.to_owned() });
+        let response = |code, body: &str| Ok(http::HttpResponse { code, body: body.to_owned() });
         let api = Api::new("http://a:1/");
-        assert_eq!(api.checked(answer(200, "{}")), Ok("{}".to_owned()));
-        let refused = api.checked(answer(404, "{\"error\": \"no table\\u001b\"}")).unwrap_err();
+        assert_eq!(api.success_body(response(200, "{}")), Ok("{}".to_owned()));
+        let refused =
+            api.success_body(response(404, "{\"error\": \"no table\\u001b\"}")).unwrap_err();
         assert_eq!((refused.to_string().as_str(), api.address()), ("no table\x1b", "a:1"));
-        let strange = api.checked(answer(404, "<html>")).unwrap_err().to_string();
+        let strange = api.success_body(response(404, "<html>")).unwrap_err().to_string();
         assert!(strange.contains("not a Tombolo node of this version (HTTP 404)"), "{strange}");
     }
 
     #[test]
     fn a_refused_login_names_the_variable_for_the_password() {
         let body = "{\"error\": \"Basic or Bearer\"}".to_owned();
-        let error = Api::new("a:1").checked(Ok(http::Answer { code: 401, body })).unwrap_err();
+        let error =
+            Api::new("a:1").success_body(Ok(http::HttpResponse { code: 401, body })).unwrap_err();
         assert!(error.to_string().contains("TOMBOLO_PASSWORD"), "{error}");
     }
 
     #[test]
     fn a_certificate_of_an_unknown_ca_names_the_flag_for_the_ca() {
         let cause = io::Error::other("invalid peer certificate: UnknownIssuer");
-        let error = Api::new("a:1").silent(&cause).to_string();
+        let error = Api::new("a:1").unreachable_error(&cause).to_string();
         assert!(error.contains("--ca FILE") && !error.contains("tombolo serve"), "{error}");
     }
 

@@ -17,18 +17,18 @@ use super::login::credentials;
 use super::socket::{self, Socket};
 
 /// Maximum size of a response. No node sends that much, but another program at the address might.
-const LARGEST: u64 = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 16 * 1024 * 1024;
 /// Limit of a response's head.
-const LONGEST_HEAD: usize = 16 * 1024;
+const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Size of a connection's buffer for each direction.
-const BUFFER: usize = 64 * 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 
 pub(super) const NOT_HTTP: &str = "the server does not speak HTTP";
 const CUT_OFF: &str = "the response was cut off";
 
 /// Response to a request.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub code: u16,
     /// The body.
@@ -40,7 +40,12 @@ pub struct Answer {
 /// # Errors
 ///
 /// If nobody listens, the time runs out, or the other side does not speak HTTP.
-pub fn request(address: &str, method: &str, path: &str, timeout: Duration) -> io::Result<Answer> {
+pub fn request(
+    address: &str,
+    method: &str,
+    path: &str,
+    timeout: Duration,
+) -> io::Result<HttpResponse> {
     Request { address, method, path: path.to_owned(), timeout }.exchange(io::empty(), 0)
 }
 
@@ -56,21 +61,21 @@ pub(super) struct Request<'a> {
 
 impl Request<'_> {
     /// Sends the request with `length` bytes of `body`, and waits for the response.
-    pub(super) fn exchange(&self, body: impl Read, length: u64) -> io::Result<Answer> {
-        answer_of(self.send(body, length, Some(self.timeout))?)
+    pub(super) fn exchange(&self, body: impl Read, length: u64) -> io::Result<HttpResponse> {
+        read_response(self.send(body, length, Some(self.timeout))?)
     }
 
     /// Sends the request, and copies a streamed response to `out`. Returns its length, or any other
     /// response instead of copying it.
-    pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, Answer>> {
+    pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, HttpResponse>> {
         let response = self.send(io::empty(), 0, None)?;
         // The length of a backup is not known in advance, so a node uses chunked encoding.
         let is_streamed = response.headers().contains_key(header::TRANSFER_ENCODING);
         if response.status() != http::StatusCode::OK || !is_streamed {
-            return answer_of(response).map(Err);
+            return read_response(response).map(Err);
         }
         let copied = io::copy(&mut response.into_body().into_reader(), out);
-        copied.map(Ok).map_err(|error| explained(error.into(), CUT_OFF))
+        copied.map(Ok).map_err(|error| io_error_of(error.into(), CUT_OFF))
     }
 
     /// Returns once the head of the response is there. `body_within` limits the time for the rest.
@@ -78,24 +83,24 @@ impl Request<'_> {
         &self,
         body: impl Read,
         length: u64,
-        body_within: Option<Duration>,
+        body_timeout: Option<Duration>,
     ) -> io::Result<Response<Body>> {
-        let unsent = Arc::new(OnceLock::<io::Error>::new());
-        let wire = Wire {
+        let send_error = Arc::new(OnceLock::<io::Error>::new());
+        let transport = SocketTransport {
             socket: socket::connect(self.address, self.timeout)?,
-            buffers: LazyBuffers::new(BUFFER, BUFFER),
-            unsent: Arc::clone(&unsent),
+            buffers: LazyBuffers::new(BUFFER_BYTES, BUFFER_BYTES),
+            send_error: Arc::clone(&send_error),
         };
         let config = Config::builder()
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
-            .max_response_header_size(LONGEST_HEAD)
+            .max_response_header_size(MAX_HEAD_BYTES)
             .timeout_per_read(Some(self.timeout))
             .timeout_recv_response(Some(self.timeout))
-            .timeout_recv_body(body_within)
+            .timeout_recv_body(body_timeout)
             .build();
-        let agent = Agent::with_parts(config, Connected(Mutex::new(Some(wire))), NoLookup);
+        let agent = Agent::with_parts(config, OpenConnector(Mutex::new(Some(transport))), NoLookup);
         let mut head = http::Request::builder()
             .method(self.method)
             .uri(format!("http://{}{}", self.address, self.path))
@@ -105,62 +110,62 @@ impl Request<'_> {
             let encoded = BASE64_STANDARD.encode(format!("{user}:{password}"));
             head = head.header(header::AUTHORIZATION, format!("Basic {encoded}"));
         }
-        let mut upload = Upload { body, unsent: &unsent }.take(length);
+        let mut upload = Upload { body, send_error: &send_error }.take(length);
         let request = head.body(SendBody::from_reader(&mut upload)).map_err(io::Error::other)?;
         // The earliest failure is the cause of the later ones.
-        agent.run(request).map_err(|error| match unsent.get() {
+        agent.run(request).map_err(|error| match send_error.get() {
             Some(first) => io::Error::new(first.kind(), first.to_string()),
-            None => explained(error, NOT_HTTP),
+            None => io_error_of(error, NOT_HTTP),
         })
     }
 }
 
-fn answer_of(response: Response<Body>) -> io::Result<Answer> {
+fn read_response(response: Response<Body>) -> io::Result<HttpResponse> {
     let code = response.status().as_u16();
-    let read = response.into_body().into_with_config().limit(LARGEST).read_to_vec();
-    let bytes = read.map_err(|error| explained(error, CUT_OFF))?;
-    Ok(Answer { code, body: String::from_utf8(bytes).map_err(|_| wrong(NOT_HTTP))? })
+    let read = response.into_body().into_with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
+    let bytes = read.map_err(|error| io_error_of(error, CUT_OFF))?;
+    Ok(HttpResponse { code, body: String::from_utf8(bytes).map_err(|_| invalid_data(NOT_HTTP))? })
 }
 
 /// Words an error for the operator. `malformed` stands for input that is invalid or ends early.
-fn explained(error: Error, malformed: &str) -> io::Error {
+fn io_error_of(error: Error, malformed: &str) -> io::Error {
     match error {
         Error::Io(cause) if cause.kind() != io::ErrorKind::UnexpectedEof => cause,
         Error::Timeout(_) => io::ErrorKind::TimedOut.into(),
         Error::BodyExceedsLimit(_) => {
-            wrong("the response is too large to come from a Tombolo node")
+            invalid_data("the response is too large to come from a Tombolo node")
         }
-        _ => wrong(malformed),
+        _ => invalid_data(malformed),
     }
 }
 
-fn wrong(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// A connection as `ureq` uses it.
 #[derive(Debug)]
-struct Wire {
+struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
     /// The error that has ended the sending. A node that refuses a body responds before it has read
     /// everything. `ureq` would not read that response after an error, so the error is kept here.
-    unsent: Arc<OnceLock<io::Error>>,
+    send_error: Arc<OnceLock<io::Error>>,
 }
 
-impl Transport for Wire {
+impl Transport for SocketTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }
 
     fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), Error> {
-        if self.unsent.get().is_some() {
+        if self.send_error.get().is_some() {
             return Ok(());
         }
         // The socket has its own time limit for a write.
         let written = self.socket.write_all(&self.buffers.output()[..amount]);
         if let Err(error) = written.and_then(|()| self.socket.flush()) {
-            self.unsent.get_or_init(|| error);
+            self.send_error.get_or_init(|| error);
             self.socket.drop_unsent();
         }
         Ok(())
@@ -190,24 +195,28 @@ impl Transport for Wire {
 /// The body of a request. Once sending has failed, the rest of a large file is not read.
 struct Upload<'a, R> {
     body: R,
-    unsent: &'a OnceLock<io::Error>,
+    send_error: &'a OnceLock<io::Error>,
 }
 
 impl<R: Read> Read for Upload<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.unsent.get().is_some() { Ok(buffer.len()) } else { self.body.read(buffer) }
+        if self.send_error.get().is_some() { Ok(buffer.len()) } else { self.body.read(buffer) }
     }
 }
 
 /// Hands an open connection to `ureq`.
 #[derive(Debug)]
-struct Connected(Mutex<Option<Wire>>);
+struct OpenConnector(Mutex<Option<SocketTransport>>);
 
-impl Connector for Connected {
-    type Out = Wire;
+impl Connector for OpenConnector {
+    type Out = SocketTransport;
 
-    fn connect(&self, _: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<Wire>, Error> {
-        Ok(self.0.lock().ok().and_then(|mut wire| wire.take()))
+    fn connect(
+        &self,
+        _: &ConnectionDetails<'_>,
+        _: Option<()>,
+    ) -> Result<Option<SocketTransport>, Error> {
+        Ok(self.0.lock().ok().and_then(|mut transport| transport.take()))
     }
 }
 
@@ -226,10 +235,10 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Serves one request with `bytes` as its response. Returns the address.
-    fn answering(bytes: &'static [u8]) -> String {
+    fn serve_once(bytes: &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
@@ -240,19 +249,20 @@ mod tests {
         address
     }
 
-    fn ask(bytes: &'static [u8]) -> io::Result<Answer> {
-        request(&answering(bytes), "GET", "/", PATIENCE)
+    fn response_to(bytes: &'static [u8]) -> io::Result<HttpResponse> {
+        request(&serve_once(bytes), "GET", "/", TIMEOUT)
     }
 
     #[test]
     fn an_answer_has_code_and_body() {
-        let answer = ask(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 2\r\n\r\nno");
-        assert_eq!(answer.unwrap(), Answer { code: 503, body: "no".into() });
+        let response =
+            response_to(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 2\r\n\r\nno");
+        assert_eq!(response.unwrap(), HttpResponse { code: 503, body: "no".into() });
     }
 
     #[test]
     fn incomplete_and_foreign_responses_are_errors() {
-        let error = |bytes| ask(bytes).unwrap_err().to_string();
+        let error = |bytes| response_to(bytes).unwrap_err().to_string();
         assert_eq!(
             error(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nno"),
             "the response was cut off"
@@ -263,12 +273,12 @@ mod tests {
 
     #[test]
     fn a_stream_without_its_last_chunk_is_an_error() {
-        const WHOLE: &[u8] =
+        const COMPLETE: &[u8] =
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
         let download = |cut: usize| {
-            let address = answering(&WHOLE[..WHOLE.len() - cut]);
+            let address = serve_once(&COMPLETE[..COMPLETE.len() - cut]);
             let request =
-                Request { address: &address, method: "GET", path: "/".into(), timeout: PATIENCE };
+                Request { address: &address, method: "GET", path: "/".into(), timeout: TIMEOUT };
             request.download(&mut io::sink()).map_err(|error| error.to_string())
         };
         assert_eq!(download(0), Ok(Ok(2)));
@@ -279,12 +289,12 @@ mod tests {
 
     #[test]
     fn a_refusal_in_the_middle_of_an_upload_is_the_answer() {
-        let address = answering(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 2\r\n\r\nno");
+        let address = serve_once(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 2\r\n\r\nno");
         let request =
-            Request { address: &address, method: "POST", path: "/".into(), timeout: PATIENCE };
+            Request { address: &address, method: "POST", path: "/".into(), timeout: TIMEOUT };
         let mut file = io::repeat(0).take(1 << 30);
-        let answer = request.exchange(&mut file, 1 << 30).unwrap();
-        assert_eq!(answer, Answer { code: 400, body: "no".into() });
+        let response = request.exchange(&mut file, 1 << 30).unwrap();
+        assert_eq!(response, HttpResponse { code: 400, body: "no".into() });
         assert!(file.limit() > 0, "the whole file was read");
     }
 

@@ -8,13 +8,13 @@ use clap::Args;
 use tombolo_tls::Trust;
 
 use super::socket::{self, Socket};
-use super::{credentials, dialled};
+use super::{credentials, dial_address};
 use crate::misuse::Misuse;
 
 /// Longest line that is accepted, because any program may answer at an address.
-const LONGEST_LINE: u64 = 1 << 20;
+const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Deepest nesting of arrays that is accepted.
-const DEEPEST: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 /// Option of every subcommand that uses a node as Redis clients do.
 #[derive(Args, Clone, Debug)]
@@ -49,13 +49,13 @@ impl Reply {
     ///
     /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if it is none.
     pub fn read(input: &mut impl BufRead) -> io::Result<Reply> {
-        Reply::read_within(input, DEEPEST)
+        Reply::read_within(input, MAX_DEPTH)
     }
 
     fn read_within(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
         let line = line(input)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| no_reply(&line))?;
-        let number = || rest.parse::<i64>().map_err(|_| no_reply(&line));
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_reply(&line))?;
+        let number = || rest.parse::<i64>().map_err(|_| invalid_reply(&line));
         match kind {
             "+" => Ok(Reply::Simple(rest.to_owned())),
             "-" => Ok(Reply::Error(rest.to_owned())),
@@ -67,7 +67,7 @@ impl Reply {
                 .map(|_| Reply::read_within(input, depth - 1))
                 .collect::<io::Result<_>>()
                 .map(Reply::Array),
-            _ => Err(no_reply(&line)),
+            _ => Err(invalid_reply(&line)),
         }
     }
 
@@ -94,7 +94,7 @@ impl Reply {
     }
 }
 
-fn no_reply(line: &str) -> io::Error {
+fn invalid_reply(line: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("not a Redis reply: {line:.80}"))
 }
 
@@ -103,7 +103,7 @@ fn line(input: &mut impl BufRead) -> io::Result<String> {
     let mut line = b"\n".to_vec();
     while line == b"\n" {
         line.clear();
-        input.by_ref().take(LONGEST_LINE).read_until(b'\n', &mut line)?;
+        input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
     }
     let line = line.strip_suffix(b"\r\n").ok_or_else(closed)?;
     Ok(String::from_utf8_lossy(line).into_owned())
@@ -119,7 +119,7 @@ fn bulk(input: &mut impl BufRead, length: i64) -> io::Result<Reply> {
         return Ok(Reply::Bulk(None));
     };
     // An announced length reserves little memory.
-    let mut bytes = Vec::with_capacity(length.min(LONGEST_LINE) as usize);
+    let mut bytes = Vec::with_capacity(length.min(MAX_LINE_BYTES) as usize);
     input.by_ref().take(length).read_to_end(&mut bytes)?;
     // This fails too if the string was cut short.
     input.read_exact(&mut [0; 2])?;
@@ -136,19 +136,22 @@ pub struct Batch {
 
 impl Batch {
     /// Makes a batch of one command.
-    pub fn of<W: AsRef<[u8]>>(words: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
+    pub fn of<W: AsRef<[u8]>>(arguments: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
         let mut batch = Batch::default();
-        batch.push(words);
+        batch.push(arguments);
         batch
     }
 
     /// Appends a command.
-    pub fn push<W: AsRef<[u8]>>(&mut self, words: impl IntoIterator<Item = W, IntoIter: Clone>) {
-        let words = words.into_iter();
-        self.push_length(b'*', words.clone().count());
-        for word in words {
-            self.push_length(b'$', word.as_ref().len());
-            self.bytes.extend_from_slice(word.as_ref());
+    pub fn push<W: AsRef<[u8]>>(
+        &mut self,
+        arguments: impl IntoIterator<Item = W, IntoIter: Clone>,
+    ) {
+        let arguments = arguments.into_iter();
+        self.push_length(b'*', arguments.clone().count());
+        for argument in arguments {
+            self.push_length(b'$', argument.as_ref().len());
+            self.bytes.extend_from_slice(argument.as_ref());
             self.bytes.extend_from_slice(b"\r\n");
         }
         self.count += 1;
@@ -163,11 +166,11 @@ impl Batch {
 
     /// Puts the commands between MULTI and EXEC.
     pub fn into_transaction(self) -> Batch {
-        let mut whole = Batch::of(["MULTI"]);
-        whole.bytes.extend(self.bytes);
-        whole.count += self.count;
-        whole.push(["EXEC"]);
-        whole
+        let mut transaction = Batch::of(["MULTI"]);
+        transaction.bytes.extend(self.bytes);
+        transaction.count += self.count;
+        transaction.push(["EXEC"]);
+        transaction
     }
 
     /// Number of commands.
@@ -216,13 +219,13 @@ impl Client {
     ///
     /// If no node answers there, or it refuses the user.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let unanswered = |error| Misuse(socket::connection_failure(address, "--resp", &error));
-        let mut client = Client::connect(&dialled(address), timeout).map_err(unanswered)?;
+        let cannot_reach = |error| Misuse(socket::connection_failure(address, "--resp", &error));
+        let mut client = Client::connect(&dial_address(address), timeout).map_err(cannot_reach)?;
         let reply = match credentials() {
             Some((user, password)) => client.call(&["AUTH", user, &password]),
             None => client.call(&["PING"]),
         };
-        match reply.map_err(unanswered)? {
+        match reply.map_err(cannot_reach)? {
             // A user without this right has logged in all the same.
             Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
                 "{address} replied: {error}\nSet the password in the environment variable \
@@ -272,7 +275,7 @@ impl Client {
         commands: &[C],
     ) -> io::Result<Vec<Reply>> {
         let mut batch = Batch::default();
-        commands.iter().for_each(|words| batch.push(words.as_ref().iter().map(S::as_ref)));
+        commands.iter().for_each(|arguments| batch.push(arguments.as_ref().iter().map(S::as_ref)));
         self.exchange(&batch)
     }
 
@@ -303,11 +306,15 @@ impl Client {
             bail!("{error}");
         }
         let input = &mut self.stream;
-        if let Some(mark) = line.strip_prefix("$EOF:") {
-            return Ok(Snapshot::Marked { input, mark: mark.into(), held: Vec::new() });
+        if let Some(eof_mark) = line.strip_prefix("$EOF:") {
+            return Ok(RdbStream::Delimited {
+                input,
+                eof_mark: eof_mark.into(),
+                buffered: Vec::new(),
+            });
         }
         let length = line.strip_prefix('$').and_then(|length| length.parse().ok());
-        Ok(Snapshot::Counted(input.take(length.ok_or_else(|| no_reply(&line))?)))
+        Ok(RdbStream::Counted(input.take(length.ok_or_else(|| invalid_reply(&line))?)))
     }
 }
 
@@ -318,34 +325,34 @@ impl Read for Client {
 }
 
 /// The two ways in which a server sends a file.
-enum Snapshot<R> {
+enum RdbStream<R> {
     /// From its disk, with the length in front.
     Counted(io::Take<R>),
     /// From its memory, with a random mark at the end. `held` is read and not yet handed out.
-    Marked { input: R, mark: Vec<u8>, held: Vec<u8> },
+    Delimited { input: R, eof_mark: Vec<u8>, buffered: Vec<u8> },
 }
 
-impl<R: BufRead> Read for Snapshot<R> {
+impl<R: BufRead> Read for RdbStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Snapshot::Counted(input) => match input.read(buffer)? {
+            RdbStream::Counted(input) => match input.read(buffer)? {
                 0 if input.limit() > 0 && !buffer.is_empty() => Err(closed()),
                 count => Ok(count),
             },
-            Snapshot::Marked { input, mark, held } => {
+            RdbStream::Delimited { input, eof_mark, buffered } => {
                 // The server sends nothing behind the mark until the file is acknowledged.
-                while held.len() <= mark.len() && held != mark {
+                while buffered.len() <= eof_mark.len() && buffered != eof_mark {
                     let more = input.fill_buf()?;
                     let count = more.len();
                     if count == 0 {
                         return Err(closed());
                     }
-                    held.extend_from_slice(more);
+                    buffered.extend_from_slice(more);
                     input.consume(count);
                 }
-                let count = buffer.len().min(held.len() - mark.len());
-                buffer[..count].copy_from_slice(&held[..count]);
-                held.drain(..count);
+                let count = buffer.len().min(buffered.len() - eof_mark.len());
+                buffer[..count].copy_from_slice(&buffered[..count]);
+                buffered.drain(..count);
                 Ok(count)
             }
         }

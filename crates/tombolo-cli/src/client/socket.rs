@@ -69,13 +69,13 @@ impl Stream for Secured {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(clear)
+        self.0.read(buffer).map_err(clarify)
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).map_err(clear)
+        self.0.write(bytes).map_err(clarify)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -85,7 +85,7 @@ impl Write for Socket {
 
 /// Replaces two misleading messages: the `corrupt message` of `rustls` for a port without TLS, and
 /// Linux's `Resource temporarily unavailable` for a timeout.
-fn clear(error: io::Error) -> io::Error {
+fn clarify(error: io::Error) -> io::Error {
     if tombolo_tls::is_plain_answer(&error) {
         return io::Error::new(error.kind(), NO_TLS);
     }
@@ -145,7 +145,7 @@ pub(super) fn connect_with(
                 stream.set_write_timeout(Some(timeout))?;
                 // Otherwise Nagle's algorithm may hold back the end of a request for some 40 ms.
                 stream.set_nodelay(true)?;
-                return secured(address, stream, trust);
+                return wrap_in_tls(address, stream, trust);
             }
             Err(error) => last = Some(error),
         }
@@ -153,7 +153,7 @@ pub(super) fn connect_with(
     Err(last.unwrap_or_else(|| io::Error::other("the host name resolves to no address")))
 }
 
-fn secured(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
+fn wrap_in_tls(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
     let Some(trust) = trust else { return Ok(Socket(Box::new(stream))) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     // A certificate names an IPv6 address without the brackets.

@@ -28,12 +28,12 @@ impl Config {
     /// The first value that is invalid.
     pub fn new(sources: &Sources) -> Result<Self, Misuse> {
         let config = Self::read_each(sources)?;
-        config.check_together(sources)?;
+        config.check_combinations(sources)?;
         Ok(config)
     }
 
     /// Refuses to serve other machines without credentials, unless the operator asks for it.
-    fn check_doors(&self) -> Result<(), Misuse> {
+    fn check_credentials(&self) -> Result<(), Misuse> {
         let is_open = |address: SocketAddr| !self.insecure && !address.ip().is_loopback();
         let open = |flag, address, effect, credential| {
             Err(Misuse(format!(
@@ -104,9 +104,9 @@ impl Config {
             return Ok(());
         };
         let resp = self.resp.ip();
-        let tells_loopback = resp.is_loopback()
+        let announces_loopback = resp.is_loopback()
             || resp.is_unspecified() && self.advertise.is_none() && self.listen.ip().is_loopback();
-        if tells_loopback && self.advertise_resp.is_none() {
+        if announces_loopback && self.advertise_resp.is_none() {
             return Err(Misuse(format!(
                 "--sentinel: the clients of {sentinel} would be sent to a loopback address. Give \
                  --resp an address that they can reach, or add --advertise-resp HOST:PORT"
@@ -116,8 +116,8 @@ impl Config {
     }
 
     /// Checks values that are valid alone, but may contradict each other.
-    fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
-        self.check_doors()?;
+    fn check_combinations(&self, sources: &Sources) -> Result<(), Misuse> {
+        self.check_credentials()?;
         self.check_strict(sources)?;
         self.check_tables(sources)?;
         for description in &self.discovery {

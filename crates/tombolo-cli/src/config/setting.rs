@@ -19,7 +19,7 @@ pub(super) fn alias(name: &str) -> Option<&'static str> {
 }
 
 /// The headings of `tombolo serve --help`, each with the names of its settings.
-pub(super) const GROUPS: [(&str, &str); 9] = [
+pub(super) const HELP_GROUPS: [(&str, &str); 9] = [
     ("Addresses", "resp http listen advertise"),
     (
         "Forming a cluster",
@@ -42,17 +42,17 @@ pub(super) const GROUPS: [(&str, &str); 9] = [
 ];
 
 /// Values that a setting accepts.
-pub(super) struct Value<T> {
+pub(super) struct ValueType<T> {
     /// Word for the value in `--help`.
     pub placeholder: &'static str,
     /// Description of the accepted values, for error messages.
     pub accepted: &'static str,
     /// Parser of the values as they were given.
-    pub parse: Parse<T>,
+    pub parse: ValueParser<T>,
 }
 
 /// Parser of a setting's values. `None` is an invalid value.
-pub(super) enum Parse<T> {
+pub(super) enum ValueParser<T> {
     /// Parses a single value.
     One(fn(&str) -> Option<T>),
     /// Parses a switch, whose flag may be given without a value to mean `true`.
@@ -81,7 +81,7 @@ impl Setting {
     pub(super) const fn new<T>(
         name: &'static str,
         help: &'static str,
-        value: &Value<T>,
+        value: &ValueType<T>,
         default: Option<&'static str>,
     ) -> Self {
         Self {
@@ -89,14 +89,14 @@ impl Setting {
             default,
             help,
             placeholder: value.placeholder,
-            is_list: matches!(value.parse, Parse::Joined(_) | Parse::Each(_)),
-            is_switch: matches!(value.parse, Parse::Switch(_)),
+            is_list: matches!(value.parse, ValueParser::Joined(_) | ValueParser::Each(_)),
+            is_switch: matches!(value.parse, ValueParser::Switch(_)),
         }
     }
 
-    /// Returns the position of the setting's heading in [`GROUPS`].
+    /// Returns the position of the setting's heading in [`HELP_GROUPS`].
     pub(super) fn group(&self) -> Option<usize> {
-        GROUPS.iter().position(|(_, names)| names.split(' ').any(|name| name == self.name))
+        HELP_GROUPS.iter().position(|(_, names)| names.split(' ').any(|name| name == self.name))
     }
 
     /// Returns the first sentence of the description, followed by the default value.
@@ -123,7 +123,7 @@ impl Setting {
                 || self.summary(),
                 |(_, details)| format!("{}\n\n{details}", self.summary()),
             ))
-            .help_heading(self.group().map(|group| GROUPS[group].0))
+            .help_heading(self.group().map(|group| HELP_GROUPS[group].0))
             .action(action)
             // A generated password may begin with a dash.
             .allow_hyphen_values(CONFIDENTIAL.contains(&self.name));
@@ -136,6 +136,6 @@ impl Setting {
 }
 
 /// Name of the environment variable of a setting.
-pub(super) fn variable(name: &str) -> String {
+pub(super) fn variable_of(name: &str) -> String {
     format!("TOMBOLO_{}", name.replace('-', "_").to_uppercase())
 }

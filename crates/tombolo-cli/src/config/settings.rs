@@ -12,10 +12,10 @@ use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FAILOVER_SCOPE,
-    FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD,
-    PATIENCE, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET, TABLES, THREADS,
-    TRUTH, ZONE,
+    ACK, ACL_FILE, BOOLEAN, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, DURATION_OR_NEVER,
+    EVICTION, FAILOVER_SCOPE, FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory,
+    NAME, NAMES, NODES, PASSWORD, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET,
+    TABLES, THREADS, ZONE,
 };
 use super::{Setting, Sources};
 use crate::misuse::Misuse;
@@ -101,7 +101,7 @@ settings! {
 
     /// Disconnects Redis clients while this node has no majority. Use it behind a load balancer
     /// that keeps connections open to a node that fails its health check.
-    "require-majority" require_majority: bool = TRUTH, default "false";
+    "require-majority" require_majority: bool = BOOLEAN, default "false";
 
     /// Address for the dashboard, metrics and admin API.
     "http" http: SocketAddr = HTTP_SOCKET, default "127.0.0.1:7380";
@@ -115,7 +115,7 @@ settings! {
 
     /// Starts a new cluster if no node replies in time. A site that restarts during a network
     /// partition serves the data of its snapshots after this time.
-    "bootstrap-timeout" bootstrap_timeout: Option<Duration> = PATIENCE, default "30s";
+    "bootstrap-timeout" bootstrap_timeout: Option<Duration> = DURATION_OR_NEVER, default "30s";
 
     /// Number of nodes to wait for before starting a new cluster. The number includes this node.
     "expect" expect: Option<usize> = NODES;
@@ -123,7 +123,7 @@ settings! {
     /// Starts a new cluster without waiting. The node still joins an existing cluster if a known
     /// address leads to one. Use it only for the first start, or when you know that no other node
     /// has data.
-    "bootstrap" begin: bool = TRUTH, default "false";
+    "bootstrap" bootstrap: bool = BOOLEAN, default "false";
 
     /// Cluster secret that all nodes share; `tombolo secret` generates one. Prefer the
     /// configuration file or the environment variable, because other users of the machine can read
@@ -145,11 +145,11 @@ settings! {
 
     /// Does not encrypt links, even with a secret. Both ends of a link must set it. Use it only on
     /// a network that nobody else can read or modify.
-    "plain-links" plain_links: bool = TRUTH, default "false";
+    "plain-links" plain_links: bool = BOOLEAN, default "false";
 
     /// Also accepts nodes that have no secret. Use it while you add the first secret to a running
     /// cluster.
-    "accept-no-secret" accept_no_secret: bool = TRUTH, default "false";
+    "accept-no-secret" accept_no_secret: bool = BOOLEAN, default "false";
 
     /// Password of the user `default`. Redis clients must send it with AUTH, and HTTP clients on
     /// other machines must send it too. Prefer the configuration file or the environment variable,
@@ -170,17 +170,17 @@ settings! {
 
     /// Turns off the warning about clients without TLS. Set it if nobody else can read the clients'
     /// network. It affects only `tombolo check` and the log.
-    "private-network" private_network: bool = TRUTH, default "false";
+    "private-network" private_network: bool = BOOLEAN, default "false";
 
     /// Allows other machines without a password or secret. Use it only if no untrusted machine can
     /// reach the node.
-    "insecure" insecure: bool = TRUTH, default "false";
+    "insecure" insecure: bool = BOOLEAN, default "false";
 
     /// Maximum number of Redis clients. The limit of open files may lower it.
     "max-clients" max_clients: usize = COUNT, default "16384";
 
     /// Disconnects a Redis client that is idle this long.
-    "idle-timeout" idle_timeout: Option<Duration> = PATIENCE, default "never";
+    "idle-timeout" idle_timeout: Option<Duration> = DURATION_OR_NEVER, default "never";
 
     /// Worker threads [default: half of the CPUs, from 1 to 8].
     "threads" threads: Option<usize> = THREADS;
@@ -254,11 +254,11 @@ settings! {
 
     /// Allows cutting links on purpose, to test network partitions. It enables POST
     /// /api/v1/fault-injection/... and the dashboard's controls.
-    "fault-injection" drills: bool = TRUTH, default "false";
+    "fault-injection" fault_injection: bool = BOOLEAN, default "false";
 
     /// Log level or filter, such as debug or tombolo=debug. The log goes to stderr.
     "log" log: Targets = FILTER, default "info";
 
     /// Writes each log message as a JSON object.
-    "log-json" log_json: bool = TRUTH, default "false";
+    "log-json" log_json: bool = BOOLEAN, default "false";
 }

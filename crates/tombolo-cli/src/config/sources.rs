@@ -6,7 +6,7 @@ use std::{env, fmt, process};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::setting::{CONFIDENTIAL, Parse, Value, alias, variable as variable_of};
+use super::setting::{CONFIDENTIAL, ValueParser, ValueType, alias, variable_of};
 use super::{Config, SETTINGS, Setting};
 use crate::misuse::Misuse;
 use crate::text::suggestion;
@@ -18,11 +18,11 @@ const NUMBERS: RangeInclusive<usize> = 2..=8;
 
 /// The texts given for each setting: several for a repeated flag and for a list in the file, else
 /// one.
-type Written = BTreeMap<&'static str, Vec<String>>;
+type RawValues = BTreeMap<&'static str, Vec<String>>;
 
 /// The flags of all settings. `Debug` prints no values, because some are secret.
 #[derive(Clone, Default)]
-pub struct Flags(Written);
+pub struct Flags(RawValues);
 
 impl fmt::Debug for Flags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,26 +52,26 @@ impl Flags {
         };
         let secrets: Vec<_> = CONFIDENTIAL.into_iter().filter_map(secret).collect();
         let Some(program) = env::current_exe().ok().filter(|_| !secrets.is_empty()) else { return };
-        let mut again = process::Command::new(program);
-        let mut words = env::args_os();
-        again.arg0(words.next().unwrap_or_default());
-        while let Some(word) = words.next() {
-            let text = word.to_string_lossy();
+        let mut command = process::Command::new(program);
+        let mut arguments = env::args_os();
+        command.arg0(arguments.next().unwrap_or_default());
+        while let Some(argument) = arguments.next() {
+            let text = argument.to_string_lossy();
             let flag = text.strip_prefix("--").and_then(|flag| flag.split('=').next());
             if !secrets.iter().any(|(name, _)| flag == Some(name)) {
-                again.arg(&word);
+                command.arg(&argument);
             } else if !text.contains('=') {
                 // The value is the next word.
-                words.next();
+                arguments.next();
             }
         }
         for (name, values) in secrets {
             // A flag overrides all variables of its setting.
-            variables_of(name).for_each(|variable| _ = again.env_remove(variable));
-            again.envs(variables_of(name).zip(values));
+            variables_of(name).for_each(|variable| _ = command.env_remove(variable));
+            command.envs(variables_of(name).zip(values));
         }
         // After a failure the secrets stay on the command line, and the log warns of that.
-        let _ = again.exec();
+        let _ = command.exec();
     }
 }
 
@@ -85,7 +85,7 @@ fn variables_of(setting: &'static str) -> impl Iterator<Item = String> {
 impl FromArgMatches for Flags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let values = |name| matches.get_many(name).into_iter().flatten().cloned().collect();
-        Ok(Self(written(values)))
+        Ok(Self(raw_values(values)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -113,7 +113,7 @@ impl<const N: usize> From<[(&'static str, &str); N]> for Flags {
             let given = flags.iter().filter(|(flag, _)| *flag == name);
             given.map(|(_, value)| (*value).to_owned()).collect()
         };
-        Self(written(values))
+        Self(raw_values(values))
     }
 }
 
@@ -154,7 +154,7 @@ impl Sources {
         // Each source replaces what the ones before it have given.
         let mut given = BTreeMap::new();
         let mut replaced = Vec::new();
-        let mut add = |texts: Written, origin: &dyn Fn(&str) -> String| {
+        let mut add = |texts: RawValues, origin: &dyn Fn(&str) -> String| {
             for (name, texts) in texts {
                 let earlier = given.insert(name, (texts.clone(), origin(name)));
                 if let Some((_, loser)) =
@@ -168,8 +168,8 @@ impl Sources {
             add(read_file(&path)?, &|name| in_file(name, &path));
         }
         let of_alias = |name| alias(name).map(values).unwrap_or_default();
-        add(written(of_alias), &|name| variable_of(alias(name).unwrap_or(name)));
-        add(written(values), &variable_of);
+        add(raw_values(of_alias), &|name| variable_of(alias(name).unwrap_or(name)));
+        add(raw_values(values), &variable_of);
         add(flags.0.clone(), &|name| format!("--{name}"));
         Ok(Self { given, replaced })
     }
@@ -191,8 +191,8 @@ impl Sources {
         let reasons = [
             ("snapshot-every", config.data_dir.is_none(), "nothing is saved without --data-dir"),
             ("advertise-resp", config.sentinel.is_none(), "it is used only with --sentinel"),
-            ("expect", config.begin, "--bootstrap overrides it"),
-            ("bootstrap-timeout", config.begin, "--bootstrap overrides it"),
+            ("expect", config.bootstrap, "--bootstrap overrides it"),
+            ("bootstrap-timeout", config.bootstrap, "--bootstrap overrides it"),
             (
                 "bootstrap-timeout",
                 config.expect.is_some() && !may_restart_site,
@@ -223,7 +223,7 @@ impl Sources {
     }
 
     /// Parses the value of a setting, if one was given.
-    pub(super) fn read<T>(&self, name: &str, value: &Value<T>) -> Result<Option<T>, Misuse> {
+    pub(super) fn read<T>(&self, name: &str, value: &ValueType<T>) -> Result<Option<T>, Misuse> {
         self.given.get(name).map(|(texts, origin)| parse(name, texts, origin, value)).transpose()
     }
 
@@ -231,7 +231,7 @@ impl Sources {
     pub(super) fn read_or<T>(
         &self,
         name: &str,
-        value: &Value<T>,
+        value: &ValueType<T>,
         default: &str,
     ) -> Result<T, Misuse> {
         match self.read(name, value)? {
@@ -246,12 +246,14 @@ fn in_file(name: &str, path: &Path) -> String {
     format!("`{name}` in {}", path.display())
 }
 
-fn parse<T>(name: &str, texts: &[String], origin: &str, value: &Value<T>) -> Result<T, Misuse> {
+fn parse<T>(name: &str, texts: &[String], origin: &str, value: &ValueType<T>) -> Result<T, Misuse> {
     // A list is equivalent to one comma-separated text.
     let joined = texts.join(",");
     let parsed = match value.parse {
-        Parse::One(parse) | Parse::Switch(parse) | Parse::Joined(parse) => parse(&joined),
-        Parse::Each(parse) => parse(texts),
+        ValueParser::One(parse) | ValueParser::Switch(parse) | ValueParser::Joined(parse) => {
+            parse(&joined)
+        }
+        ValueParser::Each(parse) => parse(texts),
     };
     parsed.ok_or_else(|| {
         // A URL with a password, or a private key, may have been given to the wrong setting.
@@ -264,7 +266,7 @@ fn parse<T>(name: &str, texts: &[String], origin: &str, value: &Value<T>) -> Res
 }
 
 /// Collects the settings for which `values` returns at least one text.
-fn written(values: impl Fn(&'static str) -> Vec<String>) -> Written {
+fn raw_values(values: impl Fn(&'static str) -> Vec<String>) -> RawValues {
     let all = SETTINGS.iter().map(|setting| (setting.name, values(setting.name)));
     all.filter(|(_, values)| !values.is_empty()).collect()
 }
@@ -276,7 +278,7 @@ pub(super) fn named(key: &str) -> Option<&'static str> {
     names.find(|known| *known == name || alias(known) == Some(name.as_str()))
 }
 
-fn read_file(path: &Path) -> Result<Written, Misuse> {
+fn read_file(path: &Path) -> Result<RawValues, Misuse> {
     let unreadable = |error| Misuse(format!("--config: cannot read {}: {error}", path.display()));
     read_text(&std::fs::read_to_string(path).map_err(unreadable)?, path)
 }
@@ -291,7 +293,7 @@ const REDIS_KEYS: [(&str, &str); 6] = [
     ("save", "snapshot-every"),
 ];
 
-pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
+pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, Misuse> {
     let table: toml::Table = text.parse().map_err(|source: toml::de::Error| {
         // The parser's full message quotes the file, which could reveal a secret.
         let start = source.span().map_or(0, |span| span.start);
@@ -367,7 +369,9 @@ fn tables_as_texts(tables: &toml::Table) -> Result<Vec<String>, String> {
                 return Err(format!("a name with a dot needs quotes: [tables.\"{name}.{key}\"]"));
             }
             match as_texts(value).as_deref() {
-                Some([word]) if is_word(key) && is_word(word) => text += &format!(" {key}={word}"),
+                Some([argument]) if is_word(key) && is_word(argument) => {
+                    text += &format!(" {key}={argument}")
+                }
                 _ => {
                     return Err(format!(
                         "table {name}: `{key}` must be a number, or a string without spaces and \

@@ -14,10 +14,10 @@ use tombolo_server::TableSpec;
 use super::settings::Config;
 use super::value::{DURATION, byte_count, duration};
 
-const OPTIONS: &str =
+const TABLE_OPTIONS: &str =
     "kind, policy, owner_down, merge, ttl, consistency, max_memory, evict, encoding and index";
 
-const SYNTAX: &str = "Write the table's name, and then its options as KEY=VALUE with spaces \
+const TABLE_SYNTAX: &str = "Write the table's name, and then its options as KEY=VALUE with spaces \
                       between them. Put a `;` between two tables, as in \
                       'codes ttl=5m index=1; rooms kind=bag'";
 
@@ -33,17 +33,17 @@ impl Config {
             let mut words = text.split_whitespace();
             let Some(name) = words.next() else { continue };
             if name.contains('=') {
-                return Err(format!("`{name}` is not a table name. {SYNTAX}"));
+                return Err(format!("`{name}` is not a table name. {TABLE_SYNTAX}"));
             }
-            let spec =
-                parse(name, words).and_then(|it| self.check_beside(&it, &specs).map(|()| it));
+            let spec = parse_table(name, words)
+                .and_then(|it| self.check_against(&it, &specs).map(|()| it));
             specs.push(spec.map_err(|reason| format!("table {name}: {reason}"))?);
         }
         Ok(specs)
     }
 
     /// Refuses a table that contradicts an earlier table or another setting.
-    fn check_beside(&self, spec: &TableSpec, earlier: &[TableSpec]) -> Result<(), String> {
+    fn check_against(&self, spec: &TableSpec, earlier: &[TableSpec]) -> Result<(), String> {
         if earlier.iter().any(|other| other.name() == spec.name()) {
             return Err("the table is configured twice. Keep one".to_owned());
         }
@@ -61,44 +61,47 @@ impl Config {
     }
 }
 
-fn parse<'t>(name: &str, options: impl Iterator<Item = &'t str>) -> Result<TableSpec, String> {
+fn parse_table<'t>(
+    name: &str,
+    options: impl Iterator<Item = &'t str>,
+) -> Result<TableSpec, String> {
     let is_numbered = (1..16).any(|number| name == format!("db{number}"));
     if is_numbered || name == "default" || name.starts_with("tombolo:") {
         return Err("this name is reserved for a built-in table. Choose another name".to_owned());
     }
-    let mut declaration = TableConfig::default();
+    let mut config = TableConfig::default();
     let mut number = None;
     let mut given = BTreeSet::new();
     for option in options {
-        let malformed = || format!("`{option}` is not an option. {SYNTAX}");
+        let malformed = || format!("`{option}` is not an option. {TABLE_SYNTAX}");
         let (key, value) = option.split_once('=').ok_or_else(malformed)?;
         let key = key.replace('-', "_");
         let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");
         match key.as_str() {
-            "kind" => declaration.kind = word(value)?,
-            "policy" => declaration.policy = word(value)?,
-            "owner_down" => declaration.owner_down = word(value)?,
-            "merge" => declaration.merge = word(value)?,
-            "consistency" => declaration.consistency = word(value)?,
-            "evict" => declaration.evict = word(value)?,
-            "encoding" => declaration.encoding = word(value)?,
-            "ttl" => {
-                declaration.ttl = Some(duration(value).ok_or_else(|| wrong(DURATION.accepted))?)
-            }
+            "kind" => config.kind = parse_word(value)?,
+            "policy" => config.policy = parse_word(value)?,
+            "owner_down" => config.owner_down = parse_word(value)?,
+            "merge" => config.merge = parse_word(value)?,
+            "consistency" => config.consistency = parse_word(value)?,
+            "evict" => config.evict = parse_word(value)?,
+            "encoding" => config.encoding = parse_word(value)?,
+            "ttl" => config.ttl = Some(duration(value).ok_or_else(|| wrong(DURATION.accepted))?),
             "max_memory" => {
                 let bytes = byte_count(value).ok_or_else(|| wrong("a size, such as 100MB"))?;
-                declaration.max_memory = Some(bytes);
+                config.max_memory = Some(bytes);
             }
             "index" => number = Some(value.parse().map_err(|_| wrong("a number from 1 to 15"))?),
-            _ => return Err(format!("there is no option `{key}`. The options are {OPTIONS}")),
+            _ => {
+                return Err(format!("there is no option `{key}`. The options are {TABLE_OPTIONS}"));
+            }
         }
         if !given.insert(key.clone()) {
             return Err(format!("`{key}` is given twice. Keep one"));
         }
     }
-    TableSpec::new(name, declaration, number)
+    TableSpec::new(name, config, number)
 }
 
-fn word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+fn parse_word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
 }

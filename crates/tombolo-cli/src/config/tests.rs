@@ -33,7 +33,7 @@ fn defaults_apply_without_any_value() {
     assert_eq!(config.cluster_names, ["tombolo"]);
     assert_eq!(config.ack, Ack::All);
     assert_eq!(config.ack_timeout, Duration::from_secs(5));
-    assert_eq!((config.name, config.secrets, config.drills), (None, vec![], false));
+    assert_eq!((config.name, config.secrets, config.fault_injection), (None, vec![], false));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_file_takes_dashes_underscores_and_lists() {
     assert_eq!(config.ack_timeout, Duration::from_millis(250));
     assert_eq!(config.max_drift, Duration::from_secs(120));
     assert_eq!(config.join, ["a:1", "[::1]:2"]);
-    assert!(config.drills);
+    assert!(config.fault_injection);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_CONFLICT_LOG_BYTES", "-1", value::SIZE.accepted),
         ("TOMBOLO_CONFLICT_LOG_BYTES", "99999999999999999999", value::SIZE.accepted),
         ("TOMBOLO_CONFLICT_LOG_BYTES", "1MB/s", value::SIZE.accepted),
-        ("TOMBOLO_FAULT_INJECTION", "yes", value::TRUTH.accepted),
+        ("TOMBOLO_FAULT_INJECTION", "yes", value::BOOLEAN.accepted),
         ("TOMBOLO_LOG", "inof", value::FILTER.accepted),
         ("TOMBOLO_LOG", "tombolo=loud", value::FILTER.accepted),
     ] {
@@ -295,7 +295,7 @@ fn every_setting_has_a_row_in_the_documentation() {
 fn every_setting_that_another_source_overrules_is_named_without_its_value() {
     let config = config(Flags::default(), &[], None).unwrap();
     for Setting { name, .. } in SETTINGS {
-        let variable = setting::variable(name);
+        let variable = setting::variable_of(name);
         let is_named = |flag| {
             let value = |asked: &str| (asked == variable).then(|| "one".to_owned());
             let sources = Sources::collect(None, &[(*name, flag)].into(), value).unwrap();
@@ -356,7 +356,7 @@ fn a_mistake_in_the_tables_is_named_with_its_source() {
 #[test]
 fn every_setting_is_under_one_heading_of_the_help() {
     let mut grouped =
-        Vec::from_iter(setting::GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
+        Vec::from_iter(setting::HELP_GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
     let mut all = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
     grouped.sort_unstable();
     all.sort_unstable();
@@ -369,11 +369,11 @@ fn former_names_work_as_flags_variables_and_keys_but_are_not_in_the_help() {
 
     type Check = fn(&Config) -> bool;
     let cases: [(&str, &str, Check); 6] = [
-        ("begin", "true", |it| it.begin),
+        ("begin", "true", |it| it.bootstrap),
         ("begin-after", "7s", |it| it.bootstrap_timeout == Some(Duration::from_secs(7))),
         ("silence-timeout", "7s", |it| it.node_timeout == Duration::from_secs(7)),
         ("ledger-bytes", "7KiB", |it| it.conflict_log_bytes == 7 << 10),
-        ("drills", "true", |it| it.drills),
+        ("drills", "true", |it| it.fault_injection),
         ("snapshot-dir", "old", |it| it.data_dir.as_deref() == Some(Path::new("old"))),
     ];
     let command = || Flags::augment_args(clap::Command::new("serve"));
@@ -382,7 +382,7 @@ fn former_names_work_as_flags_variables_and_keys_but_are_not_in_the_help() {
         assert!(!is_set(&config(Flags::default(), &[], None).unwrap()), "{old}");
         let matches = command().try_get_matches_from(["serve", &format!("--{old}={value}")]);
         let flags = Flags::from_arg_matches(&matches.unwrap()).unwrap();
-        let variable = setting::variable(old);
+        let variable = setting::variable_of(old);
         for given in [
             config(flags, &[], None),
             config(Flags::default(), &[(&variable, value)], None),

@@ -7,12 +7,12 @@ use std::time::Duration;
 use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
-use super::setting::{Parse, Value};
+use super::setting::{ValueParser, ValueType};
 
-pub(super) const NAME: Value<String> = Value {
+pub(super) const NAME: ValueType<String> = ValueType {
     placeholder: "NAME",
     accepted: "1 to 64 letters, digits, dots, dashes and underscores",
-    parse: Parse::One(name),
+    parse: ValueParser::One(name),
 };
 
 fn name(text: &str) -> Option<String> {
@@ -21,45 +21,47 @@ fn name(text: &str) -> Option<String> {
     (fits && text.bytes().all(plain)).then(|| text.to_owned())
 }
 
-pub(super) const NAMES: Value<Vec<String>> = Value {
+pub(super) const NAMES: ValueType<Vec<String>> = ValueType {
     placeholder: "NAME,...",
     accepted: "1 to 64 letters, digits, dots, dashes and underscores, or \
      several such names with commas between them",
-    parse: Parse::Joined(|text| text.split(',').map(|part| name(part.trim())).collect()),
+    parse: ValueParser::Joined(|text| text.split(',').map(|part| name(part.trim())).collect()),
 };
 
-pub(super) const ZONE: Value<String> = Value {
+pub(super) const ZONE: ValueType<String> = ValueType {
     placeholder: "ZONE",
     accepted: "a name such as eu, or two with a slash between them such as eu/a",
     // A template may leave either part empty.
-    parse: Parse::One(|text| {
+    parse: ValueParser::One(|text| {
         let mut parts = text.splitn(2, '/').filter(|part| !part.is_empty());
         parts.all(|part| name(part).is_some()).then(|| text.to_owned())
     }),
 };
 
-pub(super) const DATABASES: Value<Vec<u8>> = Value {
+pub(super) const DATABASES: ValueType<Vec<u8>> = ValueType {
     placeholder: "N,...",
     accepted: "database numbers from 0 to 15, with commas between them",
-    parse: Parse::Joined(|text| {
+    parse: ValueParser::Joined(|text| {
         text.split(',').map(|part| part.trim().parse().ok().filter(|number| *number < 16)).collect()
     }),
 };
 
-pub(super) const SOCKET: Value<SocketAddr> = Value {
+pub(super) const SOCKET: ValueType<SocketAddr> = ValueType {
     placeholder: "IP:PORT",
     accepted: "IP:PORT, such as 127.0.0.1:7381, [::1]:7381 or 0.0.0.0:7381",
-    parse: Parse::One(socket),
+    parse: ValueParser::One(socket),
 };
 
-pub(super) const RESP_SOCKET: Value<SocketAddr> =
-    Value { accepted: "IP:PORT, such as 127.0.0.1:7379, [::1]:7379 or 0.0.0.0:7379", ..SOCKET };
+pub(super) const RESP_SOCKET: ValueType<SocketAddr> =
+    ValueType { accepted: "IP:PORT, such as 127.0.0.1:7379, [::1]:7379 or 0.0.0.0:7379", ..SOCKET };
 
-pub(super) const HTTP_SOCKET: Value<SocketAddr> =
-    Value { accepted: "IP:PORT, such as 127.0.0.1:7380, [::1]:7380 or 0.0.0.0:7380", ..SOCKET };
+pub(super) const HTTP_SOCKET: ValueType<SocketAddr> =
+    ValueType { accepted: "IP:PORT, such as 127.0.0.1:7380, [::1]:7380 or 0.0.0.0:7380", ..SOCKET };
 
-pub(super) const SENTINEL_SOCKET: Value<SocketAddr> =
-    Value { accepted: "IP:PORT, such as 127.0.0.1:26379, [::1]:26379 or 0.0.0.0:26379", ..SOCKET };
+pub(super) const SENTINEL_SOCKET: ValueType<SocketAddr> = ValueType {
+    accepted: "IP:PORT, such as 127.0.0.1:26379, [::1]:26379 or 0.0.0.0:26379",
+    ..SOCKET
+};
 
 fn socket(text: &str) -> Option<SocketAddr> {
     // `SocketAddr` does not parse host names, but `localhost` has a fixed meaning.
@@ -69,20 +71,20 @@ fn socket(text: &str) -> Option<SocketAddr> {
     text.parse().ok()
 }
 
-pub(super) const HOST_PORT: Value<String> = Value {
+pub(super) const HOST_PORT: ValueType<String> = ValueType {
     placeholder: "HOST:PORT",
     accepted: "HOST:PORT, such as node-1.example:7381, 10.0.0.1:7381 or [fd00::1]:7381",
-    parse: Parse::One(host_port),
+    parse: ValueParser::One(host_port),
 };
 
 fn host_port(text: &str) -> Option<String> {
     tombolo::discovery::check_address(text).ok().map(|()| text.to_owned())
 }
 
-pub(super) const SEEDS: Value<Vec<String>> = Value {
+pub(super) const SEEDS: ValueType<Vec<String>> = ValueType {
     placeholder: "HOST:PORT,...",
     accepted: "a list of HOST:PORT with commas between them, such as 10.0.0.1:7381,10.0.0.2:7381",
-    parse: Parse::Joined(seeds),
+    parse: ValueParser::Joined(seeds),
 };
 
 /// Parses a list of addresses. Ignores extra commas, which scripts often leave in such lists.
@@ -91,60 +93,60 @@ fn seeds(text: &str) -> Option<Vec<String>> {
     parts.map(host_port).collect()
 }
 
-pub(super) const DISCOVERY: Value<Vec<String>> = Value {
+pub(super) const DISCOVERY: ValueType<Vec<String>> = ValueType {
     placeholder: "SOURCE",
     // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the description of a source",
-    parse: Parse::Each(|texts| Some(texts.to_vec())),
+    parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };
 
-pub(super) const TABLES: Value<Vec<String>> = Value {
+pub(super) const TABLES: ValueType<Vec<String>> = ValueType {
     placeholder: "TABLES",
     // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the name of a table with its settings",
-    parse: Parse::Each(|texts| Some(texts.to_vec())),
+    parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };
 
-pub(super) const PASSWORD: Value<String> = Value {
+pub(super) const PASSWORD: ValueType<String> = ValueType {
     placeholder: "PASSWORD",
     accepted: "a string that is not empty",
-    parse: Parse::One(password),
+    parse: ValueParser::One(password),
 };
 
 fn password(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-pub(super) const SECRETS: Value<Vec<String>> = Value {
+pub(super) const SECRETS: ValueType<Vec<String>> = ValueType {
     placeholder: "SECRET",
     accepted: PASSWORD.accepted,
-    parse: Parse::Each(|texts| texts.iter().map(|text| password(text)).collect()),
+    parse: ValueParser::Each(|texts| texts.iter().map(|text| password(text)).collect()),
 };
 
-pub(super) const EVICTION: Value<Evict> = Value {
+pub(super) const EVICTION: ValueType<Evict> = ValueType {
     placeholder: "POLICY",
     accepted: "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
                volatile-random or volatile-ttl",
-    parse: Parse::One(|text| text.parse().ok()),
+    parse: ValueParser::One(|text| text.parse().ok()),
 };
 
-pub(super) const CONSISTENCY: Value<Consistency> = Value {
+pub(super) const CONSISTENCY: ValueType<Consistency> = ValueType {
     placeholder: "MODE",
     accepted: "ordered, zonal, eventual or strict",
-    parse: Parse::One(|text| text.parse().ok()),
+    parse: ValueParser::One(|text| text.parse().ok()),
 };
 
-pub(super) const FAILOVER_SCOPE: Value<FailoverScope> = Value {
+pub(super) const FAILOVER_SCOPE: ValueType<FailoverScope> = ValueType {
     placeholder: "cluster|site",
     accepted: "cluster or site",
-    parse: Parse::One(|text| text.parse().ok()),
+    parse: ValueParser::One(|text| text.parse().ok()),
 };
 
-pub(super) const ACK: Value<Ack> = Value {
+pub(super) const ACK: ValueType<Ack> = ValueType {
     placeholder: "all|local|N",
     accepted: "all (linked nodes), local, or how many nodes must have a write, this one \
                included: 1, 2, ...",
-    parse: Parse::One(ack),
+    parse: ValueParser::One(ack),
 };
 
 fn ack(text: &str) -> Option<Ack> {
@@ -155,43 +157,43 @@ fn ack(text: &str) -> Option<Ack> {
     }
 }
 
-pub(super) const NODES: Value<usize> = Value {
+pub(super) const NODES: ValueType<usize> = ValueType {
     placeholder: "NODES",
     accepted: "the number of nodes in the cluster, such as 3",
-    parse: Parse::One(count),
+    parse: ValueParser::One(count),
 };
 
-pub(super) const COUNT: Value<usize> = Value {
+pub(super) const COUNT: ValueType<usize> = ValueType {
     placeholder: "N",
     accepted: "a positive integer, such as 1000",
-    parse: Parse::One(count),
+    parse: ValueParser::One(count),
 };
 
-pub(super) const THREADS: Value<usize> = Value {
+pub(super) const THREADS: ValueType<usize> = ValueType {
     placeholder: "N",
     accepted: "a whole number from 1 to 256",
-    parse: Parse::One(|text| count(text).filter(|threads| *threads <= 256)),
+    parse: ValueParser::One(|text| count(text).filter(|threads| *threads <= 256)),
 };
 
 fn count(text: &str) -> Option<usize> {
     text.parse().ok().filter(|count| *count > 0)
 }
 
-pub(super) const PATIENCE: Value<Option<Duration>> = Value {
+pub(super) const DURATION_OR_NEVER: ValueType<Option<Duration>> = ValueType {
     placeholder: "DURATION|never",
     accepted: "never, or a positive integer with a unit, such as 500ms, 5s or 2m",
-    parse: Parse::One(patience),
+    parse: ValueParser::One(duration_or_never),
 };
 
 /// Parses a duration, or `never` as the inner `None`.
-fn patience(text: &str) -> Option<Option<Duration>> {
+fn duration_or_never(text: &str) -> Option<Option<Duration>> {
     if text == "never" { Some(None) } else { duration(text).map(Some) }
 }
 
-pub(super) const DURATION: Value<Duration> = Value {
+pub(super) const DURATION: ValueType<Duration> = ValueType {
     placeholder: "DURATION",
     accepted: "a positive integer with a unit, such as 500ms, 5s or 2m",
-    parse: Parse::One(duration),
+    parse: ValueParser::One(duration),
 };
 
 /// Parses a duration.
@@ -209,28 +211,28 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
     (total > 0).then(|| Duration::from_millis(total))
 }
 
-pub(super) const FOLDER: Value<PathBuf> = Value {
+pub(super) const FOLDER: ValueType<PathBuf> = ValueType {
     placeholder: "DIR",
     accepted: "the path of a directory, which is created if it does not exist",
-    parse: Parse::One(folder),
+    parse: ValueParser::One(folder),
 };
 
-pub(super) const FILE: Value<PathBuf> = Value {
+pub(super) const FILE: ValueType<PathBuf> = ValueType {
     placeholder: "FILE.pem",
     accepted: "the path of a file, not its content",
-    parse: Parse::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
+    parse: ValueParser::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
 };
 
-pub(super) const ACL_FILE: Value<PathBuf> = Value { placeholder: "FILE", ..FILE };
+pub(super) const ACL_FILE: ValueType<PathBuf> = ValueType { placeholder: "FILE", ..FILE };
 
 fn folder(text: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-pub(super) const SIZE: Value<usize> = Value {
+pub(super) const SIZE: ValueType<usize> = ValueType {
     placeholder: "SIZE",
     accepted: "a positive number of bytes with an optional unit, such as 65536, 64KiB, 4MiB, 1GB",
-    parse: Parse::One(|text| usize::try_from(byte_count(text)?).ok()),
+    parse: ValueParser::One(|text| usize::try_from(byte_count(text)?).ok()),
 };
 
 /// Limit of the memory of a node.
@@ -244,11 +246,11 @@ pub enum MaxMemory {
     Unlimited,
 }
 
-pub(super) const MEMORY: Value<MaxMemory> = Value {
+pub(super) const MEMORY: ValueType<MaxMemory> = ValueType {
     placeholder: "LIMIT",
     accepted: "a percentage from 1% to 100%, a number of bytes with an optional unit such as \
                512MiB or 4GB, or unlimited",
-    parse: Parse::One(memory),
+    parse: ValueParser::One(memory),
 };
 
 fn memory(text: &str) -> Option<MaxMemory> {
@@ -262,11 +264,11 @@ fn memory(text: &str) -> Option<MaxMemory> {
     percent.map(MaxMemory::Share)
 }
 
-pub(super) const RATE: Value<u64> = Value {
+pub(super) const RATE: ValueType<u64> = ValueType {
     placeholder: "RATE",
     accepted: "a positive number of bytes per second with an optional unit, such as 500000, 500KB, \
                50MB, 20MiB/s",
-    parse: Parse::One(|text| byte_count(text.strip_suffix("/s").unwrap_or(text))),
+    parse: ValueParser::One(|text| byte_count(text.strip_suffix("/s").unwrap_or(text))),
 };
 
 /// Parses a number of bytes. Units distinguish 1000 (`kB`) from 1024 (`KiB`), but are
@@ -288,17 +290,17 @@ pub fn byte_count(text: &str) -> Option<u64> {
     count.parse::<u64>().ok()?.checked_mul(scale).filter(|total| *total > 0)
 }
 
-pub(super) const TRUTH: Value<bool> = Value {
+pub(super) const BOOLEAN: ValueType<bool> = ValueType {
     placeholder: "true|false",
     accepted: "true or false",
-    parse: Parse::Switch(|text| text.parse().ok()),
+    parse: ValueParser::Switch(|text| text.parse().ok()),
 };
 
-pub(super) const FILTER: Value<Targets> = Value {
+pub(super) const FILTER: ValueType<Targets> = ValueType {
     placeholder: "FILTER",
     accepted: "off, error, warn, info, debug or trace, or TARGET=LEVEL such as \
      tombolo=debug, or several of them with commas between",
-    parse: Parse::One(filter),
+    parse: ValueParser::One(filter),
 };
 
 /// Parses a log filter. A bare word must be a level: the library would treat a misspelt level as a

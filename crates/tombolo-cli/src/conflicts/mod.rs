@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
-use crate::client::{Api, ApiError, escaped};
+use crate::client::{Api, ApiError, percent_encoded};
 use crate::exit::Exit;
 use crate::misuse::Misuse;
 use crate::terminal::{print_error, print_json, print_line, wants_colours};
@@ -22,7 +22,7 @@ pub use render::render;
 
 /// Runs `tombolo conflicts`.
 pub fn list(api: &Api, args: &ConflictsArgs) -> Exit {
-    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
+    let table = args.table.as_ref().map(|table| format!("?table={}", percent_encoded(table)));
     let text = api.get_text(&format!("conflicts{}", table.unwrap_or_default()))?;
     if args.json {
         // Print the response unchanged, so that fields of a newer node are kept.
@@ -43,7 +43,7 @@ pub fn resolve(api: &Api, args: &ResolveArgs) -> Exit {
         _ => "is now deleted".to_owned(),
     };
     let done = format!("table {}, key {}: resolved; the key {became}", args.table, args.key);
-    decide(api, "conflicts/resolve", &body, &done)
+    post_decision(api, "conflicts/resolve", &body, &done)
 }
 
 fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
@@ -72,11 +72,11 @@ pub fn undo(api: &Api, args: &UndoArgs) -> Exit {
     // Without a table, the node looks for the id in all its tables.
     let body = json!({ "id": args.id, "table": args.table });
     let done = "undone. The discarded value is restored, and replicates to the other nodes";
-    decide(api, "conflicts/undo", &body, &format!("{}: {done}", args.id))
+    post_decision(api, "conflicts/undo", &body, &format!("{}: {done}", args.id))
 }
 
 /// Sends a decision and prints `done`. After a refusal, names the command that lists valid names.
-fn decide(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
+fn post_decision(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
     match api.post(path, body) {
         Ok(_) => print_line(done),
         Err(refusal @ ApiError::Refused(_)) => {

@@ -8,7 +8,7 @@ use crate::terminal::{Page, Tone};
 use crate::text::{Grid, age, bytes, grouped, shell_word, shortened};
 
 /// Longest part of a key or value that is shown.
-const SHOWN: usize = 32;
+const MAX_SHOWN_CHARS: usize = 32;
 
 /// Renders conflicts as text. Keys that wait for a decision come first, each with the command to
 /// resolve it. `hint` is the option that makes these commands ask the same node.
@@ -24,7 +24,7 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
             .line(format!("{} more unresolved keys are not listed", view.unresolved_left_out));
     }
     if !view.conflicts.is_empty() {
-        page.gap().add("", &ledger(&view.conflicts, now).render("", colours));
+        page.gap().add("", &conflict_log(&view.conflicts, now).render("", colours));
         let undoable = view.conflicts.iter().any(|one| one.outcome != Outcome::Unresolved);
         if undoable {
             page.gap()
@@ -34,13 +34,13 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
     if view.conflicts_left_out > 0 {
         page.line(format!("{} older conflicts are not listed", view.conflicts_left_out));
     }
-    for (table, ledger) in &view.conflict_logs {
-        if ledger.dropped > 0 {
+    for (table, conflict_log) in &view.conflict_logs {
+        if conflict_log.dropped > 0 {
             let line = format!(
                 "the conflict log of table {table} dropped its {} oldest entries to stay within \
                  {}: raise --conflict-log-bytes to keep more",
-                grouped(ledger.dropped),
-                bytes(ledger.limit as u64)
+                grouped(conflict_log.dropped),
+                bytes(conflict_log.limit as u64)
             );
             page.toned(Tone::Busy, line);
         }
@@ -67,7 +67,7 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
     page.line(format!(
         "table {}, key {}, unresolved for {}: {}",
         waiting.table,
-        shortened(&waiting.key_text, SHOWN),
+        shortened(&waiting.key_text, MAX_SHOWN_CHARS),
         age(waiting.since, now),
         waiting.cause
     ));
@@ -81,7 +81,7 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
         .column(">WRITTEN", |sibling| age(sibling.written, now) + " ago")
         .column("VALUE", |sibling| value(sibling) + read(sibling));
     page.add("", &grid.render("  ", colours));
-    let (key, flag) = key_words(waiting);
+    let (key, flag) = key_argument(waiting);
     // Suggests the newest value, which readers see already.
     let command = format!(
         "tombolo resolve {} {key} --take {}{flag}{hint}",
@@ -94,7 +94,7 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
 }
 
 /// The key as an argument for the shell, and the option that it needs.
-fn key_words(waiting: &Unresolved) -> (String, &'static str) {
+fn key_argument(waiting: &Unresolved) -> (String, &'static str) {
     let typed = str::from_utf8(&waiting.key).ok().filter(|key| {
         // clap would read a key that begins with a dash as an option.
         !key.contains(crate::terminal::is_harmful) && !key.starts_with('-') && !key.is_empty()
@@ -107,7 +107,7 @@ fn key_words(waiting: &Unresolved) -> (String, &'static str) {
     }
 }
 
-fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
+fn conflict_log(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
     let open = |one: &&Conflict| one.outcome == Outcome::Unresolved && one.settled.is_none();
     // Open conflicts come first, whatever their age, because they need a decision.
     let first = conflicts.iter().filter(open);
@@ -116,7 +116,7 @@ fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
         .column("ID", |one| &one.id)
         .column(">AGE", |one| age(one.at, now))
         .column("TABLE", |one| &one.table)
-        .column("KEY", |one| shortened(&one.key_text, SHOWN))
+        .column("KEY", |one| shortened(&one.key_text, MAX_SHOWN_CHARS))
         .column("POLICY", |one| &one.policy)
         .toned("RESOLUTION", |one| match (one.outcome, one.settled) {
             (Outcome::Unresolved, Some(_)) => ("resolved later".to_owned(), Tone::Faint),
@@ -124,17 +124,17 @@ fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
             (Outcome::Collapsed, _) => ("resolved".to_owned(), Tone::Plain),
             (other, _) => (other.to_string(), Tone::Plain),
         })
-        .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), event))
-        .column("DISCARDED", |one| one.lost.iter().map(event).collect::<Vec<_>>().join(", "))
+        .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), version))
+        .column("DISCARDED", |one| one.lost.iter().map(version).collect::<Vec<_>>().join(", "))
 }
 
-fn event(event: &KeyEvent) -> String {
-    format!("{} ({})", value(event), event.dot)
+fn version(version: &KeyEvent) -> String {
+    format!("{} ({})", value(version), version.dot)
 }
 
-fn value(event: &KeyEvent) -> String {
-    match &event.value_text {
-        Some(value) => shortened(value, SHOWN),
+fn value(version: &KeyEvent) -> String {
+    match &version.value_text {
+        Some(value) => shortened(value, MAX_SHOWN_CHARS),
         None => "a delete".to_owned(),
     }
 }

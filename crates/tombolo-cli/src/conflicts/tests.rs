@@ -5,7 +5,7 @@ use super::*;
 use crate::args::{Cli, Command};
 use crate::fixtures::at;
 
-fn event(dot: &str, value: Option<&str>) -> KeyEvent {
+fn version(dot: &str, value: Option<&str>) -> KeyEvent {
     KeyEvent {
         dot: dot.into(),
         written: at(90_000),
@@ -24,8 +24,8 @@ fn conflict(id: &str, outcome: Outcome) -> Conflict {
         key_text: "ada".into(),
         policy: "newest".into(),
         outcome,
-        kept: Some(event("n2:9", Some("two"))),
-        lost: vec![event("n1:4", Some("one")), event("n1:5", None)],
+        kept: Some(version("n2:9", Some("two"))),
+        lost: vec![version("n1:4", Some("one")), version("n1:5", None)],
         settled: None,
     }
 }
@@ -37,14 +37,14 @@ fn view() -> ConflictsView {
         key_text: "it's".into(),
         since: at(90_000),
         cause: "the policy merge_only keeps all values".into(),
-        siblings: vec![event("n1:7", Some("a\x1b[2J")), event("n3:2", Some("b"))],
+        siblings: vec![version("n1:7", Some("a\x1b[2J")), version("n3:2", Some("b"))],
     };
     let open = Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Unresolved) };
-    let ledger = ConflictLogStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
+    let conflict_log = ConflictLogStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
     ConflictsView {
         conflicts: vec![conflict("00000000000000aa", Outcome::Discarded), open],
         unresolved: vec![waiting],
-        conflict_logs: [("carts".to_owned(), ledger)].into(),
+        conflict_logs: [("carts".to_owned(), conflict_log)].into(),
         conflicts_left_out: 3,
         unresolved_left_out: 0,
     }
@@ -102,7 +102,7 @@ fn an_empty_list_is_stated() {
 fn resolve_args(arguments: &[&str]) -> Result<ResolveArgs, String> {
     let all = ["tombolo", "resolve", "carts", "ada"].iter().chain(arguments);
     match Cli::try_parse_from(all).map_err(|error| error.to_string())?.command {
-        Command::Resolve(asked) => Ok(asked.args),
+        Command::Resolve(command) => Ok(command.args),
         other => panic!("{other:?}"),
     }
 }

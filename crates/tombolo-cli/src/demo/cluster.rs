@@ -7,42 +7,42 @@ use anyhow::{Context, Result, bail, ensure};
 use tombolo::Status;
 use tombolo::status::{ClusterState, NodeState};
 
-use super::node::{Node, Plan};
+use super::node::{NodePlan, NodeProcess};
 use crate::client::{Client, Reply};
 use crate::interrupt::Interrupt;
 
 /// Time limit for every condition that the demo waits for.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const DEMO_CONDITION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that nodes have for an orderly shutdown before they are killed.
-const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+const DEMO_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for checking conditions, and so the precision of the times shown.
-const LOOK_EVERY: Duration = Duration::from_millis(3);
+const DEMO_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// Log lines that are shown of a node that failed.
 const SHOWN_LINES: usize = 12;
 
 /// The node processes of the demo. Dropping the cluster stops them.
 pub(super) struct Cluster {
-    nodes: Vec<Node>,
+    nodes: Vec<NodeProcess>,
     folder: PathBuf,
     interrupt: Interrupt,
 }
 
 impl Cluster {
-    pub(super) fn start(plans: Vec<Plan>, interrupt: Interrupt) -> Result<Cluster> {
+    pub(super) fn start(plans: Vec<NodePlan>, interrupt: Interrupt) -> Result<Cluster> {
         let folder = make_folder().context("cannot create a directory for the logs")?;
         let mut cluster = Cluster { nodes: Vec::new(), folder, interrupt };
         for plan in plans {
             // If a node fails to start, `Drop` stops those that are already running.
-            cluster.nodes.push(Node::start(plan, &cluster.folder)?);
+            cluster.nodes.push(NodeProcess::start(plan, &cluster.folder)?);
         }
         Ok(cluster)
     }
 
-    pub(super) fn nodes(&self) -> &[Node] {
+    pub(super) fn nodes(&self) -> &[NodeProcess] {
         &self.nodes
     }
 
-    pub(super) fn node_mut(&mut self, index: usize) -> &mut Node {
+    pub(super) fn node_mut(&mut self, index: usize) -> &mut NodeProcess {
         &mut self.nodes[index]
     }
 
@@ -58,13 +58,15 @@ impl Cluster {
 
     /// The status of every running node, in order.
     pub(super) fn statuses(&self) -> Result<Vec<Status>> {
-        self.nodes.iter().filter(|node| node.is_running()).map(Node::status).collect()
+        self.nodes.iter().filter(|node| node.is_running()).map(NodeProcess::status).collect()
     }
 
     /// Waits until every node is ready and linked to every other.
-    pub(super) fn wait_until_whole(&mut self, what: &str) -> Result<Duration> {
+    pub(super) fn wait_until_healthy(&mut self, what: &str) -> Result<Duration> {
         let count = self.nodes.len();
-        self.wait_until(what, PATIENCE, |views| views.iter().all(|view| is_whole(view, count)))
+        self.wait_until(what, DEMO_CONDITION_TIMEOUT, |statuses| {
+            statuses.iter().all(|status| is_healthy(status, count))
+        })
     }
 
     /// Waits until `holds` is true for the statuses of all running nodes. Returns the time it took.
@@ -72,23 +74,23 @@ impl Cluster {
     pub(super) fn wait_until(
         &mut self,
         what: &str,
-        within: Duration,
-        holds: impl Fn(&[Status]) -> bool,
+        timeout: Duration,
+        condition: impl Fn(&[Status]) -> bool,
     ) -> Result<Duration> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             // Fail at once if a node has died: its log explains more than a timeout would.
             if let Some(death) = self.new_deaths().into_iter().next() {
                 bail!(death);
             }
             // An error is ignored here, because a node that is starting does not answer yet.
-            let views = self.statuses();
-            if views.as_ref().is_ok_and(|views| holds(views)) {
-                return Ok(began.elapsed());
+            let statuses = self.statuses();
+            if statuses.as_ref().is_ok_and(|statuses| condition(statuses)) {
+                return Ok(started.elapsed());
             }
             ensure!(!self.is_interrupted(), "interrupted");
-            ensure!(began.elapsed() <= within, self.why_not(what, within));
-            thread::sleep(LOOK_EVERY);
+            ensure!(started.elapsed() <= timeout, self.timeout_message(what, timeout));
+            thread::sleep(DEMO_POLL_INTERVAL);
         }
     }
 
@@ -101,7 +103,7 @@ impl Cluster {
         value: Option<&str>,
     ) -> Result<()> {
         let wanted = [Reply::Simple("OK".to_owned()), Reply::Bulk(value.map(str::to_owned))];
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let found = redis.pipeline(&[["SELECT", table], ["GET", key]])?;
             if found == wanted {
@@ -110,26 +112,26 @@ impl Cluster {
             // Return an error instead of exiting on Ctrl-C, because the nodes must be stopped.
             ensure!(!self.is_interrupted(), "interrupted");
             ensure!(
-                began.elapsed() <= PATIENCE,
+                started.elapsed() <= DEMO_CONDITION_TIMEOUT,
                 "SELECT {table} and GET {key}: still {found:?}, not {wanted:?}"
             );
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(DEMO_POLL_INTERVAL);
         }
     }
 
     /// An error message for a condition that did not come true: the verdict and the last log lines
     /// of every node.
-    fn why_not(&self, what: &str, within: Duration) -> String {
-        let mut text = format!("no {what} after {} s:", within.as_secs());
+    fn timeout_message(&self, what: &str, timeout: Duration) -> String {
+        let mut text = format!("no {what} after {} s:", timeout.as_secs());
         for node in &self.nodes {
-            let says = match node.status() {
-                Ok(view) if view.ready => view.summary,
-                Ok(view) => {
-                    format!("{}; not ready: {}", view.summary, view.missing.join(", "))
+            let state = match node.status() {
+                Ok(status) if status.ready => status.summary,
+                Ok(status) => {
+                    format!("{}; not ready: {}", status.summary, status.missing.join(", "))
                 }
                 Err(error) => error.to_string(),
             };
-            text += &format!("\n{}: {says}\n{}", node.plan.name, node.last_log_lines(SHOWN_LINES));
+            text += &format!("\n{}: {state}\n{}", node.plan.name, node.last_log_lines(SHOWN_LINES));
         }
         text
     }
@@ -138,7 +140,7 @@ impl Cluster {
     pub(super) fn new_deaths(&mut self) -> Vec<String> {
         let mut deaths = Vec::new();
         for node in &mut self.nodes {
-            if let Some(how) = node.look() {
+            if let Some(how) = node.poll_exit() {
                 // Include the end of the log, so that the user need not look for the file.
                 deaths.push(format!(
                     "{} stopped unexpectedly: {how}. Its last log lines:\n{}\nStart it again \
@@ -155,8 +157,8 @@ impl Cluster {
     /// Stops all nodes. Kills those that take too long.
     pub(super) fn end(&mut self) {
         // All nodes get the signal before any is awaited, so that they share one deadline.
-        self.nodes.iter().for_each(Node::terminate);
-        let deadline = Instant::now() + LEAVE_WITHIN;
+        self.nodes.iter().for_each(NodeProcess::terminate);
+        let deadline = Instant::now() + DEMO_SHUTDOWN_TIMEOUT;
         self.nodes.iter_mut().for_each(|node| node.wait(deadline));
     }
 }
@@ -168,11 +170,11 @@ impl Drop for Cluster {
 }
 
 /// True if the node is ready and sees `count` nodes with links between all of them.
-pub(super) fn is_whole(view: &Status, count: usize) -> bool {
-    let up = view.nodes.iter().filter(|member| member.state == NodeState::Up).count();
+pub(super) fn is_healthy(status: &Status, count: usize) -> bool {
+    let up = status.nodes.iter().filter(|node| node.state == NodeState::Up).count();
     // The verdict on a cluster of one node is `alone`.
-    let verdict = if count == 1 { ClusterState::Alone } else { ClusterState::Healthy };
-    view.ready && view.cluster_state == verdict && up == count
+    let healthy_state = if count == 1 { ClusterState::Alone } else { ClusterState::Healthy };
+    status.ready && status.cluster_state == healthy_state && up == count
 }
 
 /// Creates a directory for the logs among the temporary files. It is never removed, so that the

@@ -19,10 +19,10 @@ use crate::interrupt::{INTERRUPTED, Interrupt};
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
 use cluster::Cluster;
-use node::{Node, Plan, program};
+use node::{NodePlan, NodeProcess, program};
 
 /// Interval for checking that the processes still run.
-const WATCH_EVERY: Duration = Duration::from_millis(200);
+const DEMO_WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs `tombolo demo`.
 pub fn run(args: &DemoArgs) -> Exit {
@@ -35,30 +35,31 @@ pub fn run(args: &DemoArgs) -> Exit {
     let plans = if args.zones {
         sites::plans(args.base_port)
     } else {
-        Plan::all(args.nodes, args.base_port)
+        NodePlan::all(args.nodes, args.base_port)
     };
     // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;
     if args.zones {
-        relay::start(sites::relays(&plans)).context("cannot start the relays between the sites")?;
+        relay::start_relays(sites::relays(&plans))
+            .context("cannot start the relays between the sites")?;
     }
     let interrupt = Interrupt::listen(true).context("cannot listen to signals")?;
-    let began = Instant::now();
+    let started = Instant::now();
     let mut cluster = Cluster::start(plans, interrupt)?;
     print_line(format!(
         "{} nodes started; their logs are in {}",
         cluster.nodes().len(),
         cluster.folder().display()
     ));
-    let shown = cluster.wait_until_whole("one cluster").and_then(|_| {
-        print_line(format!("the nodes formed a cluster after {}", measured(began.elapsed())));
+    let shown = cluster.wait_until_healthy("one cluster").and_then(|_| {
+        print_line(format!("the nodes formed a cluster after {}", measured(started.elapsed())));
         if args.zones { sites::show(&mut cluster) } else { Ok(()) }
     });
     if let Err(error) = shown {
         // A signal also ends the wait with an error, but is not a failure.
         return if cluster.is_interrupted() { Ok(INTERRUPTED.into()) } else { Err(error) };
     }
-    introduce(&cluster);
+    print_nodes(&cluster);
     if args.tour {
         return Ok(tour::play(&mut cluster));
     }
@@ -71,10 +72,10 @@ pub fn run(args: &DemoArgs) -> Exit {
     watch(&mut cluster)
 }
 
-fn check_ports(plans: &[Plan]) -> Result<()> {
+fn check_ports(plans: &[NodePlan]) -> Result<()> {
     for plan in plans {
         let ports = [("RESP", &plan.resp), ("HTTP", &plan.http), ("cluster", &plan.cluster)];
-        let relay = plan.place.as_ref().map(|place| ("relay", &place.relay));
+        let relay = plan.placement.as_ref().map(|placement| ("relay", &placement.relay));
         for (what, address) in ports.into_iter().chain(relay) {
             // The listener is dropped at once, and the port is free again for the node.
             if let Err(error) = TcpListener::bind(address.as_str()) {
@@ -96,12 +97,12 @@ fn port_of(address: &str) -> &str {
     address.rsplit(':').next().unwrap_or_default()
 }
 
-fn introduce(cluster: &Cluster) {
+fn print_nodes(cluster: &Cluster) {
     let mut page = Page::new(wants_colours());
     page.gap();
     for node in cluster.nodes() {
         let plan = &node.plan;
-        let zone = plan.place.as_ref().map(|place| format!("  zone {} ", place.zone));
+        let zone = plan.placement.as_ref().map(|placement| format!("  zone {} ", placement.zone));
         page.part(Tone::Plain, "  ").part(Tone::Strong, &plan.name).line(format!(
             "{}  redis {}   http {}   cluster {}   pid {}",
             zone.unwrap_or_default(),
@@ -137,8 +138,8 @@ fn watch(cluster: &mut Cluster) -> Exit {
             death.lines().fold(Page::new(false).gap(), Page::line).print();
         }
         // Surviving nodes keep running, so that the user can watch how they cope.
-        ensure!(cluster.nodes().iter().any(Node::is_running), "no node is left");
-        thread::sleep(WATCH_EVERY);
+        ensure!(cluster.nodes().iter().any(NodeProcess::is_running), "no node is left");
+        thread::sleep(DEMO_WATCH_INTERVAL);
     }
     Page::new(false).gap().line("stopping the nodes").print();
     cluster.end();

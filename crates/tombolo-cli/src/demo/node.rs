@@ -12,11 +12,11 @@ use tombolo::Status;
 use crate::client::{Api, Client};
 
 /// Number of bytes read from the end of a log.
-const LOG_TAIL: u64 = 16 * 1024;
+const LOG_TAIL_BYTES: u64 = 16 * 1024;
 /// Time limit for a request to a node.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DEMO_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for a write. Must be longer than the node's own wait for acknowledgements.
-const WRITE_PATIENCE: Duration = Duration::from_secs(10);
+const DEMO_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The path by which this program was called. A build from source is not on the `PATH`, so that its
 /// bare name would not work in the commands that are suggested.
@@ -26,7 +26,7 @@ pub(super) fn program() -> String {
 
 /// Name and addresses of one node.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct NodePlan {
     pub(super) name: String,
     pub(super) resp: String,
     pub(super) http: String,
@@ -34,12 +34,12 @@ pub(super) struct Plan {
     /// Addresses under which the other nodes are dialled.
     pub(super) others: Vec<String>,
     /// Place of the node, in a demo with sites.
-    pub(super) place: Option<Place>,
+    pub(super) placement: Option<SitePlacement>,
 }
 
 /// Place of a node in a demo with sites.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct SitePlacement {
     pub(super) zone: String,
     /// Address of the relay in front of the cluster port. The node advertises it.
     pub(super) relay: String,
@@ -50,18 +50,18 @@ pub(super) fn address(base_port: u16, node: u16, offset: u16) -> String {
     format!("127.0.0.1:{}", base_port + 10 * node + offset)
 }
 
-impl Plan {
+impl NodePlan {
     /// Plans `count` nodes. Each has three consecutive ports, ten higher than those of the node
     /// before.
-    pub(super) fn all(count: u16, base_port: u16) -> Vec<Plan> {
+    pub(super) fn all(count: u16, base_port: u16) -> Vec<NodePlan> {
         let at = |node: u16, offset: u16| address(base_port, node, offset);
-        let plan = |node: u16| Plan {
+        let plan = |node: u16| NodePlan {
             name: format!("n{}", node + 1),
             resp: at(node, 0),
             http: at(node, 1),
             cluster: at(node, 2),
             others: (0..count).filter(|other| *other != node).map(|it| at(it, 2)).collect(),
-            place: None,
+            placement: None,
         };
         (0..count).map(plan).collect()
     }
@@ -69,10 +69,10 @@ impl Plan {
     /// The arguments of the process. None of them contains a space.
     fn arguments(&self) -> String {
         // The tour cuts links, which a node allows only with `--fault-injection`.
-        let Plan { name, resp, http, cluster, others, place } = self;
+        let NodePlan { name, resp, http, cluster, others, placement } = self;
         let join =
             if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
-        let zonal = place.as_ref().map_or_else(String::new, |Place { zone, relay }| {
+        let zonal = placement.as_ref().map_or_else(String::new, |SitePlacement { zone, relay }| {
             format!(" --zone {zone} --advertise {relay} --consistency zonal --failover-scope site")
         });
         let ports = format!("--resp {resp} --http {http} --listen {cluster}");
@@ -81,21 +81,21 @@ impl Plan {
 }
 
 /// A node of the demo: a child process that ends together with the demo.
-pub(super) struct Node {
-    pub(super) plan: Plan,
+pub(super) struct NodeProcess {
+    pub(super) plan: NodePlan,
     log: PathBuf,
     data: PathBuf,
     child: Child,
     ended: Option<ExitStatus>,
 }
 
-impl Node {
-    pub(super) fn start(plan: Plan, folder: &Path) -> Result<Node> {
+impl NodeProcess {
+    pub(super) fn start(plan: NodePlan, folder: &Path) -> Result<NodeProcess> {
         let log = folder.join(format!("{}.log", plan.name));
         let data = folder.join(&plan.name);
         let spawned = spawn(&plan, &log, &data);
         let child = spawned.with_context(|| format!("cannot start the node {}", plan.name))?;
-        Ok(Node { plan, log, data, child, ended: None })
+        Ok(NodeProcess { plan, log, data, child, ended: None })
     }
 
     /// The command that starts this node by hand.
@@ -122,13 +122,13 @@ impl Node {
     }
 
     /// Checks the process. If it has ended since the last check, returns a description of its end.
-    pub(super) fn look(&mut self) -> Option<String> {
+    pub(super) fn poll_exit(&mut self) -> Option<String> {
         if self.ended.is_some() {
             return None;
         }
         let status = self.child.try_wait().ok().flatten()?;
         self.ended = Some(status);
-        Some(in_words(status))
+        Some(describe_exit(status))
     }
 
     /// Kills the process with SIGKILL, which simulates a crash.
@@ -150,7 +150,7 @@ impl Node {
     pub(super) fn wait(&mut self, deadline: Instant) {
         // The standard library has no wait with a time limit.
         while self.is_running() && Instant::now() < deadline {
-            if self.look().is_none() {
+            if self.poll_exit().is_none() {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }
@@ -160,7 +160,7 @@ impl Node {
     }
 
     pub(super) fn status(&self) -> Result<Status> {
-        Ok(self.api().status(PATIENCE)?)
+        Ok(self.api().status(DEMO_STATUS_TIMEOUT)?)
     }
 
     pub(super) fn api(&self) -> Api {
@@ -168,12 +168,12 @@ impl Node {
     }
 
     pub(super) fn redis(&self) -> Result<Client> {
-        Client::connect(&self.plan.resp, WRITE_PATIENCE)
+        Client::connect(&self.plan.resp, DEMO_WRITE_TIMEOUT)
             .with_context(|| format!("cannot connect to {} at {}", self.plan.name, self.plan.resp))
     }
 
     /// Starts a drill on this node.
-    pub(super) fn drill(&self, path: &str) -> Result<()> {
+    pub(super) fn inject_fault(&self, path: &str) -> Result<()> {
         let done = self.api().upload(&format!("fault-injection/{path}"), io::empty(), 0);
         done.map(drop).with_context(|| format!("fault injection {path} on {}", self.plan.name))
     }
@@ -189,7 +189,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         if self.is_running() {
             self.kill();
@@ -199,7 +199,7 @@ impl Drop for Node {
     }
 }
 
-fn spawn(plan: &Plan, log: &Path, data: &Path) -> io::Result<Child> {
+fn spawn(plan: &NodePlan, log: &Path, data: &Path) -> io::Result<Child> {
     // Append, so that a restart keeps the log of the previous process.
     let log = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
@@ -225,7 +225,7 @@ fn spawn(plan: &Plan, log: &Path, data: &Path) -> io::Result<Child> {
         .spawn()
 }
 
-fn in_words(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
         (None, Some(9)) => "killed by SIGKILL".to_owned(),
@@ -237,7 +237,7 @@ fn in_words(status: ExitStatus) -> String {
 fn tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

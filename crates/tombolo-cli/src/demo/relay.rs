@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Size of one read, in bytes.
-const CHUNK: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 /// Reads that are under way in one direction of a connection. With more, the sender has to wait.
-const UNDER_WAY: usize = 256;
+const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 /// Bytes at the start of a connection within which the dialler's name is expected. Every Hello is
 /// longer, so that an unknown dialler is not kept waiting.
-const NAME_WITHIN: usize = 64;
+const NAME_SEARCH_BYTES: usize = 64;
 /// Pause after a failed accept, which may be a lack of file descriptors.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A relay in front of the cluster port of one node.
 pub(super) struct Relay {
@@ -46,7 +46,7 @@ impl Relay {
 }
 
 /// Starts the relays on a thread that runs until the process ends.
-pub(super) fn start(relays: Vec<Relay>) -> io::Result<()> {
+pub(super) fn start_relays(relays: Vec<Relay>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for relay in relays {
         let listener = runtime.block_on(TcpListener::bind(relay.listen.as_str()))?;
@@ -59,7 +59,7 @@ pub(super) fn start(relays: Vec<Relay>) -> io::Result<()> {
 async fn accept(listener: TcpListener, relay: Arc<Relay>) {
     loop {
         let Ok((dialler, _)) = listener.accept().await else {
-            sleep(RETRY_AFTER).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         // An error closes both connections. The nodes log that, and dial again.
@@ -75,7 +75,7 @@ async fn forward(mut dialler: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
             break delay;
         }
         // A node that the user has added is at no distance from any site.
-        if first.len() >= NAME_WITHIN || dialler.read_buf(&mut first).await? == 0 {
+        if first.len() >= NAME_SEARCH_BYTES || dialler.read_buf(&mut first).await? == 0 {
             break Duration::ZERO;
         }
     };
@@ -90,15 +90,22 @@ async fn forward(mut dialler: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
     }
     let (from_dialler, to_dialler) = dialler.into_split();
     let (from_node, to_node) = node.into_split();
-    tokio::try_join!(copy(from_dialler, to_node, delay), copy(from_node, to_dialler, delay))?;
+    tokio::try_join!(
+        copy_delayed(from_dialler, to_node, delay),
+        copy_delayed(from_node, to_dialler, delay)
+    )?;
     Ok(())
 }
 
 /// Copies one direction of a connection. Every byte arrives `delay` later, and so does the end.
-async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
-    let (sender, mut receiver) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
+async fn copy_delayed(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    delay: Duration,
+) -> io::Result<()> {
+    let (sender, mut receiver) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);
     let read = async move {
-        let mut buffer = vec![0; CHUNK];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             // A reset counts as the end, so that the bytes under way still arrive.
             let count = from.read(&mut buffer).await.unwrap_or(0);
@@ -125,10 +132,10 @@ mod tests {
 
     #[test]
     fn the_first_whole_name_of_a_hello_chooses_the_delay() {
-        let far = Duration::from_millis(40);
-        let delays = vec![("eu1".to_owned(), Duration::ZERO), ("us1".to_owned(), far)];
+        let remote = Duration::from_millis(40);
+        let delays = vec![("eu1".to_owned(), Duration::ZERO), ("us1".to_owned(), remote)];
         let relay = Relay { listen: String::new(), target: String::new(), delays };
-        assert_eq!(relay.delay_for(b"TMBL\x07tombolo\x03us1\x1c\x03eu1"), Some(far));
+        assert_eq!(relay.delay_for(b"TMBL\x07tombolo\x03us1\x1c\x03eu1"), Some(remote));
         assert_eq!(relay.delay_for(b"TMBL\x07tombolo\x03us"), None);
         assert_eq!(relay.delay_for(b"TMBL\x07tombolo\x04us10"), None);
     }

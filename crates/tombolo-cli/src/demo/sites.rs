@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use super::cluster::{Cluster, PATIENCE};
-use super::node::{Node, Place, Plan, address, program};
+use super::cluster::{Cluster, DEMO_CONDITION_TIMEOUT};
+use super::node::{NodePlan, NodeProcess, SitePlacement, address, program};
 use super::port_of;
 use super::relay::Relay;
 use crate::client::{Client, Reply};
@@ -20,41 +20,42 @@ const ZONES: [&str; 2] = ["a", "b"];
 /// Round trips between the sites, in milliseconds.
 const ROUND_TRIPS: [[u64; 3]; 3] = [[0, 80, 220], [80, 0, 150], [220, 150, 0]];
 /// Distance of a relay's port from the Redis port of its node.
-const RELAY_PORT: u16 = 3;
+const RELAY_PORT_OFFSET: u16 = 3;
 /// Writes that are timed in each site.
-const WRITES: usize = 11;
+const TIMED_WRITES: usize = 11;
 /// Time for which a client writes before the lag is read. Longer than the lag that is expected.
-const WRITE_FOR: Duration = Duration::from_secs(1);
+const LAG_LOAD_DURATION: Duration = Duration::from_secs(1);
 /// Pause between the commands of a loop.
-const PAUSE: Duration = Duration::from_millis(3);
+const LAG_LOAD_PAUSE: Duration = Duration::from_millis(3);
 /// The strict table.
 const LOCKS: &str = "locks";
 const LOCK: &str = "lock:payroll";
 
 /// Plans the nodes, site by site. They dial each other's relays.
-pub(super) fn plans(base_port: u16) -> Vec<Plan> {
+pub(super) fn plans(base_port: u16) -> Vec<NodePlan> {
     let count = SITES.len() * ZONES.len();
-    let relay = |node: usize| address(base_port, node as u16, RELAY_PORT);
-    let mut plans = Plan::all(count as u16, base_port);
+    let relay = |node: usize| address(base_port, node as u16, RELAY_PORT_OFFSET);
+    let mut plans = NodePlan::all(count as u16, base_port);
     for (node, plan) in plans.iter_mut().enumerate() {
         let site = SITES[node / ZONES.len()];
         let zone = node % ZONES.len();
         plan.name = format!("{site}{}", zone + 1);
         plan.others = (0..count).filter(|other| *other != node).map(relay).collect();
-        plan.place = Some(Place { zone: format!("{site}/{}", ZONES[zone]), relay: relay(node) });
+        plan.placement =
+            Some(SitePlacement { zone: format!("{site}/{}", ZONES[zone]), relay: relay(node) });
     }
     plans
 }
 
 /// The relays of the nodes that [`plans`] returned.
-pub(super) fn relays(plans: &[Plan]) -> Vec<Relay> {
-    let relay = |(node, plan): (usize, &Plan)| {
-        let delay = |(other, dialler): (usize, &Plan)| {
+pub(super) fn relays(plans: &[NodePlan]) -> Vec<Relay> {
+    let relay = |(node, plan): (usize, &NodePlan)| {
+        let delay = |(other, dialler): (usize, &NodePlan)| {
             let round_trip = ROUND_TRIPS[node / ZONES.len()][other / ZONES.len()];
             (dialler.name.clone(), Duration::from_millis(round_trip / 2))
         };
         Some(Relay {
-            listen: plan.place.as_ref()?.relay.clone(),
+            listen: plan.placement.as_ref()?.relay.clone(),
             target: plan.cluster.clone(),
             delays: plans.iter().enumerate().map(delay).collect(),
         })
@@ -79,26 +80,26 @@ pub(super) fn show(cluster: &mut Cluster) -> Result<()> {
 fn show_writes(cluster: &Cluster) -> Result<()> {
     let line = in_each_site(cluster, |redis| {
         let mut times = Vec::new();
-        for _ in 0..WRITES {
-            let began = Instant::now();
+        for _ in 0..TIMED_WRITES {
+            let started = Instant::now();
             call(redis, &["SET", "session:ada", "signed in"])?;
-            times.push(began.elapsed());
+            times.push(started.elapsed());
         }
         times.sort();
-        Ok(measured(times[WRITES / 2]))
+        Ok(measured(times[TIMED_WRITES / 2]))
     })?;
-    print_line(format!("  a SET waits only for its own site (median of {WRITES}): {line}"));
+    print_line(format!("  a SET waits only for its own site (median of {TIMED_WRITES}): {line}"));
     Ok(())
 }
 
 fn show_arrivals(cluster: &Cluster) -> Result<()> {
     let mut writer = first_of(cluster, 0).redis()?;
-    let began = Instant::now();
+    let started = Instant::now();
     call(&mut writer, &["SET", "greeting", "hello"])?;
     // The sites are in the order of their distance from the first one.
     let line = in_each_site(cluster, |redis| {
         cluster.wait_for_value(redis, "default", "greeting", Some("hello"))?;
-        Ok(measured(began.elapsed()))
+        Ok(measured(started.elapsed()))
     })?;
     print_line(format!("  a key written in {} becomes visible after: {line}", SITES[0]));
     Ok(())
@@ -108,22 +109,22 @@ fn show_counter(cluster: &Cluster) -> Result<()> {
     for site in 0..SITES.len() {
         call(&mut first_of(cluster, site).redis()?, &["INCRBY", "visits", "10"])?;
     }
-    let began = Instant::now();
-    let sum = (10 * SITES.len()).to_string();
+    let started = Instant::now();
+    let total = (10 * SITES.len()).to_string();
     for node in cluster.nodes() {
-        cluster.wait_for_value(&mut node.redis()?, "default", "visits", Some(sum.as_str()))?;
+        cluster.wait_for_value(&mut node.redis()?, "default", "visits", Some(total.as_str()))?;
     }
-    let took = measured(began.elapsed());
-    print_line(format!("  INCRBY visits 10 in each site: every node reads {sum} after {took}"));
+    let took = measured(started.elapsed());
+    print_line(format!("  INCRBY visits 10 in each site: every node reads {total} after {took}"));
     Ok(())
 }
 
 fn show_lag(cluster: &Cluster) -> Result<()> {
     let node = first_of(cluster, 0);
     let mut redis = node.redis()?;
-    let began = Instant::now();
-    while began.elapsed() < WRITE_FOR {
-        thread::sleep(PAUSE);
+    let started = Instant::now();
+    while started.elapsed() < LAG_LOAD_DURATION {
+        thread::sleep(LAG_LOAD_PAUSE);
         call(&mut redis, &["INCR", "clicks"])?;
     }
     let sites = node.status()?.sites;
@@ -137,24 +138,24 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
     let body = json!({ "name": LOCKS, "consistency": "strict" });
     let created = first_of(cluster, 0).api().post("tables/create", &body);
     created.context("cannot create the strict table")?;
-    cluster.wait_until("strict table on every node", PATIENCE, |views| {
-        views.iter().all(|view| view.tables.iter().any(|it| it.name == LOCKS && it.writable))
+    cluster.wait_until("strict table on every node", DEMO_CONDITION_TIMEOUT, |statuses| {
+        statuses.iter().all(|status| status.tables.iter().any(|it| it.name == LOCKS && it.writable))
     })?;
     // The first request founds the group.
     cluster.wait_for_value(&mut first_of(cluster, 0).redis()?, LOCKS, LOCK, None)?;
-    cluster.wait_until("voters", PATIENCE, |views| {
-        let mut groups = views.iter().map(|view| view.strict.as_ref());
+    cluster.wait_until("voters", DEMO_CONDITION_TIMEOUT, |statuses| {
+        let mut groups = statuses.iter().map(|status| status.strict.as_ref());
         groups.all(|group| group.is_some_and(|it| it.voters().count() >= SITES.len()))
     })?;
     let line = in_each_site(cluster, |redis| {
         call(redis, &["SELECT", LOCKS])?;
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = match redis.call(&["SET", LOCK, "held", "NX"])? {
             Reply::Simple(_) => "taken".to_owned(),
             Reply::Error(error) => format!("failed ({error})"),
             _ => "refused".to_owned(),
         };
-        Ok(format!("{outcome} in {}", measured(began.elapsed())))
+        Ok(format!("{outcome} in {}", measured(started.elapsed())))
     })?;
     print_line(format!(
         "  a lock in a strict table needs a majority, so it waits for other sites: {line}"
@@ -165,11 +166,11 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
 /// Prints commands to try, among them a drill that cuts the last site off.
 pub(super) fn suggest_commands(cluster: &Cluster) {
     let last = SITES.len() - 1;
-    let (rest, far) = cluster.nodes().split_at(last * ZONES.len());
-    let hosts: Vec<&str> = far.iter().map(|node| node.plan.http.as_str()).collect();
+    let (rest, remote) = cluster.nodes().split_at(last * ZONES.len());
+    let hosts: Vec<&str> = remote.iter().map(|node| node.plan.http.as_str()).collect();
     let peers: Vec<&str> = rest.iter().map(|node| node.plan.name.as_str()).collect();
     // curl makes a request for each combination of the items in braces.
-    let drills = format!("http://{{{}}}/api/v1/fault-injection", hosts.join(","));
+    let base_url = format!("http://{{{}}}/api/v1/fault-injection", hosts.join(","));
     let mut page = Page::new(false);
     page.gap().line("try");
     for site in [0, last] {
@@ -182,13 +183,13 @@ pub(super) fn suggest_commands(cluster: &Cluster) {
              partition",
             SITES[last]
         ))
-        .line(format!("  curl -X POST '{drills}/cut?peer={{{}}}'", peers.join(",")))
-        .line(format!("  curl -X POST '{drills}/heal'"))
+        .line(format!("  curl -X POST '{base_url}/cut?peer={{{}}}'", peers.join(",")))
+        .line(format!("  curl -X POST '{base_url}/heal'"))
         .print();
 }
 
 /// The first node of the site with this index.
-fn first_of(cluster: &Cluster, site: usize) -> &Node {
+fn first_of(cluster: &Cluster, site: usize) -> &NodeProcess {
     &cluster.nodes()[site * ZONES.len()]
 }
 

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use tombolo_redis::rdb::{Entry, Item, StreamItem};
 
-use super::deadlines::TOLERANCE;
-use super::key::{Dump, Key, Visit, is_numbered};
+use super::deadlines::EXPIRY_TOLERANCE_MS;
+use super::key::{Dump, ItemVisitor, Key, is_numbered};
 use super::replies::{self, accepted};
 use super::source::Source;
-use super::survey::{self, title};
-use super::target::{BATCH, Target};
+use super::survey::{self, library_title};
+use super::target::{MAX_BATCH_BYTES, Target};
 use crate::client::Batch;
 use crate::progress::{Progress, Unit, say};
 use crate::text::grouped;
 use crate::transfer::keys_in;
 
 /// Number of keys that are compared at once.
-const AT_ONCE: usize = 256;
+const KEYS_PER_PAGE: usize = 256;
 /// Number of differences that are listed.
-const LISTED: u64 = 100;
+const MAX_LISTED: u64 = 100;
 /// The pauses before further looks at a key that differs, in milliseconds.
-const PAUSES: [u64; 6] = [50, 100, 200, 400, 800, 1600];
+const COMPARE_RETRY_DELAYS_MS: [u64; 6] = [50, 100, 200, 400, 800, 1600];
 
 fn hash_of(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
@@ -32,7 +32,7 @@ fn hash_of(value: impl Hash) -> u64 {
 
 /// The content of a key, in few bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Digest {
+struct KeyDigest {
     /// The sum of the hashes of the items, so that their order does not count.
     content: u64,
     /// The fields that expire: the hash of each, and its expiry. They are not in `content`.
@@ -40,12 +40,12 @@ struct Digest {
     expires: Option<u64>,
 }
 
-impl Digest {
+impl KeyDigest {
     fn of(
         expires: Option<u64>,
-        items: impl FnOnce(Visit<'_>) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Digest> {
-        let mut digest = Digest { expires, ..Digest::default() };
+        items: impl FnOnce(ItemVisitor<'_>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<KeyDigest> {
+        let mut digest = KeyDigest { expires, ..KeyDigest::default() };
         let mut position = 0_u64;
         items(&mut |item| {
             position += 1;
@@ -62,30 +62,30 @@ impl Digest {
     }
 
     /// A missing key has the default digest. A value of an unknown type equals none of Tombolo's.
-    fn of_dump(dump: Option<Dump>) -> Digest {
-        let Some(dump) = dump else { return Digest::default() };
-        Digest::of(dump.expires, |visit| dump.items(visit))
-            .unwrap_or_else(|_| Digest { content: hash_of(&dump.bytes), ..Digest::default() })
+    fn of_dump(dump: Option<Dump>) -> KeyDigest {
+        let Some(dump) = dump else { return KeyDigest::default() };
+        KeyDigest::of(dump.expires, |visit| dump.items(visit))
+            .unwrap_or_else(|_| KeyDigest { content: hash_of(&dump.bytes), ..KeyDigest::default() })
     }
 
     /// Leaves out what has expired at `now`.
-    fn at(&self, now: u64) -> Digest {
+    fn at(&self, now: u64) -> KeyDigest {
         let fields: Vec<_> = self.fields.iter().copied().filter(|(_, at)| *at > now).collect();
         let is_gone =
             self.expires.is_some_and(|at| at <= now) || self.content == 0 && fields.is_empty();
-        if is_gone { Digest::default() } else { Digest { fields, ..*self } }
+        if is_gone { KeyDigest::default() } else { KeyDigest { fields, ..*self } }
     }
 
     /// Describes how the cluster's key differs from this one of the source, if it does.
-    fn difference(&self, own: &Digest, now: u64) -> Option<&'static str> {
+    fn difference(&self, own: &KeyDigest, now: u64) -> Option<&'static str> {
         let [theirs, own] = [self, own].map(|digest| digest.at(now));
-        let is_near = |a: u64, b: u64| a.abs_diff(b) <= TOLERANCE;
+        let is_near = |a: u64, b: u64| a.abs_diff(b) <= EXPIRY_TOLERANCE_MS;
         let fields = || theirs.fields.iter().zip(&own.fields);
         if theirs == own {
             None
-        } else if own == Digest::default() {
+        } else if own == KeyDigest::default() {
             Some("missing in Tombolo")
-        } else if theirs == Digest::default() {
+        } else if theirs == KeyDigest::default() {
             Some("only in Tombolo")
         } else if theirs.content != own.content
             || theirs.fields.len() != own.fields.len()
@@ -142,9 +142,9 @@ impl<'a> Comparison<'a> {
 
     /// Returns true if the cluster has the content of the file.
     pub(super) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
-        let mut reader = survey::open(file, "comparing")?;
+        let mut reader = survey::open_rdb(file, "comparing")?;
         let mut libraries = Vec::new();
-        let mut page: Vec<(Key, Digest)> = Vec::new();
+        let mut page: Vec<(Key, KeyDigest)> = Vec::new();
         while let Some(entry) = reader.next_entry()? {
             match entry {
                 Entry::Aux { .. } => {}
@@ -156,17 +156,17 @@ impl<'a> Comparison<'a> {
                 Entry::Key(found) => {
                     let key = Key { database: found.database, name: found.name };
                     self.seen.insert(hash_of(&key));
-                    page.push((key, Digest::of(found.expires, |visit| reader.items(visit))?));
+                    page.push((key, KeyDigest::of(found.expires, |visit| reader.items(visit))?));
                 }
             }
-            if page.len() >= AT_ONCE {
+            if page.len() >= KEYS_PER_PAGE {
                 self.report_all(std::mem::take(&mut page))?;
             }
         }
         self.report_all(page)?;
         drop(reader);
         self.each_unseen(|this, keys| {
-            this.report_all(keys.into_iter().map(|key| (key, Digest::default())).collect())
+            this.report_all(keys.into_iter().map(|key| (key, KeyDigest::default())).collect())
         })?;
         self.conclude(libraries)
     }
@@ -174,8 +174,8 @@ impl<'a> Comparison<'a> {
     /// Returns true if the cluster has the content of the server, apart from busy keys.
     pub(super) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
         let mut suspects = Vec::new();
-        let mut look = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
-            let theirs = source.dumps(&keys)?.into_iter().map(Digest::of_dump);
+        let mut compare_page = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
+            let theirs = source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump);
             suspects.extend(this.differing(keys.into_iter().zip(theirs).collect())?);
             anyhow::Ok(())
         };
@@ -188,13 +188,13 @@ impl<'a> Comparison<'a> {
                 // A scan may return a key twice.
                 keys.retain(|key| self.seen.insert(hash_of(key)));
                 progress.advance(keys.len() as u64);
-                look(&mut self, source, keys)?;
+                compare_page(&mut self, source, keys)?;
                 cursor = next;
             }
         }
         drop(progress);
-        self.each_unseen(|this, keys| look(this, source, keys))?;
-        self.look_again(source, suspects)?;
+        self.each_unseen(|this, keys| compare_page(this, source, keys))?;
+        self.recheck(source, suspects)?;
         // Servers before Redis 7 have no functions.
         let libraries = match source.call(&["FUNCTION", "LIST", "WITHCODE"]) {
             Err(error) if error.to_string().contains("unknown command") => Vec::new(),
@@ -204,24 +204,22 @@ impl<'a> Comparison<'a> {
     }
 
     /// Gives a running import the time to bring the writes that were on their way.
-    fn look_again(
-        &mut self,
-        source: &mut Source,
-        mut suspects: Vec<Differing>,
-    ) -> anyhow::Result<()> {
+    fn recheck(&mut self, source: &mut Source, mut suspects: Vec<Differing>) -> anyhow::Result<()> {
         let mut changed = HashSet::new();
-        for pause in PAUSES {
+        for pause in COMPARE_RETRY_DELAYS_MS {
             if suspects.is_empty() {
                 break;
             }
             thread::sleep(Duration::from_millis(pause));
-            for page in std::mem::take(&mut suspects).chunks(AT_ONCE) {
+            for page in std::mem::take(&mut suspects).chunks(KEYS_PER_PAGE) {
                 let keys: Vec<Key> = page.iter().map(|(key, ..)| key.clone()).collect();
                 let theirs: Vec<_> =
-                    source.dumps(&keys)?.into_iter().map(Digest::of_dump).collect();
+                    source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump).collect();
                 // Only a change since the look before the last one excuses a difference.
                 for ((key, before, _), now) in page.iter().zip(&theirs) {
-                    if pause >= PAUSES[PAUSES.len() - 2] && before.difference(now, 0).is_some() {
+                    if pause >= COMPARE_RETRY_DELAYS_MS[COMPARE_RETRY_DELAYS_MS.len() - 2]
+                        && before.difference(now, 0).is_some()
+                    {
                         changed.insert(key.clone());
                     }
                 }
@@ -238,7 +236,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns those of the source's keys that differ in the cluster.
-    fn differing(&mut self, theirs: Vec<(Key, Digest)>) -> anyhow::Result<Vec<Differing>> {
+    fn differing(&mut self, theirs: Vec<(Key, KeyDigest)>) -> anyhow::Result<Vec<Differing>> {
         let mut own = Vec::new();
         for keys in theirs.chunk_by(|(a, _), (b, _)| a.database == b.database) {
             let database = keys[0].0.database;
@@ -246,7 +244,7 @@ impl<'a> Comparison<'a> {
             for (at, (key, _)) in keys.iter().enumerate() {
                 batch.push([&b"DUMP"[..], &key.name]);
                 batch.push([&b"PEXPIRETIME"[..], &key.name]);
-                if batch.size() >= BATCH / 2 || at + 1 == keys.len() {
+                if batch.size() >= MAX_BATCH_BYTES / 2 || at + 1 == keys.len() {
                     own.extend(self.digests(database, &std::mem::take(&mut batch))?);
                 }
             }
@@ -259,12 +257,15 @@ impl<'a> Comparison<'a> {
         Ok(pairs.collect())
     }
 
-    fn digests(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Digest>> {
+    fn digests(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<KeyDigest>> {
         if !is_numbered(database) {
-            return Ok(vec![Digest::default(); batch.count() / 2]);
+            return Ok(vec![KeyDigest::default(); batch.count() / 2]);
         }
-        let replies = accepted(self.target.insist(database, batch)?)?;
-        Ok(replies.chunks(2).map(|it| Digest::of_dump(replies::dump(&it[0], &it[1], 0))).collect())
+        let replies = accepted(self.target.exchange_retrying(database, batch)?)?;
+        Ok(replies
+            .chunks(2)
+            .map(|it| KeyDigest::of_dump(replies::dump(&it[0], &it[1], 0)))
+            .collect())
     }
 
     /// Visits the cluster's keys that were not seen on the source, in pages.
@@ -293,7 +294,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    fn report_all(&mut self, theirs: Vec<(Key, Digest)>) -> anyhow::Result<()> {
+    fn report_all(&mut self, theirs: Vec<(Key, KeyDigest)>) -> anyhow::Result<()> {
         for (key, _, difference) in self.differing(theirs)? {
             self.report(format!("{key}: {difference}"));
         }
@@ -302,7 +303,7 @@ impl<'a> Comparison<'a> {
 
     fn report(&mut self, difference: impl std::fmt::Display) {
         self.differences += 1;
-        if self.differences <= LISTED {
+        if self.differences <= MAX_LISTED {
             say(difference);
         }
     }
@@ -312,11 +313,11 @@ impl<'a> Comparison<'a> {
         let theirs = BTreeSet::from_iter(libraries);
         let own = BTreeSet::from_iter(self.target.libraries()?);
         for source in theirs.difference(&own) {
-            self.report(format!("{}: missing or different in Tombolo", title(source)));
+            self.report(format!("{}: missing or different in Tombolo", library_title(source)));
         }
         let merges = self.merges;
         for source in own.difference(&theirs).filter(|_| !merges) {
-            self.report(format!("{}: only in Tombolo, or different", title(source)));
+            self.report(format!("{}: only in Tombolo, or different", library_title(source)));
         }
         if self.busy > 0 {
             say(format!("{} keys change too often to be compared", grouped(self.busy)));
@@ -331,4 +332,4 @@ impl<'a> Comparison<'a> {
 }
 
 /// A key, its content on the source, and the way in which it differs in the cluster.
-type Differing = (Key, Digest, &'static str);
+type Differing = (Key, KeyDigest, &'static str);

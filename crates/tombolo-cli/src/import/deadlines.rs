@@ -12,28 +12,28 @@ use tombolo_redis::protocol::{Args, parse_i64};
 use super::key::Key;
 
 /// Error of an expiry that is given as a duration, in milliseconds, up to which it is accepted.
-pub(super) const TOLERANCE: u64 = 1000;
+pub(super) const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// Allowance for the clocks of the nodes, in milliseconds.
-const DRIFT: u64 = 250;
+const CLOCK_DRIFT_MS: u64 = 250;
 
 /// The time between a write on the source and its repetition here, in Unix milliseconds.
 #[derive(Clone, Copy)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     /// The source's time at some moment before the write.
     pub(super) from: u64,
     /// The cluster's time at some moment after the repetition.
     pub(super) until: u64,
 }
 
-impl Window {
+impl ReplayWindow {
     fn earliest(self) -> u64 {
-        self.from.saturating_sub(TOLERANCE + DRIFT)
+        self.from.saturating_sub(EXPIRY_TOLERANCE_MS + CLOCK_DRIFT_MS)
     }
 }
 
 /// Expiries by the hash of their key. One that is out of date only costs a needless fetch.
 #[derive(Default)]
-pub(super) struct Deadlines {
+pub(super) struct ExpiryIndex {
     hasher: RandomState,
     of_keys: HashMap<u64, u64>,
     of_fields: BTreeSet<(u64, u64)>,
@@ -41,7 +41,7 @@ pub(super) struct Deadlines {
     kept: usize,
 }
 
-impl Deadlines {
+impl ExpiryIndex {
     pub(super) fn set(&mut self, key: &Key, expires: Option<u64>) {
         let id = self.hasher.hash_one(key);
         match expires {
@@ -55,11 +55,11 @@ impl Deadlines {
     }
 
     /// True if the key or one of its fields expires within the window.
-    pub(super) fn is_near(&self, key: &Key, window: Window) -> bool {
+    pub(super) fn is_near(&self, key: &Key, window: ReplayWindow) -> bool {
         let id = self.hasher.hash_one(key);
         let of_field = self.of_fields.range((id, window.earliest())..=(id, u64::MAX)).next();
         let mut both = of_field.map(|(_, at)| at).into_iter().chain(self.of_keys.get(&id));
-        both.any(|at| (window.earliest()..=window.until + DRIFT).contains(at))
+        both.any(|at| (window.earliest()..=window.until + CLOCK_DRIFT_MS).contains(at))
     }
 
     /// Notes the expiry that a write gives to its keys. Returns false if that is a duration which
@@ -69,7 +69,7 @@ impl Deadlines {
         name: &str,
         args: Args<'_>,
         keys: &[Key],
-        window: Window,
+        window: ReplayWindow,
     ) -> bool {
         match (name, keys) {
             ("del" | "unlink" | "persist", _) => keys.iter().for_each(|key| self.set(key, None)),
@@ -87,7 +87,7 @@ impl Deadlines {
             true => self.add_field(key, at),
             false => self.set(key, Some(at)),
         }
-        is_moment || window.until.abs_diff(window.from) <= TOLERANCE
+        is_moment || window.until.abs_diff(window.from) <= EXPIRY_TOLERANCE_MS
     }
 
     fn copy(&mut self, from: &Key, to: &Key) {
@@ -98,7 +98,7 @@ impl Deadlines {
     }
 
     /// Forgets the expiries before the window, each time that the number of entries has doubled.
-    pub(super) fn prune(&mut self, window: Window) {
+    pub(super) fn prune(&mut self, window: ReplayWindow) {
         if self.of_keys.len() + self.of_fields.len() > 2 * self.kept {
             self.of_keys.retain(|_, at| *at >= window.earliest());
             self.of_fields.retain(|(_, at)| *at >= window.earliest());

@@ -14,14 +14,14 @@ use crate::client::Reply;
 use crate::progress::say;
 
 /// Time between two looks at the source.
-const INTERVAL: Duration = Duration::from_secs(1);
+const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts the subscribers of the channel on which each Sentinel listens for the others.
 const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
 /// A reason why the clients must not move now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub(super) enum Danger {
+pub(super) enum FailoverRisk {
     #[error(
         "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they would treat the \
          pause as a failure and promote a replica, whose writes would be lost"
@@ -43,101 +43,105 @@ pub(super) enum Danger {
     )]
     Promoted(String),
     #[error("the source does not reply, so another server may be the primary by now: {0}")]
-    Silent(String),
+    Unresponsive(String),
 }
 
-type Verdict = Result<(), Danger>;
+type CheckResult = Result<(), FailoverRisk>;
 
 /// A thread that warns of each new danger, until this is dropped.
 pub(super) struct FailoverWatch {
-    questions: Sender<Sender<Verdict>>,
-    changes: Receiver<Verdict>,
+    requests: Sender<Sender<CheckResult>>,
+    changes: Receiver<CheckResult>,
     is_safe: bool,
 }
 
 impl FailoverWatch {
     /// Returns after the first look, so that its warning comes before anything is written.
     pub(super) fn start(source: Source) -> FailoverWatch {
-        let servers = Servers { source, replicas: BTreeSet::new() };
-        let (questions, asked) = channel();
+        let probe = FailoverProbe { source, replicas: BTreeSet::new() };
+        let (requests, received_requests) = channel();
         let (changed, changes) = channel();
-        thread::spawn(move || servers.watch(&asked, &changed));
-        let mut watch = FailoverWatch { questions, changes, is_safe: false };
+        thread::spawn(move || probe.watch(&received_requests, &changed));
+        let mut watch = FailoverWatch { requests, changes, is_safe: false };
         watch.is_safe = watch.check().is_ok();
         watch
     }
 
     /// Looks at the servers now.
-    pub(super) fn check(&self) -> Verdict {
-        let (answer, answered) = channel();
-        self.questions.send(answer).expect("the thread runs as long as it can be asked");
-        answered.recv().expect("each question is answered")
+    pub(super) fn check(&self) -> CheckResult {
+        let (reply_sender, reply) = channel();
+        self.requests.send(reply_sender).expect("the thread runs as long as it can be asked");
+        reply.recv().expect("each question is answered")
     }
 
     /// Returns true if the latest look has found no danger.
     pub(super) fn is_safe(&mut self) -> bool {
-        if let Some(verdict) = self.changes.try_iter().last() {
-            self.is_safe = verdict.is_ok();
+        if let Some(result) = self.changes.try_iter().last() {
+            self.is_safe = result.is_ok();
         }
         self.is_safe
     }
 }
 
 /// The source and its replicas.
-struct Servers {
+struct FailoverProbe {
     source: Source,
     /// Addresses of the servers that are or were replicas of the source, and may still run.
     replicas: BTreeSet<String>,
 }
 
-impl Servers {
-    fn watch(mut self, asked: &Receiver<Sender<Verdict>>, changed: &Sender<Verdict>) {
-        let mut told = Ok(());
+impl FailoverProbe {
+    fn watch(
+        mut self,
+        received_requests: &Receiver<Sender<CheckResult>>,
+        changed: &Sender<CheckResult>,
+    ) {
+        let mut last_reported = Ok(());
         loop {
-            let asker = match asked.recv_timeout(INTERVAL) {
+            let requester = match received_requests.recv_timeout(FAILOVER_CHECK_INTERVAL) {
                 Err(RecvTimeoutError::Disconnected) => return,
-                asker => asker.ok(),
+                requester => requester.ok(),
             };
-            let verdict = self.look();
-            if verdict != told {
-                match &verdict {
+            let result = self.check_source();
+            if result != last_reported {
+                match &result {
                     Ok(()) => say("safe to move the clients: the source is the primary, and no \
                                    Sentinel was detected"),
-                    Err(danger) => say(format!("warning: {danger}")),
+                    Err(risk) => say(format!("warning: {risk}")),
                 }
-                told = verdict.clone();
+                last_reported = result.clone();
                 // Without a receiver the import is ending.
-                let _ = changed.send(verdict.clone());
+                let _ = changed.send(result.clone());
             }
-            if let Some(asker) = asker {
-                let _ = asker.send(verdict);
+            if let Some(requester) = requester {
+                let _ = requester.send(result);
             }
         }
     }
 
-    fn look(&mut self) -> Verdict {
-        let silent = |error: anyhow::Error| Danger::Silent(error.to_string());
-        let info = self.source.call(&["INFO", "replication"]).map_err(silent)?;
+    fn check_source(&mut self) -> CheckResult {
+        let unresponsive = |error: anyhow::Error| FailoverRisk::Unresponsive(error.to_string());
+        let info = self.source.call(&["INFO", "replication"]).map_err(unresponsive)?;
         if let Some(primary) = replies::primary(&info) {
             // The address may have passed to the new primary, which only a new connection reaches.
-            self.source = self.source.another();
-            return Err(Danger::Replica(primary));
+            self.source = self.source.new_connection();
+            return Err(FailoverRisk::Replica(primary));
         }
-        self.look_at_replicas(&info)?;
+        self.check_replicas(&info)?;
         // Each Sentinel subscribes. So a source without subscribers need not allow PUBSUB.
-        let stats = self.source.call(&["INFO", "stats"]).map_err(silent)?;
+        let stats = self.source.call(&["INFO", "stats"]).map_err(unresponsive)?;
         if replies::field(&stats, "pubsub_channels") == Some("0") {
             return Ok(());
         }
-        let unknown = |error: anyhow::Error| Danger::UnknownSubscribers(error.to_string());
+        let unknown = |error: anyhow::Error| FailoverRisk::UnknownSubscribers(error.to_string());
         match self.source.call(&COUNT_SENTINELS).map_err(unknown)?.elements() {
             [_, Reply::Integer(0)] => Ok(()),
-            _ => Err(Danger::Sentinels),
+            _ => Err(FailoverRisk::Sentinels),
         }
     }
 
     /// Asks each replica that has left the source for its role.
-    fn look_at_replicas(&mut self, of_source: &Reply) -> Verdict {
+    fn check_replicas(&mut self, of_source: &Reply) -> CheckResult {
         let present: BTreeSet<String> = replies::replicas(of_source).collect();
         let gone = &self.replicas - &present;
         self.replicas.extend(present);
@@ -147,8 +151,10 @@ impl Servers {
             replies::field(info, "role") == Some("master") && own != other
         };
         for replica in gone {
-            match self.source.neighbour(&replica).call(&["INFO", "replication"]) {
-                Ok(info) if is_another_primary(&info) => return Err(Danger::Promoted(replica)),
+            match self.source.connection_to(&replica).call(&["INFO", "replication"]) {
+                Ok(info) if is_another_primary(&info) => {
+                    return Err(FailoverRisk::Promoted(replica));
+                }
                 Ok(_) => {}
                 Err(error) => {
                     say(format!(

@@ -12,7 +12,7 @@ use tombolo_redis::protocol::Command;
 use crate::client::Reply;
 
 /// Bytes of writes that are parsed before they are applied.
-const AHEAD: u64 = 8 << 20;
+const MAX_PARSED_AHEAD: u64 = 8 << 20;
 
 /// Offsets in the source's stream of writes.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct Offsets {
 }
 
 /// One command or one transaction of the source.
-pub(super) struct Step {
+pub(super) struct StreamStep {
     /// The writes, each with its database. A sign of life has none.
     pub(super) writes: Vec<(u64, Command)>,
     /// The offset behind the step.
@@ -32,18 +32,18 @@ pub(super) struct Step {
 }
 
 /// Parses `input` on a thread of its own. It begins at the applied offset, in `database`.
-pub(super) fn start(
+pub(super) fn start_parser(
     input: impl Read + Send + 'static,
     database: u64,
     offsets: &Arc<Offsets>,
-) -> Receiver<io::Result<Step>> {
+) -> Receiver<io::Result<StreamStep>> {
     let (sender, receiver) = channel();
     let start = offsets.applied.load(Relaxed);
     let offsets = Arc::downgrade(offsets);
     thread::spawn(move || {
         // The limit is never reached. Its rest tells the number of bytes that were read.
         let mut input = BufReader::with_capacity(1 << 16, input).take(u64::MAX - start);
-        let mut parser = Parser { database, writes: Vec::new(), is_in_transaction: false };
+        let mut parser = StepParser { database, writes: Vec::new(), is_in_transaction: false };
         loop {
             let writes = match parser.step(&mut input) {
                 // Another snapshot has replaced this stream.
@@ -51,7 +51,7 @@ pub(super) fn start(
                 writes => writes,
             };
             let end = u64::MAX - input.limit();
-            if sender.send(writes.map(|writes| Step { writes, end })).is_err() {
+            if sender.send(writes.map(|writes| StreamStep { writes, end })).is_err() {
                 return;
             }
             while is_far_ahead(end, &offsets) {
@@ -63,16 +63,16 @@ pub(super) fn start(
 }
 
 fn is_far_ahead(offset: u64, offsets: &Weak<Offsets>) -> bool {
-    offsets.upgrade().is_some_and(|it| offset > it.applied.load(Relaxed) + AHEAD)
+    offsets.upgrade().is_some_and(|it| offset > it.applied.load(Relaxed) + MAX_PARSED_AHEAD)
 }
 
-struct Parser {
+struct StepParser {
     database: u64,
     writes: Vec<(u64, Command)>,
     is_in_transaction: bool,
 }
 
-impl Parser {
+impl StepParser {
     fn step(&mut self, input: &mut impl BufRead) -> io::Result<Vec<(u64, Command)>> {
         loop {
             self.command(input)?;

@@ -10,38 +10,38 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 
 use super::args::ImportArgs;
-use super::deadlines::Deadlines;
+use super::deadlines::ExpiryIndex;
 use super::failover::FailoverWatch;
-use super::feed::{self, Offsets, Step};
-use super::link::{self, Snapshot};
+use super::feed::{self, Offsets, StreamStep};
+use super::link::{self, FullSync};
 use super::load;
-use super::marks::Marks;
-use super::replay::{NeedsSnapshot, Replay};
+use super::marks::PositionTracker;
+use super::replay::{NeedsFullSync, Replay};
 use super::source::Source;
-use super::target::{BATCH, Target};
+use super::target::{MAX_BATCH_BYTES, Target};
 use crate::interrupt::Interrupt;
-use crate::progress::{self, Line, say};
+use crate::progress::{self, LiveLine, say};
 use crate::text::{bytes, grouped, measured};
 
 /// Longest wait for a write, after which the other duties get their turn.
-const TICK: Duration = Duration::from_millis(20);
+const STEP_WAIT: Duration = Duration::from_millis(20);
 /// Lag up to which the import is shown as being in step.
-const IN_STEP: Duration = Duration::from_millis(250);
+const IN_SYNC_LAG: Duration = Duration::from_millis(250);
 /// Time without progress after which the end waits no longer for a source that does not answer.
-const STALL: Duration = Duration::from_secs(5);
+const FINISH_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two looks at the state.
-const SHOW_EVERY: Duration = Duration::from_secs(1);
+const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
-type Snapshots = Receiver<anyhow::Result<Snapshot>>;
+type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
 /// The reason why a stream of writes is followed no further.
-enum End {
+enum FollowEnd {
     /// A signal has asked for the end, and Tombolo has all writes before it.
     Finished,
     /// The source has sent another snapshot.
-    Replaced(Snapshot),
+    Replaced(FullSync),
 }
 
 /// Imports the source until a signal comes. Sets `has_written` before the first write.
@@ -51,22 +51,22 @@ pub(super) fn run(
     target: &mut Target,
     has_written: &mut bool,
 ) -> anyhow::Result<()> {
-    source.check_rights()?;
-    let failover = &mut FailoverWatch::start(source.another());
-    let snapshots = link::start(&source.address);
-    let mut snapshot = snapshots.recv()??;
+    source.check_permissions()?;
+    let failover = &mut FailoverWatch::start(source.new_connection());
+    let full_syncs = link::start_replica(&source.address);
+    let mut full_sync = full_syncs.recv()??;
     let mut interrupt = None;
     let mut flushes = args.flush;
     loop {
-        let Snapshot { file, writes, offsets, .. } = snapshot;
-        let marks = Marks::start(source.another());
-        let survey = load::check(&file, args, target)?;
+        let FullSync { file, writes, offsets, .. } = full_sync;
+        let positions = PositionTracker::start(source.new_connection());
+        let summary = load::check(&file, args, target)?;
         if args.dry_run {
             return Ok(());
         }
         *has_written = true;
-        let mut deadlines = Deadlines::default();
-        load::write(&file, &survey, flushes, target, Some(&mut deadlines))?;
+        let mut expiries = ExpiryIndex::default();
+        load::write(&file, &summary, flushes, target, Some(&mut expiries))?;
         drop(file);
         let signals = match interrupt.take() {
             Some(signals) => signals,
@@ -75,40 +75,49 @@ pub(super) fn run(
         };
         say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
              has all earlier writes");
-        let steps = feed::start(writes, survey.selected, &offsets);
+        let steps = feed::start_parser(writes, summary.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
-        let replay = Replay::new(source, target, args.merge, deadlines, survey.left_out, start);
-        let shown = Shown { line: Line::plain(), at: Instant::now(), standing: String::new() };
-        let mut follower =
-            Follower { replay, steps, held: None, offsets, marks, failover, writes: 0, shown };
-        let end = follower.run(&snapshots, interrupt.insert(signals));
+        let replay = Replay::new(source, target, args.merge, expiries, summary.left_out, start);
+        let status_line =
+            StatusLine { line: LiveLine::plain(), at: Instant::now(), phase: String::new() };
+        let mut follower = SourceFollower {
+            replay,
+            steps,
+            deferred: None,
+            offsets,
+            positions,
+            failover,
+            writes: 0,
+            status_line,
+        };
+        let end = follower.run(&full_syncs, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
         // This gives up the stream of writes.
         drop(follower);
-        snapshot = match end {
-            Ok(End::Finished) if losses == 0 || args.skip_unsupported => {
+        full_sync = match end {
+            Ok(FollowEnd::Finished) if losses == 0 || args.skip_unsupported => {
                 say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
                 return Ok(());
             }
-            Ok(End::Finished) => {
+            Ok(FollowEnd::Finished) => {
                 bail!("{losses} unsupported items were not imported, as listed above")
             }
-            Ok(End::Replaced(_)) if args.merge => {
+            Ok(FollowEnd::Replaced(_)) if args.merge => {
                 bail!(
                     "the import missed writes that are no longer in the source's replication \
                      backlog; raise repl-backlog-size on the source"
                 )
             }
-            Ok(End::Replaced(next)) => next,
-            Err(error) if error.is::<NeedsSnapshot>() && !args.merge => {
+            Ok(FollowEnd::Replaced(next)) => next,
+            Err(error) if error.is::<NeedsFullSync>() && !args.merge => {
                 say(error);
-                snapshots.recv()??
+                full_syncs.recv()??
             }
             Err(error) => return Err(error),
         };
         // Clients may have moved by now, and a restarted source may be empty.
-        if snapshot.is_of_other_history {
+        if full_sync.is_of_other_history {
             bail!("the source was restarted or replaced, and may have lost its data");
         }
         say("replication from the source cannot be resumed, so all data is copied again");
@@ -116,62 +125,62 @@ pub(super) fn run(
     }
 }
 
-struct Follower<'a> {
+struct SourceFollower<'a> {
     replay: Replay<'a>,
-    steps: Receiver<io::Result<Step>>,
+    steps: Receiver<io::Result<StreamStep>>,
     /// A step that did not fit into the last batch.
-    held: Option<Step>,
+    deferred: Option<StreamStep>,
     offsets: Arc<Offsets>,
-    marks: Marks,
+    positions: PositionTracker,
     failover: &'a mut FailoverWatch,
     /// The number of writes that were applied.
     writes: u64,
-    shown: Shown,
+    status_line: StatusLine,
 }
 
 /// The state, as the operator has last seen it.
-struct Shown {
-    line: Line,
+struct StatusLine {
+    line: LiveLine,
     at: Instant,
     /// The first words of the state, such as `in step`.
-    standing: String,
+    phase: String,
 }
 
-impl Shown {
+impl StatusLine {
     /// Redraws the state on a terminal. A log only gets a new standing, which scripts wait for.
     fn update(&mut self, state: &str) {
         self.at = Instant::now();
         self.line.show(state);
-        let standing = state.split([':', ';']).next().unwrap_or_default();
-        if standing != self.standing && !progress::is_shown() {
+        let phase = state.split([':', ';']).next().unwrap_or_default();
+        if phase != self.phase && !progress::is_shown() {
             say(state);
         }
-        self.standing = standing.to_owned();
+        self.phase = phase.to_owned();
     }
 }
 
-impl Follower<'_> {
-    fn run(&mut self, snapshots: &Snapshots, interrupt: &Interrupt) -> anyhow::Result<End> {
+impl SourceFollower<'_> {
+    fn run(&mut self, full_syncs: &FullSyncs, interrupt: &Interrupt) -> anyhow::Result<FollowEnd> {
         while !interrupt.is_set() {
-            if let Ok(next) = snapshots.try_recv() {
-                return next.map(End::Replaced);
+            if let Ok(next) = full_syncs.try_recv() {
+                return next.map(FollowEnd::Replaced);
             }
-            self.turn()?;
+            self.advance()?;
         }
         // An old connection may lead to a server that has since passed the address on.
-        let mark = self.replay.source.another().mark();
-        let goal = mark.map_or(self.end(), |mark| mark.offset.max(self.end()));
+        let position = self.replay.source.new_connection().position();
+        let goal = position.map_or(self.end(), |position| position.offset.max(self.end()));
         say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
         let mut moved = Instant::now();
         while self.replay.complete() < goal {
-            if let Ok(next) = snapshots.try_recv() {
-                return next.map(End::Replaced);
+            if let Ok(next) = full_syncs.try_recv() {
+                return next.map(FollowEnd::Replaced);
             }
             let before = self.replay.offset;
-            self.turn()?;
-            if self.replay.offset > before || self.marks.is_answered {
+            self.advance()?;
+            if self.replay.offset > before || self.positions.is_responding {
                 moved = Instant::now();
-            } else if moved.elapsed() > STALL {
+            } else if moved.elapsed() > FINISH_STALL_TIMEOUT {
                 bail!(
                     "the source cannot be reached, and its last writes are missing: {}",
                     self.state()
@@ -180,15 +189,15 @@ impl Follower<'_> {
         }
         // Two looks, because a Sentinel that hears nothing connects again from time to time.
         self.failover.check().context(NOT_DONE)?;
-        self.look_for_writers();
+        self.warn_of_writers();
         self.failover.check().context(NOT_DONE)?;
-        Ok(End::Finished)
+        Ok(FollowEnd::Finished)
     }
 
     /// Warns if clients still write to the source.
-    fn look_for_writers(&mut self) {
-        thread::sleep(10 * TICK);
-        let later = self.held.take().into_iter().chain(self.steps.try_iter().flatten());
+    fn warn_of_writers(&mut self) {
+        thread::sleep(10 * STEP_WAIT);
+        let later = self.deferred.take().into_iter().chain(self.steps.try_iter().flatten());
         let mut writes = later.flat_map(|step| step.writes);
         // The source deletes expired keys by itself.
         let own = ["del", "unlink", "hdel"].map(str::as_bytes);
@@ -199,23 +208,23 @@ impl Follower<'_> {
 
     /// The greatest offset that the source is known to have.
     fn end(&self) -> u64 {
-        self.offsets.received.load(Relaxed).max(self.marks.end().unwrap_or(0))
+        self.offsets.received.load(Relaxed).max(self.positions.end().unwrap_or(0))
     }
 
     /// Applies a batch of writes, and takes a step in the repair of stale keys.
-    fn turn(&mut self) -> anyhow::Result<()> {
-        self.marks.advance(self.replay.offset);
-        self.replay.time = self.marks.time;
-        let danger = if self.failover.is_safe() { "" } else { "; see the last warning" };
-        if self.shown.at.elapsed() >= SHOW_EVERY {
-            let state = self.state() + danger;
-            self.shown.update(&state);
+    fn advance(&mut self) -> anyhow::Result<()> {
+        self.positions.advance(self.replay.offset);
+        self.replay.time = self.positions.time;
+        let warning = if self.failover.is_safe() { "" } else { "; see the last warning" };
+        if self.status_line.at.elapsed() >= STATUS_LINE_INTERVAL {
+            let state = self.state() + warning;
+            self.status_line.update(&state);
         }
-        if self.marks.is_answered
+        if self.positions.is_responding
             && let Err(error) = self.replay.fetch()
         {
             say(format!("cannot fetch keys from the source; retrying: {error}"));
-            self.marks.is_answered = false;
+            self.positions.is_responding = false;
         }
         let steps = self.batch().context("the source's stream of writes cannot be read")?;
         self.writes += steps.iter().map(|step| step.writes.len() as u64).sum::<u64>();
@@ -227,15 +236,15 @@ impl Follower<'_> {
     }
 
     /// Takes the steps that have arrived, as far as they fit into a batch.
-    fn batch(&mut self) -> io::Result<Vec<Step>> {
+    fn batch(&mut self) -> io::Result<Vec<StreamStep>> {
         let mut steps = Vec::new();
         let mut end = self.replay.offset;
         while end < self.replay.stop() {
-            let wait = if steps.is_empty() { TICK } else { Duration::ZERO };
-            let next = self.held.take().map(Ok).or_else(|| self.steps.recv_timeout(wait).ok());
+            let wait = if steps.is_empty() { STEP_WAIT } else { Duration::ZERO };
+            let next = self.deferred.take().map(Ok).or_else(|| self.steps.recv_timeout(wait).ok());
             let Some(step) = next.transpose()? else { break };
-            if step.end - self.replay.offset > BATCH as u64 && !steps.is_empty() {
-                self.held = Some(step);
+            if step.end - self.replay.offset > MAX_BATCH_BYTES as u64 && !steps.is_empty() {
+                self.deferred = Some(step);
                 break;
             }
             end = step.end;
@@ -250,10 +259,10 @@ impl Follower<'_> {
             0 => String::new(),
             count => format!(", {} keys to fetch again", grouped(count as u64)),
         };
-        let lag = self.marks.lag();
-        if !self.marks.is_answered {
+        let lag = self.positions.lag();
+        if !self.positions.is_responding {
             format!("no reply from the source; {writes} writes{stale}")
-        } else if lag <= IN_STEP {
+        } else if lag <= IN_SYNC_LAG {
             format!("in sync: lag {} ms; {writes} writes{stale}", lag.as_millis())
         } else {
             let missing = bytes(self.end().saturating_sub(self.replay.offset));

@@ -10,7 +10,7 @@ use tombolo_redis::{DATABASES, MAX_RECORD, Subject};
 use crate::text::{bytes, shortened};
 
 /// Room in the record of a member for all but its key, its name and its value, in bytes.
-const OVERHEAD: usize = 64;
+const ELEMENT_OVERHEAD: usize = 64;
 
 /// Upper bound of the bytes that the dump of a stream with one item has beside the item's strings.
 /// A dump is one argument of `RESTORE`, so it has the same limit as a record.
@@ -63,7 +63,7 @@ impl Key {
                 STREAM_OVERHEAD + STREAM_STRING_OVERHEAD * fields.len()
             }
             Item::Stream(_) => STREAM_OVERHEAD,
-            _ => OVERHEAD,
+            _ => ELEMENT_OVERHEAD,
         };
         let size = self.name.len() + size_of(item) + overhead;
         let limit = || bytes(MAX_RECORD as u64);
@@ -101,7 +101,7 @@ pub(super) fn memory_of(item: Item<'_>) -> usize {
 }
 
 /// A function that gets each item of a value.
-pub(super) type Visit<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
+pub(super) type ItemVisitor<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
 
 /// A value as DUMP returns it, with its expiry in milliseconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ pub(super) struct Dump {
 
 impl Dump {
     /// Visits the items. Fails if `visit` does, or if the value is of an unknown type.
-    pub(super) fn items(&self, visit: Visit<'_>) -> anyhow::Result<()> {
+    pub(super) fn items(&self, visit: ItemVisitor<'_>) -> anyhow::Result<()> {
         self.read(visit).map(drop)
     }
 
@@ -121,7 +121,7 @@ impl Dump {
         self.read(&mut |item| key.refusal(item).map_or(Ok(()), |it| Err(anyhow!(it))))
     }
 
-    fn read(&self, visit: Visit<'_>) -> anyhow::Result<Option<String>> {
+    fn read(&self, visit: ItemVisitor<'_>) -> anyhow::Result<Option<String>> {
         let mut last = None;
         let decoded = rdb::decode(&self.bytes, None, |item| match last.insert(visit(item)) {
             Ok(()) => Ok(()),
@@ -131,7 +131,7 @@ impl Dump {
         let Err(failure) = decoded.map_err(|it| it.to_string()) else { return Ok(None) };
         match failure.split_once("cannot read ") {
             Some((_, part)) if has_items => Ok(Some(part.to_owned())),
-            Some((_, whole)) => bail!("{whole}"),
+            Some((_, reason)) => bail!("{reason}"),
             None => bail!("{failure}"),
         }
     }

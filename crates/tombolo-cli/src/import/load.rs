@@ -6,52 +6,57 @@ use anyhow::{Context as _, bail};
 use tombolo_redis::rdb::{Entry, Item, Type};
 
 use super::args::ImportArgs;
-use super::deadlines::Deadlines;
-use super::key::{Key, Visit, is_numbered};
+use super::deadlines::ExpiryIndex;
+use super::key::{ItemVisitor, Key, is_numbered};
 use super::replies::{self, accepted};
-use super::survey::{self, Survey};
+use super::survey::{self, RdbSummary};
 use super::target::Target;
-use super::writer::Writer;
+use super::writer::KeyWriter;
 use crate::client::Batch;
 use crate::progress::say;
 use crate::text::{bytes, grouped};
 
 /// Number of things that cannot be carried which a real run lists.
-const LISTED: usize = 50;
+const MAX_LISTED: usize = 50;
 
 /// Reads the whole file, and lists its content. Fails unless it may be written.
-pub(super) fn check(file: &File, args: &ImportArgs, target: &mut Target) -> anyhow::Result<Survey> {
-    let survey = Survey::of(file, target.now()?).context("cannot read the data of the source")?;
-    survey.print(if args.dry_run { usize::MAX } else { LISTED });
-    if !survey.findings.is_empty() && !args.skip_unsupported {
+pub(super) fn check(
+    file: &File,
+    args: &ImportArgs,
+    target: &mut Target,
+) -> anyhow::Result<RdbSummary> {
+    let summary =
+        RdbSummary::of(file, target.now()?).context("cannot read the data of the source")?;
+    summary.print(if args.dry_run { usize::MAX } else { MAX_LISTED });
+    if !summary.findings.is_empty() && !args.skip_unsupported {
         bail!("the source has unsupported data. Add --skip-unsupported to import the rest");
     }
     let limit = replies::number(&target.call(0, &["INFO", "memory"])?, "maxmemory")?;
-    if limit > 0 && survey.size > limit {
+    if limit > 0 && summary.size > limit {
         bail!("the data does not fit into {}: give the nodes more --max-memory", bytes(limit));
     }
-    Ok(survey)
+    Ok(summary)
 }
 
 /// Writes a file that was checked, and notes its expiries in `deadlines` if it is given.
 pub(super) fn write(
     file: &File,
-    survey: &Survey,
+    summary: &RdbSummary,
     flushes: bool,
     target: &mut Target,
-    mut deadlines: Option<&mut Deadlines>,
+    mut expiries: Option<&mut ExpiryIndex>,
 ) -> anyhow::Result<()> {
     if flushes {
         target.flush_all()?;
     }
-    for source in &survey.libraries {
+    for source in &summary.libraries {
         let load = Batch::of([&b"FUNCTION"[..], b"LOAD", b"REPLACE", source]);
-        let refused = || format!("Tombolo refuses the {}", survey::title(source));
-        accepted(target.insist(0, &load)?).with_context(refused)?;
+        let refused = || format!("Tombolo refuses the {}", survey::library_title(source));
+        accepted(target.exchange_retrying(0, &load)?).with_context(refused)?;
     }
     let now = target.now()?;
-    let mut reader = survey::open(file, "writing")?;
-    let mut writer = Writer::new(target);
+    let mut reader = survey::open_rdb(file, "writing")?;
+    let mut writer = KeyWriter::new(target);
     let mut written = 0;
     let mut expired = 0;
     let mut is_in_hash = false;
@@ -60,17 +65,17 @@ pub(super) fn write(
             Entry::Key(found) => {
                 let key = Key { database: found.database, name: found.name };
                 is_in_hash = false;
-                if !is_numbered(key.database) || survey.refused.contains(&key) {
+                if !is_numbered(key.database) || summary.refused.contains(&key) {
                     continue;
                 }
-                deadlines.iter_mut().for_each(|it| it.set(&key, found.expires));
+                expiries.iter_mut().for_each(|it| it.set(&key, found.expires));
                 if found.expires.is_some_and(|at| at <= now) {
                     expired += 1;
                     continue;
                 }
                 is_in_hash = matches!(found.of, Type::Hash);
-                let deadlines = deadlines.as_deref_mut();
-                put(&mut writer, &key, found.expires, deadlines, |visit| reader.items(visit))?;
+                let expiries = expiries.as_deref_mut();
+                put(&mut writer, &key, found.expires, expiries, |visit| reader.items(visit))?;
                 written += 1;
             }
             Entry::MemberExpiry { database, key, member, expires } if is_in_hash => {
@@ -89,16 +94,16 @@ pub(super) fn write(
 
 /// Writes a value, and notes the expiries of its fields.
 pub(super) fn put(
-    writer: &mut Writer<'_>,
+    writer: &mut KeyWriter<'_>,
     key: &Key,
     expires: Option<u64>,
-    mut deadlines: Option<&mut Deadlines>,
-    items: impl FnOnce(Visit<'_>) -> anyhow::Result<()>,
+    mut expiries: Option<&mut ExpiryIndex>,
+    items: impl FnOnce(ItemVisitor<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     writer.put(key, expires, |visit| {
         items(&mut |item| {
-            if let (Item::Field(_, _, Some(at)), Some(deadlines)) = (item, &mut deadlines) {
-                deadlines.add_field(key, at);
+            if let (Item::Field(_, _, Some(at)), Some(expiries)) = (item, &mut expiries) {
+                expiries.add_field(key, at);
             }
             visit(item)
         })

@@ -5,48 +5,53 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::source::{Mark, Source};
+use super::source::{Source, StreamPosition};
 
 /// Time between two questions to the source.
-const INTERVAL: Duration = Duration::from_millis(100);
+const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The answers of the source, which is asked until this is dropped.
-pub(super) struct Marks {
-    answers: Receiver<Option<(Mark, Instant)>>,
+pub(super) struct PositionTracker {
+    replies: Receiver<Option<(StreamPosition, Instant)>>,
     /// The marks beyond the applied offset, each with the moment of its arrival.
-    ahead: VecDeque<(Mark, Instant)>,
+    ahead: VecDeque<(StreamPosition, Instant)>,
     /// The source's time before all writes that are not yet applied, or 0.
     pub(super) time: u64,
     /// True unless the last question has failed.
-    pub(super) is_answered: bool,
+    pub(super) is_responding: bool,
 }
 
-impl Marks {
-    pub(super) fn start(mut source: Source) -> Marks {
-        let (sender, answers) = channel();
+impl PositionTracker {
+    pub(super) fn start(mut source: Source) -> PositionTracker {
+        let (sender, replies) = channel();
         thread::spawn(move || {
-            while sender.send(source.mark().ok().map(|mark| (mark, Instant::now()))).is_ok() {
-                thread::sleep(INTERVAL);
+            while sender
+                .send(source.position().ok().map(|position| (position, Instant::now())))
+                .is_ok()
+            {
+                thread::sleep(POSITION_POLL_INTERVAL);
             }
         });
-        Marks { answers, ahead: VecDeque::new(), time: 0, is_answered: true }
+        PositionTracker { replies, ahead: VecDeque::new(), time: 0, is_responding: true }
     }
 
     /// Takes in new answers, and passes the marks up to `applied`.
     pub(super) fn advance(&mut self, applied: u64) {
-        for answer in self.answers.try_iter() {
-            self.is_answered = answer.is_some();
-            self.ahead.extend(answer);
+        for reply in self.replies.try_iter() {
+            self.is_responding = reply.is_some();
+            self.ahead.extend(reply);
         }
-        while let Some((mark, _)) = self.ahead.front().filter(|(mark, _)| mark.offset <= applied) {
-            self.time = mark.time;
+        while let Some((position, _)) =
+            self.ahead.front().filter(|(position, _)| position.offset <= applied)
+        {
+            self.time = position.time;
             self.ahead.pop_front();
         }
     }
 
     /// The greatest offset that the source has named, unless it is applied.
     pub(super) fn end(&self) -> Option<u64> {
-        self.ahead.back().map(|(mark, _)| mark.offset)
+        self.ahead.back().map(|(position, _)| position.offset)
     }
 
     /// The least age of the oldest write that is not yet applied.

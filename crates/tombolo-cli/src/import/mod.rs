@@ -34,14 +34,14 @@ use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
 use crate::progress::say;
 use compare::Comparison;
-use source::{Address, Source};
-use spool::NoRoom;
+use source::{Source, SourceAddress};
+use spool::TempFileError;
 use target::Target;
 
 /// Runs `tombolo import`.
 pub fn run(args: &ImportArgs) -> Exit {
     let mut has_written = false;
-    let done = match Address::of(args)? {
+    let done = match SourceAddress::of(args)? {
         Some(address) => from_server(&address, args, &mut has_written),
         None => from_file(args, &mut has_written),
     };
@@ -63,10 +63,10 @@ fn from_file(args: &ImportArgs, has_written: &mut bool) -> Exit {
         return Comparison::new(&mut target, args.merge).with_file(&file).map(status_of);
     }
     check_is_empty(args, &mut target)?;
-    let survey = load::check(&file, args, &mut target)?;
+    let summary = load::check(&file, args, &mut target)?;
     if !args.dry_run {
         *has_written = true;
-        load::write(&file, &survey, args.flush, &mut target, None)?;
+        load::write(&file, &summary, args.flush, &mut target, None)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -80,12 +80,12 @@ fn open(path: &str) -> anyhow::Result<File> {
     if file.metadata().map_err(unreadable)?.is_file() {
         return Ok(file);
     }
-    let mut copy = tempfile::tempfile().map_err(NoRoom)?;
+    let mut copy = tempfile::tempfile().map_err(TempFileError)?;
     io::copy(&mut file, &mut copy).map_err(unreadable)?;
     Ok(copy)
 }
 
-fn from_server(address: &Address, args: &ImportArgs, has_written: &mut bool) -> Exit {
+fn from_server(address: &SourceAddress, args: &ImportArgs, has_written: &mut bool) -> Exit {
     let mut target = Target::open(&args.node.resp)?;
     let mut source = Source::open(address)?;
     say(format!("source: {} at {}", source.name, address.host_port));

@@ -11,28 +11,28 @@ use std::fmt::Display;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, parse_float};
 
-use super::deadlines::{Deadlines, Window};
-use super::feed::Step;
+use super::deadlines::{ExpiryIndex, ReplayWindow};
+use super::feed::StreamStep;
 use super::key::{Dump, Key, is_numbered};
 use super::load;
 use super::source::Source;
 use super::target::Target;
-use super::writer::Writer;
+use super::writer::KeyWriter;
 use crate::client::{Batch, Reply};
 use crate::progress::say;
 
 /// Number of keys that are fetched in one transaction of the source.
-const FETCHED_AT_ONCE: usize = 256;
+const KEYS_PER_FETCH: usize = 256;
 /// Bytes of fetched values that wait for their offsets, from which on no more are fetched.
-const MOST_FETCHED: usize = 64 << 20;
+const MAX_FETCHED_BYTES: usize = 64 << 20;
 
 /// The source has done something that only a new snapshot can repeat.
 #[derive(Debug, thiserror::Error)]
 #[error("the source has executed {0}")]
-pub(super) struct NeedsSnapshot(String);
+pub(super) struct NeedsFullSync(String);
 
 /// A command that waits to be sent.
-struct Write {
+struct QueuedWrite {
     /// The name in lower case.
     name: String,
     command: Command,
@@ -42,7 +42,7 @@ struct Write {
 }
 
 /// The values of consecutive stale keys at an offset.
-struct Fetched {
+struct FetchedValues {
     values: Vec<Option<Dump>>,
     size: usize,
     offset: u64,
@@ -55,13 +55,13 @@ pub(super) struct Replay<'a> {
     /// True if Tombolo has keys of other origin, which no flush of the source may delete.
     merges: bool,
     commands: CommandTable,
-    deadlines: Deadlines,
-    waiting: BTreeMap<u64, Vec<Write>>,
+    expiries: ExpiryIndex,
+    waiting: BTreeMap<u64, Vec<QueuedWrite>>,
     /// The stale keys, each with an offset up to which it was right. The oldest comes first.
     stale: VecDeque<(Key, u64)>,
     is_stale: HashSet<Key>,
     /// The values of the first stale keys, in the same order.
-    fetched: VecDeque<Fetched>,
+    fetched: VecDeque<FetchedValues>,
     /// The keys that unsupported.
     left_out: HashSet<Key>,
     /// The things that could not be carried since the snapshot.
@@ -77,7 +77,7 @@ impl<'a> Replay<'a> {
         source: &'a mut Source,
         target: &'a mut Target,
         merges: bool,
-        deadlines: Deadlines,
+        expiries: ExpiryIndex,
         left_out: HashSet<Key>,
         offset: u64,
     ) -> Replay<'a> {
@@ -86,7 +86,7 @@ impl<'a> Replay<'a> {
             target,
             merges,
             commands: CommandTable::new([]),
-            deadlines,
+            expiries,
             waiting: BTreeMap::new(),
             stale: VecDeque::new(),
             is_stale: HashSet::new(),
@@ -113,7 +113,7 @@ impl<'a> Replay<'a> {
         self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
     }
 
-    pub(super) fn apply(&mut self, steps: Vec<Step>) -> anyhow::Result<()> {
+    pub(super) fn apply(&mut self, steps: Vec<StreamStep>) -> anyhow::Result<()> {
         let mut end = self.offset;
         for step in steps {
             for (database, command) in step.writes {
@@ -130,9 +130,9 @@ impl<'a> Replay<'a> {
         let args = command.args();
         let name = String::from_utf8_lossy(args.at(0)).to_ascii_lowercase();
         let keys = match &*name {
-            "swapdb" => return Err(NeedsSnapshot("SWAPDB".to_owned()).into()),
+            "swapdb" => return Err(NeedsFullSync("SWAPDB".to_owned()).into()),
             "flushall" | "flushdb" if self.merges => {
-                return Err(NeedsSnapshot(name.to_ascii_uppercase()).into());
+                return Err(NeedsFullSync(name.to_ascii_uppercase()).into());
             }
             "flushdb" if !is_numbered(database) => return Ok(()),
             "flushall" | "flushdb" => {
@@ -158,7 +158,7 @@ impl<'a> Replay<'a> {
         let database = if is_numbered(database) { database } else { 0 };
         let changed = exact_increment(&name, args).or_else(|| without_limit(&name, args));
         let command = changed.unwrap_or(command);
-        self.waiting.entry(database).or_default().push(Write { name, command, keys, step });
+        self.waiting.entry(database).or_default().push(QueuedWrite { name, command, keys, step });
         Ok(())
     }
 
@@ -167,8 +167,10 @@ impl<'a> Replay<'a> {
         let spec = self.commands.resolve(args).ok().flatten().filter(|it| it.takes(args.len()));
         let Some(spec) = spec else {
             match self.source.keys_of(args) {
-                Ok(names) => names.into_iter().for_each(|name| self.spoil(Key { database, name })),
-                Err(error) => self.lose(format!("the command {name}: {error}")),
+                Ok(names) => {
+                    names.into_iter().for_each(|name| self.mark_stale(Key { database, name }))
+                }
+                Err(error) => self.report_unsupported(format!("the command {name}: {error}")),
             }
             return None;
         };
@@ -189,21 +191,21 @@ impl<'a> Replay<'a> {
             _ if !is_numbered(database) => keys,
             // Redis before 5 sends scripts instead of their writes.
             ("eval" | "evalsha", _) => {
-                keys.iter().for_each(|key| self.spoil(key.clone()));
+                keys.iter().for_each(|key| self.mark_stale(key.clone()));
                 return Some(keys);
             }
             _ => return Some(keys),
         };
-        stale.into_iter().for_each(|key| self.spoil(key));
+        stale.into_iter().for_each(|key| self.mark_stale(key));
         None
     }
 
     /// Repeats FUNCTION or SCRIPT, in a form that may be executed twice.
     fn change_code(&mut self, args: Args<'_>) -> anyhow::Result<()> {
-        let words: Vec<&[u8]> = args.from(0).collect();
-        let name = words[..2.min(words.len())].join(&b' ').to_ascii_uppercase();
-        let flushes = words.last().is_some_and(|it| it.eq_ignore_ascii_case(b"flush"));
-        let words = match (&name[..], &words[..]) {
+        let arguments: Vec<&[u8]> = args.from(0).collect();
+        let name = arguments[..2.min(arguments.len())].join(&b' ').to_ascii_uppercase();
+        let flushes = arguments.last().is_some_and(|it| it.eq_ignore_ascii_case(b"flush"));
+        let arguments = match (&name[..], &arguments[..]) {
             (b"SCRIPT FLUSH", _) => return Ok(()),
             (b"FUNCTION FLUSH", _) if self.merges => return Ok(()),
             (b"FUNCTION LOAD", [first, second, .., source]) => {
@@ -212,11 +214,11 @@ impl<'a> Replay<'a> {
             (b"FUNCTION RESTORE", [first, second, dump, ..]) if self.merges || !flushes => {
                 vec![*first, *second, *dump, &b"REPLACE"[..]]
             }
-            _ => words,
+            _ => arguments,
         };
-        let replies = self.target.insist(0, &Batch::of(words))?;
+        let replies = self.target.exchange_retrying(0, &Batch::of(arguments))?;
         if let Some(error) = replies[0].error().filter(|_| name != b"FUNCTION DELETE") {
-            self.lose(format!("{}: {error}", name.escape_ascii()));
+            self.report_unsupported(format!("{}: {error}", name.escape_ascii()));
         }
         Ok(())
     }
@@ -235,8 +237,8 @@ impl<'a> Replay<'a> {
         self.send()?;
         let [key, member, time] = [1, 2, 3].map(|at| args.get(at).unwrap_or_default());
         let batch = Batch::of([own.as_bytes(), key, time, b"FIELDS", b"1", member]);
-        if self.target.insist(database, &batch)?[0].error().is_some() {
-            self.lose(format!("{}: per-member expiries", Key::new(database, key)));
+        if self.target.exchange_retrying(database, &batch)?[0].error().is_some() {
+            self.report_unsupported(format!("{}: per-member expiries", Key::new(database, key)));
         }
         Ok(())
     }
@@ -255,48 +257,51 @@ impl<'a> Replay<'a> {
                     batch.push(["EXEC"]);
                 }
             }
-            let replies = self.target.once(database, &batch);
-            let window = Window { from: self.time, until: self.target.now()? };
+            let replies = self.target.exchange_once(database, &batch);
+            let window = ReplayWindow { from: self.time, until: self.target.now()? };
             let mut start = 0;
             for step in steps() {
                 let own = start..start + if step.len() > 1 { step.len() + 2 } else { 1 };
                 start = own.end;
                 let is_done = replies.as_ref().is_some_and(|all| is_accepted(&all[own]));
-                step.iter().for_each(|write| self.judge(write, is_done, window));
+                step.iter().for_each(|write| self.mark_if_diverged(write, is_done, window));
             }
-            self.deadlines.prune(window);
+            self.expiries.prune(window);
         }
         Ok(())
     }
 
-    fn judge(&mut self, write: &Write, is_done: bool, window: Window) {
+    fn mark_if_diverged(&mut self, write: &QueuedWrite, is_done: bool, window: ReplayWindow) {
         let args = write.command.args();
         let is_blind = match &*write.name {
             "del" | "unlink" | "mset" | "setex" | "psetex" => true,
             "set" => args.len() == 3 || args.len() == 5 && args.has_option(3, "pxat"),
             _ => false,
         };
-        let is_doubtful = |key| {
+        let may_differ = |key| {
             self.is_stale.contains(key)
                 || self.left_out.contains(key)
-                || self.deadlines.is_near(key, window)
+                || self.expiries.is_near(key, window)
         };
-        let is_right = is_done && (is_blind || !write.keys.iter().any(is_doubtful));
-        let is_in_time = self.deadlines.note(&write.name, args, &write.keys, window);
+        let is_right = is_done && (is_blind || !write.keys.iter().any(may_differ));
+        let is_in_time = self.expiries.note(&write.name, args, &write.keys, window);
         if !is_right || !is_in_time {
-            write.keys.iter().for_each(|key| self.spoil(key.clone()));
+            write.keys.iter().for_each(|key| self.mark_stale(key.clone()));
         }
     }
 
-    fn spoil(&mut self, key: Key) {
+    fn mark_stale(&mut self, key: Key) {
         if !is_numbered(key.database) {
-            self.lose(format!("database {}: Tombolo has only databases 0 to 15", key.database));
+            self.report_unsupported(format!(
+                "database {}: Tombolo has only databases 0 to 15",
+                key.database
+            ));
         } else if self.is_stale.insert(key.clone()) {
             self.stale.push_back((key, self.offset));
         }
     }
 
-    fn lose(&mut self, what: impl Display) {
+    fn report_unsupported(&mut self, what: impl Display) {
         if self.losses.insert(what.to_string()) {
             say(format!("unsupported: {what}"));
         }
@@ -306,14 +311,14 @@ impl<'a> Replay<'a> {
     pub(super) fn fetch(&mut self) -> anyhow::Result<()> {
         let done: usize = self.fetched.iter().map(|fetched| fetched.values.len()).sum();
         let size: usize = self.fetched.iter().map(|fetched| fetched.size).sum();
-        if done == self.stale.len() || size >= MOST_FETCHED {
+        if done == self.stale.len() || size >= MAX_FETCHED_BYTES {
             return Ok(());
         }
-        let count = if self.source.is_shard { 1 } else { FETCHED_AT_ONCE };
+        let count = if self.source.is_shard { 1 } else { KEYS_PER_FETCH };
         let keys = self.stale.range(done..).take(count).map(|(key, _)| key.clone());
-        let (values, mark) = self.source.dumps_at(&keys.collect::<Vec<_>>())?;
+        let (values, position) = self.source.dumps_at(&keys.collect::<Vec<_>>())?;
         let size = values.iter().flatten().map(|dump| dump.bytes.len()).sum();
-        self.fetched.push_back(Fetched { values, size, offset: mark.offset });
+        self.fetched.push_back(FetchedValues { values, size, offset: position.offset });
         Ok(())
     }
 
@@ -329,17 +334,17 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    fn replace(&mut self, fetched: &Fetched) -> anyhow::Result<()> {
+    fn replace(&mut self, fetched: &FetchedValues) -> anyhow::Result<()> {
         let mut losses = Vec::new();
-        let mut writer = Writer::new(self.target);
+        let mut writer = KeyWriter::new(self.target);
         for (value, (key, _)) in fetched.values.iter().zip(self.stale.drain(..fetched.values.len()))
         {
             self.is_stale.remove(&key);
-            self.deadlines.set(&key, value.as_ref().and_then(|dump| dump.expires));
+            self.expiries.set(&key, value.as_ref().and_then(|dump| dump.expires));
             let loss = match value.as_ref().map(|dump| (dump, dump.check(&key))) {
                 Some((dump, Ok(part))) => {
-                    let deadlines = Some(&mut self.deadlines);
-                    load::put(&mut writer, &key, dump.expires, deadlines, |it| dump.items(it))?;
+                    let expiries = Some(&mut self.expiries);
+                    load::put(&mut writer, &key, dump.expires, expiries, |it| dump.items(it))?;
                     part
                 }
                 other => {
@@ -357,7 +362,7 @@ impl<'a> Replay<'a> {
             }
         }
         writer.flush()?;
-        losses.into_iter().for_each(|loss| self.lose(loss));
+        losses.into_iter().for_each(|loss| self.report_unsupported(loss));
         Ok(())
     }
 }
@@ -372,9 +377,9 @@ fn exact_increment(name: &str, args: Args<'_>) -> Option<Command> {
     let is_option = |at: &usize| parse_float(args.at(*at)).is_none();
     let is_increment =
         name == "zincrby" || name == "zadd" && (2..args.len()).take_while(is_option).any(is_incr);
-    let words =
+    let arguments =
         || [&b"EVAL"[..], SCRIPT, b"1", args.at(1)].into_iter().chain(args.from(args.len() - 2));
-    is_increment.then(|| words().collect())
+    is_increment.then(|| arguments().collect())
 }
 
 fn is_accepted(replies: &[Reply]) -> bool {

@@ -13,22 +13,22 @@ use crate::client::{Batch, Client, Reply};
 use crate::misuse::Misuse;
 
 /// Longest wait for a connection.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(5);
+const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for an answer, as Redis's own `repl-timeout`.
-pub(super) const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const SOURCE_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The address of the source, with all that is needed to log in.
 #[derive(Clone)]
-pub(super) struct Address {
+pub(super) struct SourceAddress {
     pub(super) host_port: String,
     /// The words behind AUTH.
     login: Vec<Vec<u8>>,
     trust: Option<Trust>,
 }
 
-impl Address {
+impl SourceAddress {
     /// Returns `None` if the source is a file.
-    pub(super) fn of(args: &ImportArgs) -> Result<Option<Address>, Misuse> {
+    pub(super) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
         let Some((scheme, rest)) = args.source.split_once("://") else { return Ok(None) };
         let trust = match scheme {
             "redis" | "valkey" if args.source_ca.is_none() && args.source_cert.is_none() => None,
@@ -43,32 +43,32 @@ impl Address {
                 ));
             }
         };
-        let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (host, path) = place.split_once('/').unwrap_or((place, ""));
+        let (login, location) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (host, path) = location.split_once('/').unwrap_or((location, ""));
         if !path.is_empty() {
             return Err(Misuse(format!("all databases are imported: leave out /{path}")));
         }
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
         let host_port = if has_port { host.to_owned() } else { format!("{host}:6379") };
         let variable = || std::env::var("REDISCLI_AUTH").ok().filter(|it| !it.is_empty());
-        let words = match (login.split_once(':'), variable()) {
+        let arguments = match (login.split_once(':'), variable()) {
             (Some((user, password)), _) => vec![unescaped(user), unescaped(password)],
             (None, Some(password)) => vec![unescaped(login), password.into_bytes()],
             // As in redis-cli, a single word is the password.
             (None, None) => vec![unescaped(login)],
         };
-        let login = words.into_iter().filter(|word| !word.is_empty()).collect();
-        Ok(Some(Address { host_port, login, trust }))
+        let login = arguments.into_iter().filter(|word| !word.is_empty()).collect();
+        Ok(Some(SourceAddress { host_port, login, trust }))
     }
 
     /// Connects and logs in.
     pub(super) fn connect(&self) -> anyhow::Result<Client> {
         let mut client =
-            Client::connect_with(&self.host_port, CONNECTS_WITHIN, self.trust.as_ref())?;
+            Client::connect_with(&self.host_port, SOURCE_CONNECT_TIMEOUT, self.trust.as_ref())?;
         let auth = [&b"AUTH"[..]].into_iter().chain(self.login.iter().map(Vec::as_slice));
         let greeting = if self.login.is_empty() { Batch::of(["PING"]) } else { Batch::of(auth) };
         accepted(client.exchange(&greeting)?)?;
-        client.set_timeout(ANSWERS_WITHIN)?;
+        client.set_timeout(SOURCE_REPLY_TIMEOUT)?;
         Ok(client)
     }
 }
@@ -122,7 +122,7 @@ fn unescaped(text: &str) -> Vec<u8> {
 
 /// A point in the source's stream of writes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
+pub(super) struct StreamPosition {
     pub(super) offset: u64,
     /// The source's clock, in milliseconds. No write behind the offset was executed earlier.
     pub(super) time: u64,
@@ -130,24 +130,24 @@ pub(super) struct Mark {
 
 /// A connection to the source, which is made again after it has broken.
 pub(super) struct Source {
-    pub(super) address: Address,
+    pub(super) address: SourceAddress,
     client: Option<Client>,
     /// The product and its version.
     pub(super) name: String,
     /// True for a node of Redis Cluster, whose transactions have the keys of one slot only.
     pub(super) is_shard: bool,
     /// True if the server has PEXPIRETIME, as since Redis 7.
-    tells_moments: bool,
+    has_pexpiretime: bool,
 }
 
 impl Source {
-    pub(super) fn open(address: &Address) -> anyhow::Result<Source> {
+    pub(super) fn open(address: &SourceAddress) -> anyhow::Result<Source> {
         let mut source = Source {
             address: address.clone(),
             client: None,
             name: String::new(),
             is_shard: false,
-            tells_moments: false,
+            has_pexpiretime: false,
         };
         let info = source.call(&["INFO"]).map_err(|error| {
             let advice = next_step(&error, address.trust.is_some());
@@ -167,20 +167,20 @@ impl Source {
         };
         source.is_shard = replies::field(&info, "cluster_enabled") == Some("1");
         let refusal = source.call(&["PEXPIRETIME", ""]).err();
-        source.tells_moments =
+        source.has_pexpiretime =
             !refusal.is_some_and(|it| it.to_string().contains("unknown command"));
         Ok(source)
     }
 
     /// Makes a connection for another thread.
-    pub(super) fn another(&self) -> Source {
+    pub(super) fn new_connection(&self) -> Source {
         Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
     }
 
     /// Makes a connection to another server that has the same users, such as a replica.
-    pub(super) fn neighbour(&self, host_port: &str) -> Source {
-        let address = Address { host_port: host_port.to_owned(), ..self.address.clone() };
-        Source { address, ..self.another() }
+    pub(super) fn connection_to(&self, host_port: &str) -> Source {
+        let address = SourceAddress { host_port: host_port.to_owned(), ..self.address.clone() };
+        Source { address, ..self.new_connection() }
     }
 
     /// Returns the replies, which may be errors.
@@ -196,12 +196,12 @@ impl Source {
         Ok(replies)
     }
 
-    pub(super) fn call(&mut self, words: &[&str]) -> anyhow::Result<Reply> {
-        Ok(accepted(self.exchange(&Batch::of(words))?)?.remove(0))
+    pub(super) fn call(&mut self, arguments: &[&str]) -> anyhow::Result<Reply> {
+        Ok(accepted(self.exchange(&Batch::of(arguments))?)?.remove(0))
     }
 
     /// Fails unless the user has the rights that following needs, which would show only later.
-    pub(super) fn check_rights(&mut self) -> anyhow::Result<()> {
+    pub(super) fn check_permissions(&mut self) -> anyhow::Result<()> {
         let mut batch = self.reads(&[Key::new(0, b"")]);
         batch.push(["COMMAND", "GETKEYS", "GET", "key"]);
         let replies = self.exchange(&batch.into_transaction())?;
@@ -219,15 +219,15 @@ impl Source {
     }
 
     /// Asks for the present end of the stream of writes.
-    pub(super) fn mark(&mut self) -> anyhow::Result<Mark> {
+    pub(super) fn position(&mut self) -> anyhow::Result<StreamPosition> {
         let batch = self.reads(&[]);
-        mark_of(&accepted(self.exchange(&batch)?)?)
+        position_of(&accepted(self.exchange(&batch)?)?)
     }
 
-    /// Makes three commands for each key, and then two for a [`Mark`].
+    /// Makes three commands for each key, and then two for a [`StreamPosition`].
     fn reads(&self, keys: &[Key]) -> Batch {
         let mut batch = Batch::default();
-        let expiry: &[u8] = if self.tells_moments { b"PEXPIRETIME" } else { b"PTTL" };
+        let expiry: &[u8] = if self.has_pexpiretime { b"PEXPIRETIME" } else { b"PTTL" };
         for key in keys {
             batch.push(["SELECT", &key.database.to_string()]);
             batch.push([&b"DUMP"[..], &key.name]);
@@ -238,11 +238,11 @@ impl Source {
         batch
     }
 
-    fn dumps_of(&self, replies: &[Reply]) -> anyhow::Result<(Vec<Option<Dump>>, Mark)> {
-        let mark = mark_of(replies)?;
-        let base = if self.tells_moments { 0 } else { mark.time };
+    fn dumps_of(&self, replies: &[Reply]) -> anyhow::Result<(Vec<Option<Dump>>, StreamPosition)> {
+        let position = position_of(replies)?;
+        let base = if self.has_pexpiretime { 0 } else { position.time };
         let dumps = replies.chunks_exact(3).map(|it| replies::dump(&it[1], &it[2], base));
-        Ok((dumps.collect(), mark))
+        Ok((dumps.collect(), position))
     }
 
     /// Reads the values of keys, one after the other.
@@ -253,7 +253,10 @@ impl Source {
     }
 
     /// Reads the values that keys have at one point of the stream of writes.
-    pub(super) fn dumps_at(&mut self, keys: &[Key]) -> anyhow::Result<(Vec<Option<Dump>>, Mark)> {
+    pub(super) fn dumps_at(
+        &mut self,
+        keys: &[Key],
+    ) -> anyhow::Result<(Vec<Option<Dump>>, StreamPosition)> {
         let batch = self.reads(keys).into_transaction();
         let replies = accepted(self.exchange(&batch)?)?;
         self.dumps_of(replies.last().map_or(&[], Reply::elements))
@@ -272,15 +275,18 @@ impl Source {
 
     /// Asks for the keys of a command that Tombolo does not know.
     pub(super) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
-        let words = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
-        let replies = accepted(self.exchange(&Batch::of(words))?)?;
+        let arguments = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
+        let replies = accepted(self.exchange(&Batch::of(arguments))?)?;
         let names = replies[0].elements().iter().map(|name| name.bytes().map(<[u8]>::to_vec));
         let names = names.collect::<Option<Vec<_>>>().filter(|names| !names.is_empty());
         names.context("it names no key")
     }
 }
 
-fn mark_of(replies: &[Reply]) -> anyhow::Result<Mark> {
+fn position_of(replies: &[Reply]) -> anyhow::Result<StreamPosition> {
     let [time, info] = replies.last_chunk().ok_or_else(|| anyhow!("replies are missing"))?;
-    Ok(Mark { offset: replies::number(info, "master_repl_offset")?, time: replies::millis(time)? })
+    Ok(StreamPosition {
+        offset: replies::number(info, "master_repl_offset")?,
+        time: replies::millis(time)?,
+    })
 }

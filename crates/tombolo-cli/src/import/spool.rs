@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// Size from which on a file gets a successor. A file is freed when all of it has been read.
-const SEGMENT: u64 = 16 << 20;
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// A temporary file cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -19,53 +19,53 @@ const SEGMENT: u64 = 16 << 20;
      enough space for the data of the source",
     folder = std::env::temp_dir().display()
 )]
-pub(super) struct NoRoom(pub(super) io::Error);
+pub(super) struct TempFileError(pub(super) io::Error);
 
 /// A range of a file.
 #[derive(Clone)]
-struct Piece {
+struct FileRange {
     file: Arc<File>,
     start: u64,
     end: u64,
 }
 
-pub(super) struct Writer {
-    pieces: Sender<Piece>,
-    last: Option<Piece>,
+pub(super) struct SpoolWriter {
+    ranges: Sender<FileRange>,
+    last: Option<FileRange>,
 }
 
 /// Reads what was written. The input ends when the writer is dropped.
-pub(super) struct Reader {
-    pieces: Receiver<Piece>,
-    current: Option<Piece>,
+pub(super) struct SpoolReader {
+    ranges: Receiver<FileRange>,
+    current: Option<FileRange>,
 }
 
-pub(super) fn pipe() -> (Writer, Reader) {
+pub(super) fn spool() -> (SpoolWriter, SpoolReader) {
     let (sender, receiver) = channel();
-    (Writer { pieces: sender, last: None }, Reader { pieces: receiver, current: None })
+    (SpoolWriter { ranges: sender, last: None }, SpoolReader { ranges: receiver, current: None })
 }
 
-impl Writer {
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), NoRoom> {
-        let (file, start) = match self.last.take().filter(|last| last.end < SEGMENT) {
+impl SpoolWriter {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), TempFileError> {
+        let (file, start) = match self.last.take().filter(|last| last.end < SEGMENT_BYTES) {
             Some(last) => (last.file, last.end),
-            None => (Arc::new(tempfile::tempfile().map_err(NoRoom)?), 0),
+            None => (Arc::new(tempfile::tempfile().map_err(TempFileError)?), 0),
         };
-        file.write_all_at(bytes, start).map_err(NoRoom)?;
-        let piece = self.last.insert(Piece { file, start, end: start + bytes.len() as u64 });
+        file.write_all_at(bytes, start).map_err(TempFileError)?;
+        let range = self.last.insert(FileRange { file, start, end: start + bytes.len() as u64 });
         // Without a reader, nobody needs the bytes.
-        let _ = self.pieces.send(piece.clone());
+        let _ = self.ranges.send(range.clone());
         Ok(())
     }
 }
 
-impl Read for Reader {
+impl Read for SpoolReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let rest = self.current.take().filter(|piece| piece.start < piece.end);
-        let Some(piece) = rest.or_else(|| self.pieces.recv().ok()) else { return Ok(0) };
-        let count = buffer.len().min((piece.end - piece.start) as usize);
-        piece.file.read_exact_at(&mut buffer[..count], piece.start)?;
-        self.current = Some(Piece { start: piece.start + count as u64, ..piece });
+        let rest = self.current.take().filter(|range| range.start < range.end);
+        let Some(range) = rest.or_else(|| self.ranges.recv().ok()) else { return Ok(0) };
+        let count = buffer.len().min((range.end - range.start) as usize);
+        range.file.read_exact_at(&mut buffer[..count], range.start)?;
+        self.current = Some(FileRange { start: range.start + count as u64, ..range });
         Ok(count)
     }
 }

@@ -9,19 +9,19 @@ use tombolo_redis::lua::Library;
 use tombolo_redis::rdb::{Entry, Reader, Type};
 
 use super::key::{KEY_MEMORY, Key, is_numbered, memory_of, size_of};
-use crate::progress::{Reading, say};
+use crate::progress::{ProgressReader, say};
 use crate::text::{bytes, grouped};
 
 /// Begins to read an RDB file. The progress is shown as `doing`, until the reader is dropped.
-pub(super) fn open<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
+pub(super) fn open_rdb<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
     file.rewind()?;
-    let input = Reading::start(doing, file, Some(file.metadata()?.len()));
+    let input = ProgressReader::start(doing, file, Some(file.metadata()?.len()));
     Ok(Reader::open(BufReader::with_capacity(1 << 18, input))?)
 }
 
 /// The content of a file that is whole.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct RdbSummary {
     /// The number of keys of each type, in each database.
     keys: BTreeMap<u64, BTreeMap<&'static str, u64>>,
     /// Bytes of all keys and values that have not expired.
@@ -41,47 +41,49 @@ pub(super) struct Survey {
     has_checksum: bool,
 }
 
-impl Survey {
+impl RdbSummary {
     /// Reads the whole file. `now` is the time in milliseconds since the Unix epoch.
-    pub(super) fn of(file: &File, now: u64) -> anyhow::Result<Survey> {
-        let mut reader = open(file, "checking")?;
-        let mut survey = Survey::default();
+    pub(super) fn of(file: &File, now: u64) -> anyhow::Result<RdbSummary> {
+        let mut reader = open_rdb(file, "checking")?;
+        let mut summary = RdbSummary::default();
         let mut last_type = None;
         while let Some(entry) = reader.next_entry()? {
             match entry {
                 Entry::Aux { name, value } if name == b"repl-stream-db" => {
-                    survey.selected = String::from_utf8_lossy(&value).parse().unwrap_or(0);
+                    summary.selected = String::from_utf8_lossy(&value).parse().unwrap_or(0);
                 }
                 Entry::Aux { .. } => {}
                 Entry::Library(source) => match Library::load(&source, None) {
-                    Ok(_) => survey.libraries.push(source),
-                    Err(error) => survey.findings.push(format!("{}: {error}", title(&source))),
+                    Ok(_) => summary.libraries.push(source),
+                    Err(error) => {
+                        summary.findings.push(format!("{}: {error}", library_title(&source)))
+                    }
                 },
                 Entry::Key(found) => {
                     last_type = Some(found.of);
-                    let types = survey.keys.entry(found.database).or_default();
+                    let types = summary.keys.entry(found.database).or_default();
                     *types.entry(found.of.name()).or_default() += 1;
                     if is_numbered(found.database) && found.expires.is_none_or(|at| at > now) {
                         let key = Key { database: found.database, name: found.name };
-                        survey.check_value(key, &mut reader)?;
+                        summary.check_value(key, &mut reader)?;
                     }
                 }
                 Entry::MemberExpiry { .. } if matches!(last_type, Some(Type::Hash)) => {}
                 Entry::MemberExpiry { database, key, .. } => {
                     let key = Key { database, name: key };
-                    if survey.left_out.insert(key.clone()) {
-                        survey.findings.push(format!("{key}: per-member expiries"));
+                    if summary.left_out.insert(key.clone()) {
+                        summary.findings.push(format!("{key}: per-member expiries"));
                     }
                 }
                 Entry::Unsupported(it) => {
-                    survey.findings.push(it.to_string());
-                    survey.left_out.extend(it.key.map(|name| Key { database: it.database, name }));
+                    summary.findings.push(it.to_string());
+                    summary.left_out.extend(it.key.map(|name| Key { database: it.database, name }));
                 }
             }
         }
-        for (database, types) in survey.keys.iter().filter(|(it, _)| !is_numbered(**it)) {
+        for (database, types) in summary.keys.iter().filter(|(it, _)| !is_numbered(**it)) {
             let keys = grouped(types.values().sum());
-            survey.findings.push(format!(
+            summary.findings.push(format!(
                 "database {database}, {keys} keys: Tombolo has only databases 0 to 15"
             ));
         }
@@ -89,10 +91,10 @@ impl Survey {
         if rest > 0 {
             let what = "data after the end of the RDB file, such as the later writes in an \
                         append-only file";
-            survey.findings.push(format!("{} {what}", grouped(rest)));
+            summary.findings.push(format!("{} {what}", grouped(rest)));
         }
-        survey.has_checksum = reader.has_checksum();
-        Ok(survey)
+        summary.has_checksum = reader.has_checksum();
+        Ok(summary)
     }
 
     fn check_value(&mut self, key: Key, reader: &mut Reader<'_>) -> anyhow::Result<()> {
@@ -117,7 +119,7 @@ impl Survey {
     }
 
     /// Prints the content, and up to `most` of the things that cannot be carried.
-    pub(super) fn print(&self, most: usize) {
+    pub(super) fn print(&self, limit: usize) {
         for (database, types) in &self.keys {
             let each = types.iter().map(|(name, count)| format!("{} {name}", grouped(*count)));
             let each = each.collect::<Vec<_>>().join(", ");
@@ -129,9 +131,9 @@ impl Survey {
         if !self.has_checksum {
             say("the data has no checksum, so damage may go unnoticed");
         }
-        self.findings.iter().take(most).for_each(|it| say(format!("unsupported: {it}")));
-        if self.findings.len() > most {
-            say(format!("and {} more, which --dry-run lists", self.findings.len() - most));
+        self.findings.iter().take(limit).for_each(|it| say(format!("unsupported: {it}")));
+        if self.findings.len() > limit {
+            say(format!("and {} more, which --dry-run lists", self.findings.len() - limit));
         }
     }
 }
@@ -147,7 +149,7 @@ fn rest_of(file: &File, end: u64) -> std::io::Result<u64> {
 }
 
 /// Names a library by the first line of its source.
-pub(super) fn title(source: &[u8]) -> String {
+pub(super) fn library_title(source: &[u8]) -> String {
     let line = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
     format!("library \"{:.200}\"", String::from_utf8_lossy(line).trim_end())
 }

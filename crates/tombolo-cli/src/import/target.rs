@@ -13,17 +13,17 @@ use crate::progress::{Progress, Unit, say};
 use crate::transfer::keys_in;
 
 /// Longest wait for an answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const TARGET_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a request is repeated while the cluster fails.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TARGET_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Age at which the cluster's clock is read again.
-const CLOCK_LASTS: Duration = Duration::from_secs(10);
+const TARGET_CLOCK_MAX_AGE: Duration = Duration::from_secs(10);
 /// Errors that go away when the cluster has a leader and a majority again.
-const PASSING: [&str; 5] =
+const TRANSIENT_ERRORS: [&str; 5] =
     ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
 
 /// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
-pub(super) const BATCH: usize = 64 << 10;
+pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Connections to one of the nodes.
 pub(super) struct Target {
@@ -37,14 +37,14 @@ pub(super) struct Target {
 }
 
 /// Commands whose replies were not read yet.
-pub(super) struct Sent {
+pub(super) struct PendingReplies {
     pub(super) database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
     outcome: anyhow::Result<Result<Client, Reply>>,
 }
 
 /// The replies to commands that were sent until they got a result or a lasting error.
-pub(super) struct Completed {
+pub(super) struct FinalReplies {
     pub(super) replies: Vec<Reply>,
     /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
     pub(super) was_resent: bool,
@@ -55,7 +55,7 @@ impl Target {
     pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
         let mut addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let mut left = addresses.len();
-        while let Err(error) = Client::to_node(&addresses[0], ANSWERS_WITHIN) {
+        while let Err(error) = Client::to_node(&addresses[0], TARGET_REPLY_TIMEOUT) {
             left -= 1;
             if left == 0 {
                 return Err(error);
@@ -67,12 +67,12 @@ impl Target {
 
     /// Sends commands once, and does not wait. The caller must pass the result to
     /// [`Target::complete`] before it sends anything else.
-    pub(super) fn send(&mut self, database: u64, batch: &Batch) -> Sent {
+    pub(super) fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
         let outcome = self.connection(database).and_then(|connection| match connection {
             Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
             refusal => Ok(refusal),
         });
-        Sent { database, outcome }
+        PendingReplies { database, outcome }
     }
 
     /// Returns the connection to a database, or else the reply that refuses the database.
@@ -80,7 +80,7 @@ impl Target {
         if let Some(client) = self.clients.remove(&database) {
             return Ok(Ok(client));
         }
-        let mut client = Client::to_node(&self.addresses[0], ANSWERS_WITHIN)?;
+        let mut client = Client::to_node(&self.addresses[0], TARGET_REPLY_TIMEOUT)?;
         // Each connection begins in database 0.
         if database != 0
             && let refusal @ Reply::Error(_) = client.call(&["SELECT", &database.to_string()])?
@@ -92,7 +92,7 @@ impl Target {
 
     /// Waits for the replies to `batch`. After an error, any of its commands may have been
     /// executed, and the next request goes to the next node.
-    fn receive(&mut self, sent: Sent, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+    fn receive(&mut self, sent: PendingReplies, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
         let replies = sent.outcome.and_then(|connection| {
             let replies = match connection {
                 Err(refusal) => vec![refusal; batch.count()],
@@ -102,8 +102,9 @@ impl Target {
                     replies
                 }
             };
-            let is_passing = |error: &&str| PASSING.iter().any(|it| error.starts_with(it));
-            if let Some(error) = replies.iter().filter_map(Reply::error).find(is_passing) {
+            let is_transient =
+                |error: &&str| TRANSIENT_ERRORS.iter().any(|it| error.starts_with(it));
+            if let Some(error) = replies.iter().filter_map(Reply::error).find(is_transient) {
                 bail!("{error}");
             }
             Ok(replies)
@@ -119,26 +120,36 @@ impl Target {
     }
 
     /// Sends commands that must not be executed twice. Returns `None` if their outcome is unknown.
-    pub(super) fn once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
+    pub(super) fn exchange_once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
         let sent = self.send(database, batch);
         self.receive(sent, batch).ok()
     }
 
     /// Sends commands that may be executed twice, until each has a result or a lasting error.
-    pub(super) fn insist(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+    pub(super) fn exchange_retrying(
+        &mut self,
+        database: u64,
+        batch: &Batch,
+    ) -> anyhow::Result<Vec<Reply>> {
         let sent = self.send(database, batch);
         Ok(self.complete(sent, batch)?.replies)
     }
 
-    /// Does the rest of [`Target::insist`] for commands that were sent once.
-    pub(super) fn complete(&mut self, mut sent: Sent, batch: &Batch) -> anyhow::Result<Completed> {
-        let began = Instant::now();
+    /// Does the rest of [`Target::exchange_retrying`] for commands that were sent once.
+    pub(super) fn complete(
+        &mut self,
+        mut sent: PendingReplies,
+        batch: &Batch,
+    ) -> anyhow::Result<FinalReplies> {
+        let started = Instant::now();
         let database = sent.database;
         let mut was_resent = false;
         loop {
             match self.receive(sent, batch) {
-                Ok(replies) => return Ok(Completed { replies, was_resent }),
-                Err(_) if began.elapsed() < PATIENCE => sent = self.send(database, batch),
+                Ok(replies) => return Ok(FinalReplies { replies, was_resent }),
+                Err(_) if started.elapsed() < TARGET_RETRY_TIMEOUT => {
+                    sent = self.send(database, batch)
+                }
                 Err(error) => {
                     return Err(
                         error.context("requests to the cluster have failed for five minutes")
@@ -150,15 +161,15 @@ impl Target {
     }
 
     /// Sends a command that may be executed twice. An error reply is an error.
-    pub(super) fn call(&mut self, database: u64, words: &[&str]) -> anyhow::Result<Reply> {
-        let replies = accepted(self.insist(database, &Batch::of(words))?);
-        Ok(replies.with_context(|| format!("Tombolo refuses {}", words[0]))?.remove(0))
+    pub(super) fn call(&mut self, database: u64, arguments: &[&str]) -> anyhow::Result<Reply> {
+        let replies = accepted(self.exchange_retrying(database, &Batch::of(arguments))?);
+        Ok(replies.with_context(|| format!("Tombolo refuses {}", arguments[0]))?.remove(0))
     }
 
     /// Deletes all keys and all libraries of functions.
     pub(super) fn flush_all(&mut self) -> anyhow::Result<()> {
         let total = keys_in(&self.call(0, &["INFO", "keyspace"])?);
-        let mut observer = Client::to_node(&self.addresses[0], ANSWERS_WITHIN).ok();
+        let mut observer = Client::to_node(&self.addresses[0], TARGET_REPLY_TIMEOUT).ok();
         let deleted = || {
             let left = keys_in(&observer.as_mut()?.call(&["INFO", "keyspace"]).ok()?)?;
             Some(total?.saturating_sub(left))
@@ -170,19 +181,22 @@ impl Target {
 
     /// The cluster's time in milliseconds since the Unix epoch, or a moment later.
     pub(super) fn now(&mut self) -> anyhow::Result<u64> {
-        let (time, asked) = match self.clock.filter(|(_, asked)| asked.elapsed() < CLOCK_LASTS) {
+        let (time, requested_at) = match self
+            .clock
+            .filter(|(_, requested_at)| requested_at.elapsed() < TARGET_CLOCK_MAX_AGE)
+        {
             Some(clock) => clock,
             None => self.read_clock()?,
         };
-        Ok(time + asked.elapsed().as_millis() as u64)
+        Ok(time + requested_at.elapsed().as_millis() as u64)
     }
 
     fn read_clock(&mut self) -> anyhow::Result<(u64, Instant)> {
         // The first call waits until a node answers, so that the second is quick.
         self.call(0, &["TIME"])?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let time = replies::millis(&self.call(0, &["TIME"])?)?;
-        Ok(*self.clock.insert((time, asked)))
+        Ok(*self.clock.insert((time, requested_at)))
     }
 
     /// The sources of the cluster's libraries of functions.

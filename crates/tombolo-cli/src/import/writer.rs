@@ -25,8 +25,8 @@ use anyhow::{anyhow, bail};
 use tombolo_redis::protocol::Command;
 use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 
-use super::key::{Key, Visit};
-use super::target::{Completed, Sent, Target};
+use super::key::{ItemVisitor, Key};
+use super::target::{FinalReplies, PendingReplies, Target};
 use crate::client::{Batch, Reply};
 
 /// Bytes of a request from which on it is sent.
@@ -39,8 +39,8 @@ const MAX_MSET_KEYS: usize = 128;
 /// Length of the longest value that joins an `MSET`, in bytes.
 const MAX_MSET_VALUE: usize = 1_024;
 
-/// Writes keys, in their order. The last ones wait for [`Writer::flush`].
-pub(super) struct Writer<'a> {
+/// Writes keys, in their order. The last ones wait for [`KeyWriter::flush`].
+pub(super) struct KeyWriter<'a> {
     target: &'a mut Target,
     /// The database of `request` and of `strings`.
     database: u64,
@@ -48,7 +48,7 @@ pub(super) struct Writer<'a> {
     /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
     strings: Command,
     /// The request that the node is executing.
-    in_flight: Option<(Sent, Request)>,
+    in_flight: Option<(PendingReplies, Request)>,
     splitter: Splitter,
 }
 
@@ -66,15 +66,15 @@ impl Request {
     fn push<'w>(
         &mut self,
         name: &[u8],
-        words: impl IntoIterator<Item = &'w [u8], IntoIter: Clone>,
+        arguments: impl IntoIterator<Item = &'w [u8], IntoIter: Clone>,
     ) {
-        self.batch.push(words);
+        self.batch.push(arguments);
         self.names.push(name);
     }
 
     /// Fails if a command was refused, or if another client has changed a key between its pieces.
-    fn check(&self, database: u64, completed: &Completed) -> anyhow::Result<()> {
-        let Completed { replies, was_resent } = completed;
+    fn check(&self, database: u64, completed: &FinalReplies) -> anyhow::Result<()> {
+        let FinalReplies { replies, was_resent } = completed;
         for (reply, name) in replies.iter().zip(self.names.args().from(0)) {
             match reply.error() {
                 None => {}
@@ -102,9 +102,9 @@ fn concurrent_write(key: &Key) -> anyhow::Error {
     )
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn new(target: &'a mut Target) -> Writer<'a> {
-        Writer {
+impl<'a> KeyWriter<'a> {
+    pub(super) fn new(target: &'a mut Target) -> KeyWriter<'a> {
+        KeyWriter {
             target,
             database: 0,
             request: Request::default(),
@@ -119,7 +119,7 @@ impl<'a> Writer<'a> {
         &mut self,
         key: &Key,
         expires: Option<u64>,
-        items: impl FnOnce(Visit<'_>) -> anyhow::Result<()>,
+        items: impl FnOnce(ItemVisitor<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut expires = expires.map(|at| at.max(1).to_string());
         let mut has_items = false;
@@ -170,7 +170,7 @@ impl<'a> Writer<'a> {
             || self.strings.args().len() > 2 * MAX_MSET_KEYS
             || self.strings.size() + size > MAX_REQUEST_BYTES
         {
-            self.make_room(key, size)?;
+            self.send_if_full(key, size)?;
         }
         if self.strings.size() == 0 {
             self.strings.push(b"MSET");
@@ -205,14 +205,14 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends a command on a key.
-    pub(super) fn send(&mut self, key: &Key, words: &[&[u8]]) -> anyhow::Result<()> {
-        self.make_room(key, words.iter().map(|word| word.len()).sum())?;
-        self.request.push(&key.name, words.iter().copied());
+    pub(super) fn send(&mut self, key: &Key, arguments: &[&[u8]]) -> anyhow::Result<()> {
+        self.send_if_full(key, arguments.iter().map(|word| word.len()).sum())?;
+        self.request.push(&key.name, arguments.iter().copied());
         Ok(())
     }
 
     /// Prepares the request for a command on `key` that has `size` bytes.
-    fn make_room(&mut self, key: &Key, size: usize) -> anyhow::Result<()> {
+    fn send_if_full(&mut self, key: &Key, size: usize) -> anyhow::Result<()> {
         self.end_mset();
         let batch = &self.request.batch;
         if batch.size() + size > MAX_REQUEST_BYTES

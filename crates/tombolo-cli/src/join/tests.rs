@@ -19,7 +19,7 @@ fn table(name: &str) -> TableStatus {
     }
 }
 
-fn view(tables: Vec<TableStatus>) -> Status {
+fn status(tables: Vec<TableStatus>) -> Status {
     Status { name: "n1".into(), now: at(100_000), tables, ..Default::default() }
 }
 
@@ -37,7 +37,7 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
         ],
         looked: at(96_000),
     };
-    let apart = PendingMerge {
+    let blocked = PendingMerge {
         peer: "n2".into(),
         since: at(90_000),
         blocked: true,
@@ -46,8 +46,8 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
     };
     let early =
         PendingMerge { peer: "n3".into(), since: at(99_500), blocked: false, ..Default::default() };
-    let carts = TableStatus { pending_merges: vec![apart, early], ..table("carts") };
-    let view = view(vec![carts, table("other")]);
+    let carts = TableStatus { pending_merges: vec![blocked, early], ..table("carts") };
+    let status = status(vec![carts, table("other")]);
     let golden = "\
 preview of the blocked merges on n1
 
@@ -60,8 +60,8 @@ carts  policy=newest merge=manual
   to merge: tombolo approve carts --http h:1
   to keep only the side of n1: tombolo choose carts --http h:1
 ";
-    assert_eq!(&*render(&view, None, " --http h:1", false), golden);
-    let none = render(&view, Some("other"), "", false);
+    assert_eq!(&*render(&status, None, " --http h:1", false), golden);
+    let none = render(&status, Some("other"), "", false);
     assert!(none.starts_with("no table on n1 has a blocked merge\n"), "{none}");
     assert!(none.contains("merge=manual") && none.contains("rehearse"), "{none}");
 }

@@ -2,9 +2,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{debug, warn};
 
 /// Maximum number of HTTP connections, if enough file descriptors are available.
-const HTTP: usize = 256;
+const MAX_HTTP_CONNECTIONS: usize = 256;
 /// File descriptors reserved for links to other nodes, snapshots and similar uses.
-const KEPT_BACK: usize = 512;
+const RESERVED_FILES: usize = 512;
 
 /// Connection limits, so that clients cannot use up the file descriptors that links and health
 /// checks need.
@@ -35,11 +35,11 @@ impl Connections {
     fn of(files: usize, wanted: usize) -> Connections {
         // With few file descriptors these shares shrink, so that more than half remain for Redis
         // clients.
-        let http = HTTP.min(files / 8);
-        let kept_back = KEPT_BACK.min(files / 3);
+        let http = MAX_HTTP_CONNECTIONS.min(files / 8);
+        let reserved = RESERVED_FILES.min(files / 3);
         // The two shares are less than half of all descriptors, so the subtraction cannot
         // underflow.
-        Connections { redis: wanted.min(files - http - kept_back), http }
+        Connections { redis: wanted.min(files - http - reserved), http }
     }
 }
 

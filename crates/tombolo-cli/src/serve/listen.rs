@@ -14,7 +14,7 @@ pub(super) struct Listeners {
 
 /// Opens the sockets for clients. Called before the node starts, because a node that clients cannot
 /// reach should not join a cluster.
-pub(super) fn open(config: &Config) -> anyhow::Result<Listeners> {
+pub(super) fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
     let open = |flag, address| {
         tombolo_platform::current()
             .listen(address)

@@ -22,17 +22,17 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::terminal::printable;
 
 /// Maximum number of queued log lines. Further lines are dropped.
-const QUEUE: usize = 4096;
+const MAX_QUEUED_LINES: usize = 4096;
 /// Time limit for writing the last lines when the process ends.
-const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Target of the messages of the Raft library.
 const RAFT: &str = "openraft";
 
 /// Starts the log. `filter` selects the messages. With `json` each line is a JSON object.
-pub(super) fn start(filter: &Targets, json: bool) -> Queue {
-    let (sender, receiver) = sync_channel(QUEUE);
+pub(super) fn start(filter: &Targets, json: bool) -> LogQueue {
+    let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
     let lost = Arc::new(AtomicU64::new(0));
-    let queue = Queue { sender, lost: lost.clone() };
+    let queue = LogQueue { sender, lost: lost.clone() };
     let writes = move || write_all(&receiver, &lost, &mut io::stderr());
     if thread::Builder::new().name("tombolo-log".to_owned()).spawn(writes).is_err() {
         // Without the thread, the queue fills up and all lines are lost. The node still runs.
@@ -75,33 +75,33 @@ fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::
     }
 }
 
-impl Queue {
+impl LogQueue {
     /// Waits until the queued lines are written, or the time limit is reached.
     pub(super) fn finish(&self) {
         let (done, wait) = sync_channel(1);
         // A full queue means that the output is stuck. Then the exit does not wait for it.
-        if self.sender.try_send(Entry::Flush(done)).is_ok() {
-            let _ = wait.recv_timeout(FLUSH_WITHIN);
+        if self.sender.try_send(LogEntry::Flush(done)).is_ok() {
+            let _ = wait.recv_timeout(LOG_FLUSH_TIMEOUT);
         }
     }
 }
 
-enum Entry {
+enum LogEntry {
     Line(Vec<u8>),
     Flush(SyncSender<()>),
 }
 
 /// The sending end of the queue. Every call of `write` passes one complete line.
 #[derive(Clone)]
-pub(super) struct Queue {
-    sender: SyncSender<Entry>,
+pub(super) struct LogQueue {
+    sender: SyncSender<LogEntry>,
     lost: Arc<AtomicU64>,
 }
 
-impl Write for Queue {
+impl Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // A dropped line is not an error: the writer thread reports the number of dropped lines.
-        if self.sender.try_send(Entry::Line(line.to_vec())).is_err() {
+        if self.sender.try_send(LogEntry::Line(line.to_vec())).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -112,13 +112,13 @@ impl Write for Queue {
     }
 }
 
-fn write_all(entries: &Receiver<Entry>, lost: &AtomicU64, out: &mut impl Write) {
+fn write_all(entries: &Receiver<LogEntry>, lost: &AtomicU64, out: &mut impl Write) {
     for entry in entries {
         match entry {
-            Entry::Line(line) => {
+            LogEntry::Line(line) => {
                 let _ = out.write_all(&line);
             }
-            Entry::Flush(done) => {
+            LogEntry::Flush(done) => {
                 let _ = out.flush();
                 let _ = done.send(());
             }
@@ -151,18 +151,18 @@ mod tests {
         }
     }
 
-    fn queue(length: usize) -> (Queue, Receiver<Entry>) {
+    fn queue(length: usize) -> (LogQueue, Receiver<LogEntry>) {
         let (sender, receiver) = sync_channel(length);
-        (Queue { sender, lost: Arc::default() }, receiver)
+        (LogQueue { sender, lost: Arc::default() }, receiver)
     }
 
     #[test]
     fn the_raft_library_is_heard_only_at_the_level_debug() {
-        let is_heard = |filter: &str| {
+        let is_logged = |filter: &str| {
             without_raft(&filter.parse().unwrap()).would_enable("openraft::core", &Level::ERROR)
         };
-        assert!(!is_heard("info") && !is_heard("info,tombolo=debug"));
-        assert!(is_heard("debug") && is_heard("info,openraft=debug"));
+        assert!(!is_logged("info") && !is_logged("info,tombolo=debug"));
+        assert!(is_logged("debug") && is_logged("info,openraft=debug"));
     }
 
     #[test]

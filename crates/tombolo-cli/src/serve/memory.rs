@@ -11,11 +11,11 @@ use crate::config::MaxMemory;
 use crate::text::bytes;
 
 /// Memory below which a node can hardly start.
-const LITTLE: u64 = 32 << 20;
+const MIN_MEMORY: u64 = 32 << 20;
 
 /// Returns the limit in bytes for the node. `None` stands for no limit.
-pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
-    let granted = granted();
+pub(super) fn memory_limit(setting: MaxMemory) -> Option<u64> {
+    let granted = granted_memory();
     let system = bytes(granted);
     let limit = match setting {
         MaxMemory::Unlimited => {
@@ -39,11 +39,11 @@ pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
             "--max-memory is more than the {system} available to this process, so the operating \
              system may kill the node. Lower --max-memory"
         );
-    } else if limit < LITTLE {
+    } else if limit < MIN_MEMORY {
         warn!(
             "--max-memory leaves little memory for data: a node needs about {}. Raise \
              --max-memory",
-            bytes(LITTLE)
+            bytes(MIN_MEMORY)
         );
     }
     Some(limit)
@@ -51,11 +51,11 @@ pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
 
 /// Returns the memory that this process can use: that of the machine, or less by the limits of its
 /// control groups and its resource limits.
-pub(super) fn granted() -> u64 {
+pub(super) fn granted_memory() -> u64 {
     let system = sysinfo();
     let machine = system.totalram.saturating_mul(system.mem_unit.into());
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let groups = of_groups(Path::new("/sys/fs/cgroup"), &groups);
+    let groups = cgroup_limits(Path::new("/sys/fs/cgroup"), &groups);
     let resources = [Resource::As, Resource::Data].map(|kind| getrlimit(kind).current);
     let limits = groups.into_iter().chain(resources.into_iter().flatten());
     limits.fold(machine, u64::min)
@@ -63,7 +63,7 @@ pub(super) fn granted() -> u64 {
 
 /// Returns the memory limits of this process's control groups and their ancestors. `groups` is the
 /// text of `/proc/self/cgroup`.
-fn of_groups(root: &Path, groups: &str) -> Vec<u64> {
+fn cgroup_limits(root: &Path, groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {
         // A line has the number of the hierarchy, its controllers, and the path of the group.
@@ -101,7 +101,7 @@ mod tests {
         write("pod/container/memory.max", "300\n");
         write("other/memory.max", "1\n");
         write("memory/docker/memory.limit_in_bytes", "200\n");
-        let found = |groups| of_groups(root.path(), groups);
+        let found = |groups| cgroup_limits(root.path(), groups);
         assert_eq!(found("0::/pod/container\n"), [300, 500]);
         assert_eq!(found("0::/\n"), [500]);
         assert_eq!(found("7:cpu,cpuacct:/docker\n5:memory:/docker\n"), [200]);
@@ -111,10 +111,10 @@ mod tests {
 
     #[test]
     fn a_percentage_limit_is_a_share_of_the_available_memory() {
-        let granted = granted();
-        assert!(granted > LITTLE);
-        assert_eq!(limit(MaxMemory::Share(50)), Some(granted / 100 * 50));
-        assert_eq!(limit(MaxMemory::Bytes(7)), Some(7));
-        assert_eq!(limit(MaxMemory::Unlimited), None);
+        let granted = granted_memory();
+        assert!(granted > MIN_MEMORY);
+        assert_eq!(memory_limit(MaxMemory::Share(50)), Some(granted / 100 * 50));
+        assert_eq!(memory_limit(MaxMemory::Bytes(7)), Some(7));
+        assert_eq!(memory_limit(MaxMemory::Unlimited), None);
     }
 }

@@ -20,14 +20,14 @@ use tracing::{error, warn};
 
 use crate::args::ServeArgs;
 use crate::config::{Config, Sources};
-use crate::exit::{Exit, NOT_BEGUN};
+use crate::exit::{Exit, NOT_STARTED};
 use crate::terminal::print_error;
 pub use limits::Connections;
-pub use node::{Grant, node};
+pub use node::{NodeResources, node};
 use signals::Signals;
 
 /// Time limit at shutdown for tasks that block a thread, such as discovery.
-const TASKS_END_WITHIN: Duration = Duration::from_millis(200);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs `tombolo serve`.
 pub fn run(args: &ServeArgs) -> Exit {
@@ -49,7 +49,7 @@ pub fn run(args: &ServeArgs) -> Exit {
             match error.downcast_ref() {
                 // These are configuration errors that span several values, so only the library
                 // detects them.
-                Some(StartError::Detector | StartError::TooMany { .. }) => NOT_BEGUN.into(),
+                Some(StartError::Detector | StartError::TooMany { .. }) => NOT_STARTED.into(),
                 _ => ExitCode::FAILURE,
             }
         }
@@ -63,20 +63,20 @@ fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
     let half = available_parallelism().map_or(1, |processors| processors.get() / 2).min(8);
     let threads = NonZeroUsize::new(config.threads.unwrap_or(half)).unwrap_or(NonZeroUsize::MIN);
     let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;
-    let grant = Grant {
+    let resources = NodeResources {
         connections: Connections::allowed(config.max_clients),
-        memory: memory::granted(),
-        max_memory: memory::limit(config.max_memory),
+        memory: memory::granted_memory(),
+        max_memory: memory::memory_limit(config.max_memory),
         host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
     };
-    if let Some(bytes) = grant.max_memory {
+    if let Some(bytes) = resources.max_memory {
         CountedSystem::fit(bytes, threads.get());
     }
     let ended = runtime.block_on(async {
         let signals = Signals::listen(exit_with_parent).context("cannot listen to signals")?;
         let signals = &tokio::sync::Mutex::new(signals);
-        node(config, &grant, || async { signals.lock().await.next().await }).await
+        node(config, &resources, || async { signals.lock().await.next().await }).await
     });
-    runtime.shutdown_timeout(TASKS_END_WITHIN);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     ended
 }

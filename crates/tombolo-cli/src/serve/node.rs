@@ -22,11 +22,11 @@ use crate::config::Config;
 
 /// Time limit for an orderly shutdown. It includes the last snapshots, and is shorter than the 30
 /// seconds that supervisors usually wait before they kill a process.
-const LEAVE_WITHIN: Duration = Duration::from_secs(25);
+const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The share of its machine that a node gets.
 #[derive(Clone, Debug)]
-pub struct Grant {
+pub struct NodeResources {
     /// Largest numbers of clients.
     pub connections: Connections,
     /// Bytes of memory that the system grants to the process.
@@ -45,12 +45,12 @@ pub struct Grant {
 /// If the node cannot start, has to stop, or cannot write its last snapshot.
 pub async fn node<Signal: Future<Output = ()>>(
     config: &Config,
-    grant: &Grant,
+    resources: &NodeResources,
     signal: impl Fn() -> Signal,
 ) -> anyhow::Result<()> {
     let mut started_after = UNIX_EPOCH;
     loop {
-        let ended = serve(config, grant, &signal, started_after).await;
+        let ended = serve(config, resources, &signal, started_after).await;
         match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
             // An earlier process of this node had a clock that was ahead. Restart with a later
             // start time.
@@ -62,12 +62,12 @@ pub async fn node<Signal: Future<Output = ()>>(
 
 async fn serve<Signal: Future<Output = ()>>(
     config: &Config,
-    grant: &Grant,
+    resources: &NodeResources,
     signal: &impl Fn() -> Signal,
     started_after: SystemTime,
 ) -> anyhow::Result<()> {
-    let listeners = listen::open(config)?;
-    check::doors(config).iter().for_each(|door| info!("{door}"));
+    let listeners = listen::open_listeners(config)?;
+    check::port_access(config).iter().for_each(|line| info!("{line}"));
     check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
     let tls = match (&config.tls_cert, &config.tls_key) {
         (Some(certificate), Some(key)) => Some(Tls::open(certificate, key)?),
@@ -76,11 +76,11 @@ async fn serve<Signal: Future<Output = ()>>(
     let users = check::users(config)?;
     users.iter().flat_map(AclFile::summary).for_each(|user| info!("{user}"));
     let node = tokio::select! {
-        node = start(config, grant, started_after) => node?,
+        node = start(config, resources, started_after) => node?,
         // The start waits for the addresses to join. A signal must be able to interrupt that.
         () = signal() => return Ok(()),
     };
-    node.admin().set_granted_memory(grant.memory);
+    node.admin().set_granted_memory(resources.memory);
     info!(
         "{} of cluster {} serves RESP on {}, HTTP on {}, other nodes on {}",
         node.name(),
@@ -90,8 +90,8 @@ async fn serve<Signal: Future<Output = ()>>(
         node.status().address,
     );
     let shutdown = CancellationToken::new();
-    let mut servers = spawn_servers(listeners, &node, config, (tls, users), grant, &shutdown)?;
-    systemd::report_start(node.clone());
+    let mut servers = spawn_servers(listeners, &node, config, (tls, users), resources, &shutdown)?;
+    systemd::report_start_to_systemd(node.clone());
     let ended = tokio::select! {
         () = signal() => Ok(()),
         reason = node.stopped() => match reason {
@@ -107,7 +107,7 @@ async fn serve<Signal: Future<Output = ()>>(
         node.leave().await;
     };
     tokio::select! {
-        left = tokio::time::timeout(LEAVE_WITHIN, leave) => match left {
+        left = tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, leave) => match left {
             Ok(()) => info!("{} left the cluster", node.name()),
             // A hanging disk reports no error, and the last snapshot is missing all the same.
             Err(_) if config.data_dir.is_some() => {
@@ -141,7 +141,11 @@ fn strict_numbers(config: &Config) -> Vec<u8> {
     }
 }
 
-async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> anyhow::Result<Node> {
+async fn start(
+    config: &Config,
+    resources: &NodeResources,
+    started_after: SystemTime,
+) -> anyhow::Result<Node> {
     let mut builder = Node::builder()
         .strict_numbers(strict_numbers(config))
         .cluster_name(&config.cluster_names[0])
@@ -163,10 +167,10 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some(nodes) = config.expect {
         builder = builder.expect(nodes);
     }
-    if config.begin {
+    if config.bootstrap {
         builder = builder.bootstrap();
     }
-    if let Some(bytes) = grant.max_memory {
+    if let Some(bytes) = resources.max_memory {
         builder = builder.max_memory(bytes);
     }
     if let Some(rate) = config.sync_rate {
@@ -175,7 +179,7 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some(dir) = &config.data_dir {
         builder = builder.data_dir(dir).snapshot_every(config.snapshot_every);
     }
-    if let Some(name) = config.name.clone().or_else(|| default_name(config, &grant.host_name)) {
+    if let Some(name) = config.name.clone().or_else(|| default_name(config, &resources.host_name)) {
         builder = builder.name(&name);
     }
     if let Some(address) = &config.advertise {
@@ -187,10 +191,10 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some((preferred, others)) = config.secrets.split_first() {
         builder = others.iter().fold(builder.secret(preferred), |it, one| it.accept_secret(one));
     }
-    if let (Some(certificate), Some(key), Some(authority)) =
+    if let (Some(certificate), Some(key), Some(ca)) =
         (&config.link_cert, &config.link_key, &config.link_ca)
     {
-        builder = builder.certificate(certificate, key, authority);
+        builder = builder.certificate(certificate, key, ca);
     }
     if config.insecure {
         builder = builder.insecure();
@@ -218,11 +222,12 @@ fn spawn_servers(
     node: &Node,
     config: &Config,
     (tls, acl_file): (Option<Tls>, Option<AclFile>),
-    grant: &Grant,
+    resources: &NodeResources,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
     let data = listeners.resp.local_addr()?;
-    let sentinel = listeners.sentinel.map(|listener| sentinel::port(listener, data, node, config));
+    let sentinel =
+        listeners.sentinel.map(|listener| sentinel::sentinel_port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
         task::spawn(async move { tls.follow(shutdown, || {}).await });
@@ -238,7 +243,7 @@ fn spawn_servers(
         maxmemory_policy: config.maxmemory_policy,
         ack: config.ack,
         ack_timeout: config.ack_timeout,
-        max_connections: grant.connections.redis,
+        max_connections: resources.connections.redis,
         idle_timeout: config.idle_timeout,
         require_majority: config.require_majority,
         max_reply: config.max_reply,
@@ -249,12 +254,12 @@ fn spawn_servers(
             password: resp.password.clone(),
             acl_file: resp.acl_file.clone(),
             open: resp.open,
-            hosts: names_of(node, &grant.host_name),
+            hosts: names_of(node, &resources.host_name),
             refusals: Arc::clone(&resp.refusals),
         },
         tls: resp.tls.clone(),
-        drills: config.drills,
-        max_connections: grant.connections.http,
+        drills: config.fault_injection,
+        max_connections: resources.connections.http,
         activity: Arc::clone(&resp.activity),
     };
     let resp =

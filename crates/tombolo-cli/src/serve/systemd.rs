@@ -14,10 +14,10 @@ use tracing::warn;
 ///
 /// The start of the service ends with the first report: a node may wait for others that are started
 /// after it. `ops/debian/postinst` waits for the text of the second.
-pub(super) fn report_start(node: Node) {
+pub(super) fn report_start_to_systemd(node: Node) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let report = move |text| {
-        if let Err(error) = send(&socket, text) {
+        if let Err(error) = notify_systemd(&socket, text) {
             warn!("cannot report to systemd at {}: {error}", socket.display());
         }
     };
@@ -29,7 +29,7 @@ pub(super) fn report_start(node: Node) {
     });
 }
 
-fn send(socket: &OsStr, text: &str) -> io::Result<()> {
+fn notify_systemd(socket: &OsStr, text: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,

@@ -18,37 +18,37 @@ use tombolo::Status;
 use tombolo::status::ClusterState;
 
 use crate::args::{StatusArgs, StatusCheck};
-use crate::client::{Api, ApiError, STATUS_WITHIN};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::{Exit, status_of};
 use crate::terminal::{print_json, wants_colours};
 use wait::WaitDisplay;
 
-pub use render::{held, render, verdict_line};
+pub use render::{blocked_peers, cluster_state_line, render};
 
 /// Runs `tombolo status`. The exit status is 0 if the check passes, 1 if the check fails, and 2 if
 /// the node does not reply.
 pub fn run(api: &Api, args: &StatusArgs) -> Exit {
-    let (json, view) = if args.wait { fetch_until_passed(api, args)? } else { fetch(api)? };
+    let (json, status) = if args.wait { fetch_until_passed(api, args)? } else { fetch(api)? };
     if args.json {
         // Print the response unchanged, so that fields of a newer node are kept.
         print_json(&json);
     } else {
-        render(&view, wants_colours()).print();
+        render(&status, wants_colours()).print();
     }
-    Ok(status_of(passes(args.check, &view)))
+    Ok(status_of(passes(args.check, &status)))
 }
 
 /// Runs `tombolo tables`.
 pub fn tables(api: &Api) -> Exit {
-    render::all_tables(&api.status(STATUS_WITHIN)?, wants_colours()).print();
+    render::all_tables(&api.status(STATUS_TIMEOUT)?, wants_colours()).print();
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the node's status twice: as the JSON that the node sent, and parsed.
 fn fetch(api: &Api) -> Result<(String, Status), ApiError> {
-    let json = api.status_text(STATUS_WITHIN)?;
-    let view = api.parsed(&json)?;
-    Ok((json, view))
+    let json = api.status_text(STATUS_TIMEOUT)?;
+    let status = api.parsed(&json)?;
+    Ok((json, status))
 }
 
 /// Polls the node, and returns the first status that passes the check.
@@ -60,8 +60,8 @@ fn fetch_until_passed(api: &Api, args: &StatusArgs) -> Result<(String, Status), 
     let mut display = WaitDisplay::new(args.json);
     loop {
         match fetch(api) {
-            Ok((json, view)) if passes(args.check, &view) => return Ok((json, view)),
-            Ok((_, view)) => display.show_status(&view),
+            Ok((json, status)) if passes(args.check, &status) => return Ok((json, status)),
+            Ok((_, status)) => display.show_status(&status),
             Err(error) if args.check == StatusCheck::Alive => display.show_error(&error),
             Err(error) => return Err(error),
         }
@@ -70,14 +70,16 @@ fn fetch_until_passed(api: &Api, args: &StatusArgs) -> Result<(String, Status), 
 }
 
 /// Returns true if a node that replied with `view` passes `check`.
-fn passes(check: StatusCheck, view: &Status) -> bool {
+fn passes(check: StatusCheck, status: &Status) -> bool {
     match check {
         StatusCheck::Alive => true,
         // A node that has not joined its cluster yet may know no table at all.
-        StatusCheck::Synced => !view.tables.is_empty() && view.tables.iter().all(render::is_synced),
+        StatusCheck::Synced => {
+            !status.tables.is_empty() && status.tables.iter().all(render::is_synced)
+        }
         StatusCheck::Healthy => {
-            matches!(view.cluster_state, ClusterState::Healthy | ClusterState::Alone)
-                && !render::has_fault(view)
+            matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
+                && !render::has_fault(status)
         }
     }
 }

@@ -14,36 +14,36 @@ const SHOWN_REFUSALS: usize = 3;
 /// Longer lists of node names are cut.
 const MAX_NAMES_WIDTH: usize = 80;
 /// Lag above which a site is marked as behind. No distance on earth explains as much.
-const BEHIND: Duration = Duration::from_secs(5);
+const MAX_SITE_LAG: Duration = Duration::from_secs(5);
 
 /// Renders the status as text, beginning with the verdict.
-pub fn render(view: &Status, colours: bool) -> Page {
-    let mut page = verdict_line(view, colours);
-    let running = age(view.started, view.now);
+pub fn render(status: &Status, colours: bool) -> Page {
+    let mut page = cluster_state_line(status, colours);
+    let running = age(status.started, status.now);
     let seen = format!(
         "node {} at {}, cluster {}, running for {running}, version {}, protocol version {}, \
          failover scope {}, {}",
-        view.name,
-        view.address,
-        view.cluster,
-        view.version,
-        view.protocol_version,
-        view.failover_scope,
-        memory(view)
+        status.name,
+        status.address,
+        status.cluster,
+        status.version,
+        status.protocol_version,
+        status.failover_scope,
+        memory(status)
     );
     page.toned(Tone::Faint, seen);
-    for line in remarks(view) {
+    for line in warnings(status) {
         page.toned(Tone::Busy, line);
     }
-    page.gap().add("", &members(view).render("", colours));
-    if !view.sites.is_empty() {
-        page.gap().add("", &sites(view).render("", colours));
+    page.gap().add("", &nodes(status).render("", colours));
+    if !status.sites.is_empty() {
+        page.gap().add("", &sites(status).render("", colours));
     }
-    if !view.links.is_empty() {
-        page.gap().add("", &links(view).render("", colours));
+    if !status.links.is_empty() {
+        page.gap().add("", &links(status).render("", colours));
     }
-    if let Some(group) = view.strict.as_ref().filter(|group| group.bootstrapped) {
-        page.gap().add("", &strict_members(group).render("", colours));
+    if let Some(group) = status.strict.as_ref().filter(|group| group.bootstrapped) {
+        page.gap().add("", &strict_nodes(group).render("", colours));
         if let Some(survives) = group.survives {
             page.line(match survives {
                 0 => "the strict tables become unavailable if one more voter fails".to_owned(),
@@ -52,48 +52,48 @@ pub fn render(view: &Status, colours: bool) -> Page {
             });
         }
     }
-    if !view.tables.is_empty() {
-        page.gap().add("", &all_tables(view, colours));
+    if !status.tables.is_empty() {
+        page.gap().add("", &all_tables(status, colours));
     }
-    if let Some(syncs) = syncs(view) {
+    if let Some(syncs) = syncs(status) {
         page.gap().add("", &syncs.render("", colours));
     }
     page
 }
 
 /// The sizes and states of the tables, and their declarations.
-pub(super) fn all_tables(view: &Status, colours: bool) -> Page {
-    let mut page = tables(view).render("", colours);
-    if view.tables.iter().any(|table| table.hidden > 0) {
+pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
+    let mut page = tables(status).render("", colours);
+    if status.tables.iter().any(|table| table.hidden > 0) {
         let legend = "HIDDEN: records that readers do not see, because the node that wrote them \
                       is down";
         page.toned(Tone::Faint, legend.to_owned());
     }
-    if view.tables.iter().any(|table| table.siblings > 0) {
+    if status.tables.iter().any(|table| table.siblings > 0) {
         let legend = "SIBLINGS: keys that have several values, because they were written \
                       concurrently";
         page.toned(Tone::Faint, legend.to_owned());
     }
-    page.gap().add("", &declarations(view).render("", colours));
+    page.gap().add("", &table_configs(status).render("", colours));
     page
 }
 
 /// True if an operator has to act although the verdict may be good.
-pub(super) fn has_fault(view: &Status) -> bool {
-    view.strict.as_ref().is_some_and(StrictStatus::has_fault)
-        || view.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
-        || view.tables.iter().any(|table| table.missing_function.is_some())
-        || too_few(view).is_some()
+pub(super) fn has_fault(status: &Status) -> bool {
+    status.strict.as_ref().is_some_and(StrictStatus::has_fault)
+        || status.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
+        || status.tables.iter().any(|table| table.missing_function.is_some())
+        || too_few(status).is_some()
 }
 
 /// A warning if fewer nodes are up than the settings name.
-fn too_few(view: &Status) -> Option<String> {
-    let up = view.nodes.iter().filter(|member| member.state == NodeState::Up).count();
-    let expected = view.discovery.expected;
-    (view.cluster_state != ClusterState::Joining && up < expected).then(|| {
+fn too_few(status: &Status) -> Option<String> {
+    let up = status.nodes.iter().filter(|node| node.state == NodeState::Up).count();
+    let expected = status.discovery.expected;
+    (status.cluster_state != ClusterState::Joining && up < expected).then(|| {
         let count = format!("only {up} of {expected} expected nodes are up");
         // For nodes that are down, `outage` gives the advice.
-        if up + down_nodes(view).count() >= expected {
+        if up + down_nodes(status).count() >= expected {
             return count;
         }
         format!(
@@ -103,15 +103,15 @@ fn too_few(view: &Status) -> Option<String> {
     })
 }
 
-fn down_nodes(view: &Status) -> impl Iterator<Item = &NodeStatus> {
-    view.nodes.iter().filter(|node| node.state == NodeState::Down)
+fn down_nodes(status: &Status) -> impl Iterator<Item = &NodeStatus> {
+    status.nodes.iter().filter(|node| node.state == NodeState::Down)
 }
 
 /// Says what a network partition or a crashed node means for the data, and what to do next.
-fn outage(view: &Status) -> Vec<String> {
-    let down: Vec<&str> = down_nodes(view).map(|node| node.name.as_str()).collect();
+fn outage(status: &Status) -> Vec<String> {
+    let down: Vec<&str> = down_nodes(status).map(|node| node.name.as_str()).collect();
     let names = shortened(&down.join(", "), MAX_NAMES_WIDTH);
-    let (effect, step) = match view.cluster_state {
+    let (effect, step) = match status.cluster_state {
         ClusterState::Split => (
             "tables that are not strict stay writable on each side, and are merged when the nodes \
              reconnect",
@@ -132,9 +132,9 @@ fn outage(view: &Status) -> Vec<String> {
 }
 
 /// The memory in use, and its limit.
-fn memory(view: &Status) -> String {
-    let used = bytes(view.memory.used);
-    match (view.memory.limit, view.memory.percent()) {
+fn memory(status: &Status) -> String {
+    let used = bytes(status.memory.used);
+    match (status.memory.limit, status.memory.percent()) {
         (Some(limit), Some(percent)) => {
             format!("memory {used} of {} ({percent} %)", bytes(limit))
         }
@@ -143,74 +143,72 @@ fn memory(view: &Status) -> String {
 }
 
 /// The verdict and its reason in one line.
-pub fn verdict_line(view: &Status, colours: bool) -> Page {
-    let tone = match view.cluster_state {
-        _ if has_fault(view) => Tone::Bad,
+pub fn cluster_state_line(status: &Status, colours: bool) -> Page {
+    let tone = match status.cluster_state {
+        _ if has_fault(status) => Tone::Bad,
         ClusterState::Healthy | ClusterState::Alone => Tone::Good,
         ClusterState::Joining | ClusterState::Converging | ClusterState::MergeBlocked => Tone::Busy,
         _ => Tone::Bad,
     };
-    let verdict = view.cluster_state.to_string();
-    let line = &view.summary;
+    let state = status.cluster_state.to_string();
+    let line = &status.summary;
     // The reason often begins with the verdict itself, which would be printed twice.
-    let line = match line.strip_prefix(verdict.as_str()) {
+    let line = match line.strip_prefix(state.as_str()) {
         Some(rest) => rest.trim_start_matches([':', ',', ' ']),
         None => line,
     };
     let mut page = Page::new(colours);
-    page.part(tone, &verdict).line(if line.is_empty() {
-        String::new()
-    } else {
-        format!(": {line}")
-    });
+    page.part(tone, &state).line(if line.is_empty() { String::new() } else { format!(": {line}") });
     page
 }
 
 /// Returns warnings for the operator about everything that needs attention.
-pub(super) fn remarks(view: &Status) -> Vec<String> {
-    let mut lines = outage(view);
-    if !view.missing.is_empty() {
-        lines.push(format!("not ready: {}", view.missing.join("; ")));
+pub(super) fn warnings(status: &Status) -> Vec<String> {
+    let mut lines = outage(status);
+    if !status.missing.is_empty() {
+        lines.push(format!("not ready: {}", status.missing.join("; ")));
     }
     lines.extend(
-        view.not_serving
+        status
+            .not_serving
             .iter()
-            .filter(|_| view.ready)
+            .filter(|_| status.ready)
             .map(|it| format!("not eligible as master: {it}")),
     );
-    lines.extend(too_few(view));
-    if let Some(group) = &view.strict {
+    lines.extend(too_few(status));
+    if let Some(group) = &status.strict {
         let faults = group.unavailable.iter().chain(&group.alarms).chain(&group.warnings);
         lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
     }
-    if !view.cuts.is_empty() {
+    if !status.cuts.is_empty() {
         lines.push(format!(
             "fault injection has cut the links of this node to {}",
-            view.cuts.join(", ")
+            status.cuts.join(", ")
         ));
     }
-    if view.rehearsing {
+    if status.rehearsing {
         let line = "fault injection blocks all merges with nodes that reconnect; `tombolo preview` \
                     shows the blocked merges";
         lines.push(line.to_owned());
     }
-    if let Some(error) = &view.discovery.error {
+    if let Some(error) = &status.discovery.error {
         let since =
-            view.discovery.backends.iter().filter_map(|backend| backend.failing_since).min();
-        let time = since.map(|since| format!(" (for {})", age(since, view.now)));
+            status.discovery.backends.iter().filter_map(|backend| backend.failing_since).min();
+        let time = since.map(|since| format!(" (for {})", age(since, status.now)));
         lines.push(format!("discovery: {error}{}", time.unwrap_or_default()));
     }
-    lines
-        .extend(view.certificates.iter().filter_map(|shown| tombolo_tls::warning(shown, view.now)));
-    lines.extend(changes(view));
-    lines.extend(life(view));
-    for table in &view.tables {
+    lines.extend(
+        status.certificates.iter().filter_map(|shown| tombolo_tls::warning(shown, status.now)),
+    );
+    lines.extend(credential_changes(status));
+    lines.extend(node_warnings(status));
+    for table in &status.tables {
         if let Some(conflict) = &table.config_mismatch {
             lines.push(format!("table {}: {conflict}", table.name));
         }
-        lines.extend(attention(table));
+        lines.extend(table_warnings(table));
     }
-    if let Some(snapshots) = &view.snapshots {
+    if let Some(snapshots) = &status.snapshots {
         let failed = |error| {
             format!(
                 "cannot write snapshots in {}, so a restart would load older data: {error}",
@@ -219,11 +217,11 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
         };
         lines.extend(snapshots.error.as_ref().map(failed));
     }
-    lines.extend(upgrade(view));
-    let mut refusals: Vec<_> = view.refusals.iter().collect();
+    lines.extend(upgrade(status));
+    let mut refusals: Vec<_> = status.refusals.iter().collect();
     refusals.sort_by_key(|refusal| std::cmp::Reverse(refusal.at));
     for refusal in refusals.into_iter().take(SHOWN_REFUSALS) {
-        let ago = age(refusal.at, view.now);
+        let ago = age(refusal.at, status.now);
         lines.push(format!(
             "a link with {} was refused {ago} ago: {}",
             refusal.peer, refusal.reason
@@ -235,11 +233,11 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
 }
 
 /// Progress of an upgrade that is not finished.
-fn upgrade(view: &Status) -> Option<String> {
-    let highest = view.nodes.iter().filter_map(|member| member.protocol_max).max();
-    let goal = highest.filter(|goal| *goal > view.protocol_version)?;
-    let old = view.nodes.iter().filter(|member| member.protocol_max != highest);
-    let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
+fn upgrade(status: &Status) -> Option<String> {
+    let highest = status.nodes.iter().filter_map(|node| node.protocol_max).max();
+    let goal = highest.filter(|goal| *goal > status.protocol_version)?;
+    let old = status.nodes.iter().filter(|node| node.protocol_max != highest);
+    let old: Vec<&str> = old.map(|node| node.name.as_str()).collect();
     let next = if old.is_empty() {
         "all nodes support it. Run `tombolo upgrade finish`; after that, no node can be \
          downgraded"
@@ -251,9 +249,9 @@ fn upgrade(view: &Status) -> Option<String> {
 }
 
 /// Progress of a change of the secret or the cluster name.
-fn changes(view: &Status) -> Vec<String> {
+fn credential_changes(status: &Status) -> Vec<String> {
     let line = |what: &str, accepted: usize, is_old: fn(&LinkStatus) -> bool| {
-        let old = view.links.iter().filter(|link| is_old(link));
+        let old = status.links.iter().filter(|link| is_old(link));
         let old: Vec<&str> = old.map(|link| link.peer.as_str()).collect();
         let next = if old.is_empty() {
             "every linked node has the new one, so you can remove the old one".to_owned()
@@ -262,28 +260,28 @@ fn changes(view: &Status) -> Vec<String> {
         };
         (accepted > 1).then(|| format!("{accepted} {what} are accepted: {next}"))
     };
-    let secrets = line("secrets", view.secrets, |link| link.old_secret);
-    let names = line("cluster names", view.cluster_names.len(), |link| link.old_cluster_name);
+    let secrets = line("secrets", status.secrets, |link| link.old_secret);
+    let names = line("cluster names", status.cluster_names.len(), |link| link.old_cluster_name);
     secrets.into_iter().chain(names).collect()
 }
 
 /// Warnings on unreachable nodes, differing tables, pauses, and user functions that run long or
 /// failed.
-fn life(view: &Status) -> Vec<String> {
+fn node_warnings(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
-    for found in &view.discovery.nodes {
+    for found in &status.discovery.nodes {
         let resolved = found.resolved.as_ref().map(|address| format!(" ({address})"));
         let address = format!("{}{}", found.address, resolved.unwrap_or_default());
         match &found.reach {
             // The summary already reports a node that is down.
-            Reach::Nobody(_) if down_nodes(view).any(|node| node.address == found.address) => {}
+            Reach::Nobody(_) if down_nodes(status).any(|node| node.address == found.address) => {}
             Reach::Nobody(why) => lines.push(format!("cannot reach {address}: {why}")),
             Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
             // All other states already appear in the list of members or in the refusals.
             _ => {}
         }
     }
-    for peer in &view.peer_tables {
+    for peer in &status.peer_tables {
         let lists = [
             ("does not have these tables", &peer.missing),
             ("has tables that this node's version cannot create", &peer.unknown),
@@ -292,18 +290,18 @@ fn life(view: &Status) -> Vec<String> {
             lines.push(format!("{} {word}: {}", peer.node, tables.join(", ")));
         }
     }
-    if !view.unavailable.is_empty() {
-        lines.push(view.freshness.to_string());
+    if !status.unavailable.is_empty() {
+        lines.push(status.freshness.to_string());
     }
-    lines.extend(view.paths.iter().map(|path| format!("{}: {}", path.peer, path.problem)));
-    for table in &view.tables {
+    lines.extend(status.paths.iter().map(|path| format!("{}: {}", path.peer, path.problem)));
+    for table in &status.tables {
         if table.catching_up && table.writable {
             let name = &table.name;
             lines
                 .push(format!("table {name} is catching up: reads may show parts of transactions"));
         }
         if let Some(pause) = &table.paused {
-            let since = age(pause.since, view.now);
+            let since = age(pause.since, status.now);
             let name = &table.name;
             let guards = pause.guards;
             lines.push(format!(
@@ -315,11 +313,11 @@ fn life(view: &Status) -> Vec<String> {
     let of = |table: &Option<String>| {
         table.as_ref().map_or_else(String::new, |table| format!(" of table {table}"))
     };
-    for task in &view.long_tasks {
+    for task in &status.long_tasks {
         let age = span(task.age);
         lines.push(format!("the {}{} has been running for {age}", task.what, of(&task.table)));
     }
-    for fault in &view.faults {
+    for fault in &status.faults {
         let what = &fault.what;
         let table = of(&fault.table);
         let count = grouped(fault.count);
@@ -330,7 +328,7 @@ fn life(view: &Status) -> Vec<String> {
 }
 
 /// Warnings on a table that waits for an operator.
-fn attention(table: &TableStatus) -> Vec<String> {
+fn table_warnings(table: &TableStatus) -> Vec<String> {
     let mut lines = Vec::new();
     let keys = |count: u64| match count {
         1 => "1 key has an unresolved conflict".to_owned(),
@@ -348,18 +346,18 @@ fn attention(table: &TableStatus) -> Vec<String> {
         );
         lines.push(line);
     }
-    let apart: Vec<&str> = table
+    let blocked: Vec<&str> = table
         .pending_merges
         .iter()
-        .filter(|held| held.blocked && held.missing_memory.is_none())
-        .map(|held| held.peer.as_str())
+        .filter(|merge| merge.blocked && merge.missing_memory.is_none())
+        .map(|merge| merge.peer.as_str())
         .collect();
-    if !apart.is_empty() {
+    if !blocked.is_empty() {
         lines.push(format!(
             "table {}: the merge with {} is blocked, and each side serves its own data. Run \
              `tombolo preview` to decide",
             table.name,
-            apart.join(", ")
+            blocked.join(", ")
         ));
     }
     for (budget, items) in &table.budget_exceeded {
@@ -381,54 +379,54 @@ fn attention(table: &TableStatus) -> Vec<String> {
     lines
 }
 
-fn members(view: &Status) -> Grid<&NodeStatus> {
-    let mut members: Vec<&NodeStatus> = view.nodes.iter().collect();
+fn nodes(status: &Status) -> Grid<&NodeStatus> {
+    let mut nodes: Vec<&NodeStatus> = status.nodes.iter().collect();
     // Earlier processes of a name come before later ones.
-    members.sort_by_key(|member| (&member.name, member.started));
-    let hears = |member: &NodeStatus| {
-        let mut hears = member.linked_to.clone();
-        hears.sort();
-        match member.state {
-            NodeState::Up if hears.is_empty() => "none".to_owned(),
-            NodeState::Up => hears.join(" "),
+    nodes.sort_by_key(|node| (&node.name, node.started));
+    let reaches = |node: &NodeStatus| {
+        let mut reaches = node.linked_to.clone();
+        reaches.sort();
+        match node.state {
+            NodeState::Up if reaches.is_empty() => "none".to_owned(),
+            NodeState::Up => reaches.join(" "),
             _ => "-".to_owned(),
         }
     };
-    Grid::of(members)
-        .column("NODE", |member| member.name.clone() + if member.is_self { " *" } else { "" })
-        .column("ADDRESS", |member| &member.address)
-        .toned("STATE", |member| match member.state {
-            NodeState::Up => (member.state, Tone::Good),
-            NodeState::Left => (member.state, Tone::Faint),
-            NodeState::Down => (member.state, Tone::Bad),
+    Grid::of(nodes)
+        .column("NODE", |node| node.name.clone() + if node.is_self { " *" } else { "" })
+        .column("ADDRESS", |node| &node.address)
+        .toned("STATE", |node| match node.state {
+            NodeState::Up => (node.state, Tone::Good),
+            NodeState::Left => (node.state, Tone::Faint),
+            NodeState::Down => (node.state, Tone::Bad),
         })
-        .column(">SINCE", |member| age(member.since, view.now))
-        .column(">STARTED", |member| age(member.started, view.now) + " ago")
-        .column("RELEASE", |member| member.release.as_deref().unwrap_or("-"))
-        .column("PROTOCOL", |member| match (member.protocol_min, member.protocol_max) {
+        .column(">SINCE", |node| age(node.since, status.now))
+        .column(">STARTED", |node| age(node.started, status.now) + " ago")
+        .column("RELEASE", |node| node.release.as_deref().unwrap_or("-"))
+        .column("PROTOCOL", |node| match (node.protocol_min, node.protocol_max) {
             (Some(lowest), Some(highest)) => format!("{lowest} to {highest}"),
             _ => "-".to_owned(),
         })
-        .column("REACHES", hears)
+        .column("REACHES", reaches)
 }
 
-fn sites(view: &Status) -> Grid<&SiteStatus> {
+fn sites(status: &Status) -> Grid<&SiteStatus> {
     let name = |site: &SiteStatus| {
         let name = if site.name.is_empty() { "-" } else { site.name.as_str() };
-        let mark = if site.nodes.contains(&view.name) { " *" } else { "" };
+        let mark = if site.nodes.contains(&status.name) { " *" } else { "" };
         format!("{name}{mark}")
     };
-    Grid::of(&view.sites)
+    Grid::of(&status.sites)
         .column("SITE", name)
         .column("NODES", |site| site.nodes.join(" "))
         .column(">LAG", |site| format!("{:.1} s", site.lag.as_secs_f64()))
         .toned("STATE", |site| {
-            if site.lag > BEHIND { ("behind", Tone::Bad) } else { ("current", Tone::Good) }
+            if site.lag > MAX_SITE_LAG { ("behind", Tone::Bad) } else { ("current", Tone::Good) }
         })
 }
 
-fn links(view: &Status) -> Grid<&LinkStatus> {
-    let mut links: Vec<&LinkStatus> = view.links.iter().collect();
+fn links(status: &Status) -> Grid<&LinkStatus> {
+    let mut links: Vec<&LinkStatus> = status.links.iter().collect();
     links.sort_by_key(|link| &link.peer);
     Grid::of(links)
         .column("LINK", |link| &link.peer)
@@ -436,29 +434,29 @@ fn links(view: &Status) -> Grid<&LinkStatus> {
         .toned(">LAG OPS", |link| counted(link.lag_ops, Tone::Busy))
         .toned(">LAG BYTES", |link| (bytes(link.lag_bytes), Tone::Busy.unless_zero(link.lag_ops)))
         .column(">ROUND TRIP", |link| measured(link.round_trip))
-        .column(">LAST SEEN", |link| age(link.last_seen, view.now) + " ago")
+        .column(">LAST SEEN", |link| age(link.last_seen, status.now) + " ago")
         .column(">OPS SENT", |link| grouped(link.ops_out))
         .column(">OPS RECEIVED", |link| grouped(link.ops_in))
         .column(">OVERFLOWS", |link| grouped(link.overflows))
 }
 
 /// Members of the Raft group that keeps the strict tables.
-fn strict_members(group: &StrictStatus) -> Grid<&StrictNode> {
-    let role = |member: &StrictNode| match member.votes {
-        true if member.up && group.leader.as_ref() == Some(&member.name) => "leader",
+fn strict_nodes(group: &StrictStatus) -> Grid<&StrictNode> {
+    let role = |node: &StrictNode| match node.votes {
+        true if node.up && group.leader.as_ref() == Some(&node.name) => "leader",
         true => "voter",
         false => "learner",
     };
     Grid::of(&group.nodes)
-        .column("STRICT", |member| &member.name)
+        .column("STRICT", |node| &node.name)
         .column("ROLE", role)
-        .column("ZONE", |member| member.zone.as_deref().unwrap_or("-"))
-        .toned("STATE", |member| if member.up { ("up", Tone::Good) } else { ("down", Tone::Bad) })
-        .column(">LAG ENTRIES", |member| member.lag.map_or("-".to_owned(), grouped))
+        .column("ZONE", |node| node.zone.as_deref().unwrap_or("-"))
+        .toned("STATE", |node| if node.up { ("up", Tone::Good) } else { ("down", Tone::Bad) })
+        .column(">LAG ENTRIES", |node| node.lag.map_or("-".to_owned(), grouped))
 }
 
-fn tables(view: &Status) -> Grid<&TableStatus> {
-    Grid::of(in_order(view))
+fn tables(status: &Status) -> Grid<&TableStatus> {
+    Grid::of(in_order(status))
         .column("TABLE", |table| &table.name)
         .column(">DB", |table| table.database.map_or("-".to_owned(), |number| number.to_string()))
         .column(">RECORDS", |table| grouped(table.records as u64))
@@ -472,8 +470,8 @@ fn tables(view: &Status) -> Grid<&TableStatus> {
 }
 
 /// Declarations of the tables.
-fn declarations(view: &Status) -> Grid<&TableStatus> {
-    Grid::of(in_order(view))
+fn table_configs(status: &Status) -> Grid<&TableStatus> {
+    Grid::of(in_order(status))
         .column("TABLE", |table| &table.name)
         .column("KIND", |table| table.config.kind)
         .column("CONSISTENCY", |table| table.config.consistency)
@@ -491,8 +489,8 @@ fn declarations(view: &Status) -> Grid<&TableStatus> {
 }
 
 /// Changes made by the last syncs. Syncs without changes are left out.
-fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
-    let mut syncs = in_order(view)
+fn syncs(status: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
+    let mut syncs = in_order(status)
         .into_iter()
         .flat_map(|table| table.syncs.iter().map(move |sync| (table, sync)))
         .filter(|(_, sync)| sync.brought + sync.removed + sync.conflicts > 0)
@@ -501,7 +499,7 @@ fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
     let grid = Grid::of(syncs)
         .column("TABLE", |(table, _)| &table.name)
         .column("LAST SYNC WITH", |(_, sync)| &sync.peer)
-        .column(">WHEN", |(_, sync)| age(sync.at, view.now) + " ago")
+        .column(">WHEN", |(_, sync)| age(sync.at, status.now) + " ago")
         .column(">RECEIVED", |(_, sync)| grouped(sync.brought))
         .column(">REMOVED", |(_, sync)| grouped(sync.removed))
         .column(">IN CONFLICT", |(_, sync)| grouped(sync.conflicts));
@@ -509,8 +507,8 @@ fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
 }
 
 /// The tables by their names.
-pub(super) fn in_order(view: &Status) -> Vec<&TableStatus> {
-    let mut tables: Vec<&TableStatus> = view.tables.iter().collect();
+pub(super) fn in_order(status: &Status) -> Vec<&TableStatus> {
+    let mut tables: Vec<&TableStatus> = status.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
     tables
 }
@@ -540,7 +538,10 @@ pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     if let Some(progress) = &table.progress
         && !is_synced(table)
     {
-        return (format!("syncing: {} %, {}", sync_percent(table), how_far(progress)), Tone::Busy);
+        return (
+            format!("syncing: {} %, {}", sync_percent(table), describe_progress(progress)),
+            Tone::Busy,
+        );
     }
     if table.paused.is_some() {
         return ("paused".to_owned(), Tone::Busy);
@@ -557,13 +558,13 @@ pub(super) fn state(table: &TableStatus) -> (String, Tone) {
         return ("catching up".to_owned(), Tone::Busy);
     }
     if !table.pending_merges.is_empty() {
-        return (format!("merge blocked with {}", held(table)), Tone::Busy);
+        return (format!("merge blocked with {}", blocked_peers(table)), Tone::Busy);
     }
     ("complete".to_owned(), Tone::Good)
 }
 
 /// The records that a first sync has brought, and the time that it still needs.
-fn how_far(progress: &ProgressStatus) -> String {
+fn describe_progress(progress: &ProgressStatus) -> String {
     let received = grouped(progress.received);
     let expected = grouped(progress.expected);
     let rest = match progress.remaining {
@@ -575,6 +576,6 @@ fn how_far(progress: &ProgressStatus) -> String {
 }
 
 /// The peers that a table is kept apart from.
-pub fn held(table: &TableStatus) -> String {
-    table.pending_merges.iter().map(|held| held.peer.as_str()).collect::<Vec<_>>().join(", ")
+pub fn blocked_peers(table: &TableStatus) -> String {
+    table.pending_merges.iter().map(|merge| merge.peer.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -9,7 +9,7 @@ use tombolo::status::{
 use super::*;
 use crate::fixtures::at;
 
-fn view() -> Status {
+fn status() -> Status {
     Status {
         name: "n1".into(),
         cluster: "tombolo".into(),
@@ -23,9 +23,9 @@ fn view() -> Status {
         ready: true,
         missing: vec![],
         nodes: vec![
-            member("n1", NodeState::Up, &["n2"]),
-            member("n2", NodeState::Up, &["n3", "n1"]),
-            member("n3", NodeState::Down, &[]),
+            node("n1", NodeState::Up, &["n2"]),
+            node("n2", NodeState::Up, &["n3", "n1"]),
+            node("n3", NodeState::Down, &[]),
         ],
         links: vec![LinkStatus {
             peer: "n2".into(),
@@ -76,7 +76,7 @@ fn view() -> Status {
     }
 }
 
-fn member(name: &str, state: NodeState, linked_to: &[&str]) -> NodeStatus {
+fn node(name: &str, state: NodeState, linked_to: &[&str]) -> NodeStatus {
     NodeStatus {
         name: name.into(),
         address: format!("127.0.0.1:{name}"),
@@ -117,12 +117,12 @@ default   0  1,002,003  90 MiB           4       0         0           0  000000
 TABLE    KIND  CONSISTENCY  POLICY            OWNER DOWN  MERGE  EVICT       TTL  CONFIG VERSION
 default  set   eventual     last_writer_wins  keep        auto   noeviction    -               0
 ";
-    assert_eq!(&*render(&view(), false), golden);
+    assert_eq!(&*render(&status(), false), golden);
 }
 
 #[test]
 fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
-    let member = |name: &str, votes, up: bool, lag| StrictNode {
+    let node = |name: &str, votes, up: bool, lag| StrictNode {
         name: name.into(),
         zone: up.then(|| "eu".into()),
         votes,
@@ -133,15 +133,15 @@ fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
         bootstrapped: true,
         leader: Some("n1".into()),
         nodes: vec![
-            member("n1", true, true, Some(0)),
-            member("n2", true, false, Some(1_200)),
-            member("n3", false, true, None),
+            node("n1", true, true, Some(0)),
+            node("n2", true, false, Some(1_200)),
+            node("n3", false, true, None),
         ],
         survives: Some(0),
         alarms: vec!["the disk is full".into()],
         ..Default::default()
     };
-    let text = render(&Status { strict: Some(strict), ..view() }, false);
+    let text = render(&Status { strict: Some(strict), ..status() }, false);
     let golden = "\
 STRICT  ROLE     ZONE  STATE  LAG ENTRIES
 n1      leader   eu    up               0
@@ -154,9 +154,9 @@ the strict tables become unavailable if one more voter fails
 
 #[test]
 fn each_site_is_shown_with_its_nodes_and_its_lag() {
-    let site = |name: &str, members: &[&str], millis| SiteStatus {
+    let site = |name: &str, nodes: &[&str], millis| SiteStatus {
         name: name.into(),
-        nodes: members.iter().map(|name| (*name).to_owned()).collect(),
+        nodes: nodes.iter().map(|name| (*name).to_owned()).collect(),
         lag: Duration::from_millis(millis),
     };
     let sites = vec![
@@ -165,7 +165,7 @@ fn each_site_is_shown_with_its_nodes_and_its_lag() {
         site("eu", &["n1", "n2"], 0),
         site("us", &["n4"], 280),
     ];
-    let text = render(&Status { sites, ..view() }, false);
+    let text = render(&Status { sites, ..status() }, false);
     let golden = "\
 SITE  NODES     LAG  STATE
 -     n5      0.0 s  current
@@ -178,59 +178,59 @@ us    n4      0.3 s  current
 
 #[test]
 fn a_change_of_the_secret_is_reported_with_its_progress() {
-    let mut view = view();
-    view.secrets = 2;
+    let mut status = status();
+    status.secrets = 2;
     let ready = "2 secrets are accepted: every linked node has the new one, so you can remove the \
                  old one";
-    assert!(render(&view, false).contains(ready));
-    view.links[0].old_secret = true;
+    assert!(render(&status, false).contains(ready));
+    status.links[0].old_secret = true;
     let waits = "2 secrets are accepted: add the new one to n2";
-    assert!(render(&view, false).contains(waits));
-    view.secrets = 1;
-    assert!(!render(&view, false).contains("secrets"));
+    assert!(render(&status, false).contains(waits));
+    status.secrets = 1;
+    assert!(!render(&status, false).contains("secrets"));
 }
 
 #[test]
 fn the_greatest_time_in_json_is_shown_without_a_panic() {
-    let json = serde_json::to_string(&view()).unwrap();
+    let json = serde_json::to_string(&status()).unwrap();
     let greatest = u64::MAX.to_string();
     let late_now = json.replace("1125000", &greatest);
     let late_start = json.replace("1000000", &greatest);
     for (json, running) in [(late_now, "running for 213503982334 d"), (late_start, "for 0 s")] {
-        let view: Status = serde_json::from_str(&json).unwrap();
-        assert!(render(&view, false).contains(running));
-        assert_eq!(serde_json::to_string(&view).unwrap(), json);
+        let status: Status = serde_json::from_str(&json).unwrap();
+        assert!(render(&status, false).contains(running));
+        assert_eq!(serde_json::to_string(&status).unwrap(), json);
     }
 }
 
 #[test]
 fn colours_change_nothing_but_colours() {
-    let painted = render(&view(), true);
+    let painted = render(&status(), true);
     assert!(painted.starts_with("\x1b[31msplit\x1b[0m: n1 cannot reach n3\n"), "{painted:?}");
     let mut plain = painted.to_string();
     for code in ["0", "1", "2", "31", "32", "33"] {
         plain = plain.replace(&format!("\x1b[{code}m"), "");
     }
-    assert_eq!(plain, *render(&view(), false));
+    assert_eq!(plain, *render(&status(), false));
 }
 
 #[test]
 fn warnings_are_on_top() {
-    let mut view = view();
-    view.missing = vec!["no table is there yet".into()];
-    view.cuts = vec!["n2".into(), "n3".into()];
-    view.discovery.error = Some("no database".into());
-    view.discovery.backends = vec![BackendStatus {
+    let mut status = status();
+    status.missing = vec!["no table is there yet".into()];
+    status.cuts = vec!["n2".into(), "n3".into()];
+    status.discovery.error = Some("no database".into());
+    status.discovery.backends = vec![BackendStatus {
         name: "the database".into(),
         phase: DiscoveryPhase::Retrying,
         answered: None,
         asked: None,
         error: Some("no database".into()),
-        failing_since: Some(view.now - Duration::from_secs(9)),
+        failing_since: Some(status.now - Duration::from_secs(9)),
         addresses: vec![],
     }];
-    view.tables[0].config_mismatch = Some("here a, on n2 b".into());
-    let text = render(&view, false);
+    status.tables[0].config_mismatch = Some("here a, on n2 b".into());
+    let text = render(&status, false);
     let head: Vec<&str> = text.lines().skip(4).take(4).collect();
     assert_eq!(
         head,
@@ -246,8 +246,8 @@ fn warnings_are_on_top() {
 
 #[test]
 fn the_effects_of_a_split_are_shown() {
-    let mut view = view();
-    view.rehearsing = true;
+    let mut status = status();
+    status.rehearsing = true;
     let sync = |peer: &str, brought| SyncStatus {
         peer: peer.into(),
         at: at(1_120_000),
@@ -256,15 +256,15 @@ fn the_effects_of_a_split_are_shown() {
         conflicts: 1,
     };
     let idle = SyncStatus { peer: "n9".into(), at: at(1_120_000), ..Default::default() };
-    let held =
+    let blocked =
         PendingMerge { peer: "n2".into(), since: at(0), blocked: true, ..Default::default() };
-    let table = &mut view.tables[0];
+    let table = &mut status.tables[0];
     table.syncs = vec![sync("n3", 1_000), idle];
     table.conflict_log = ConflictLogStatus { unresolved: 2, dropped: 5, ..Default::default() };
     table.hidden = 12;
     table.siblings = 3;
-    table.pending_merges = vec![held];
-    let text = render(&view, false);
+    table.pending_merges = vec![blocked];
+    let text = render(&status, false);
     for line in [
         "fault injection blocks all merges with nodes that reconnect; `tombolo preview` shows the \
          blocked merges",
@@ -287,22 +287,22 @@ fn the_effects_of_a_split_are_shown() {
 
 #[test]
 fn the_first_sync_of_a_table_is_shown_with_its_progress() {
-    let mut view = view();
-    view.tables[0].complete = false;
-    view.tables[0].progress = Some(ProgressStatus {
+    let mut status = status();
+    status.tables[0].complete = false;
+    status.tables[0].progress = Some(ProgressStatus {
         expected: 1_000,
         received: 400,
         remaining: Some(Duration::from_millis(2_100)),
         from: vec!["n2".into()],
         ..Default::default()
     });
-    let text = render(&view, false);
+    let text = render(&status, false);
     assert!(text.contains("syncing: 40 %, about 2 s left, 400 of 1,000 records from n2"), "{text}");
 }
 
 #[test]
 fn a_wait_shows_the_cluster_state_and_the_progress_of_each_table() {
-    let table = |name: &str| TableStatus { name: name.into(), ..view().tables.remove(0) };
+    let table = |name: &str| TableStatus { name: name.into(), ..status().tables.remove(0) };
     let progress = ProgressStatus {
         expected: 100_000,
         received: 41_200,
@@ -312,22 +312,25 @@ fn a_wait_shows_the_cluster_state_and_the_progress_of_each_table() {
     };
     let syncing = TableStatus { complete: false, progress: Some(progress), ..table("big") };
     let waiting = TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") };
-    let view = Status { tables: vec![waiting, syncing, table("a")], ..view() };
+    let status = Status { tables: vec![waiting, syncing, table("a")], ..status() };
     let expected = [
         (100, "a        complete"),
         (41, "big      syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2"),
         (0, "waiting  syncing: not writable yet, waiting for n3"),
     ];
-    assert_eq!(wait::table_rows(&view), expected.map(|(percent, text)| (percent, text.to_owned())));
-    assert_eq!(wait::notes(&view), ["split: n1 cannot reach n3"]);
+    assert_eq!(
+        wait::table_rows(&status),
+        expected.map(|(percent, text)| (percent, text.to_owned()))
+    );
+    assert_eq!(wait::notes(&status), ["split: n1 cannot reach n3"]);
 }
 
 #[test]
 fn a_node_is_synced_only_if_it_has_tables_and_all_are_complete_and_writable() {
-    let synced = view().tables.remove(0);
+    let synced = status().tables.remove(0);
     let incomplete = TableStatus { complete: false, ..synced.clone() };
     let unwritable = TableStatus { writable: false, ..synced.clone() };
-    let is_synced = |tables| passes(StatusCheck::Synced, &Status { tables, ..view() });
+    let is_synced = |tables| passes(StatusCheck::Synced, &Status { tables, ..status() });
     assert!(is_synced(vec![synced.clone()]));
     assert!(!is_synced(vec![synced.clone(), incomplete]));
     assert!(!is_synced(vec![synced, unwritable]));
@@ -339,20 +342,20 @@ fn an_unreachable_node_is_reported_with_advice() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
-    let error = Api::new(&address).status(STATUS_WITHIN).unwrap_err().to_string();
+    let error = Api::new(&address).status(STATUS_TIMEOUT).unwrap_err().to_string();
     assert!(error.starts_with(&format!("cannot reach a node at {address}: ")), "{error}");
     assert!(error.ends_with("give its address with --http HOST:PORT"), "{error}");
 }
 
 #[test]
 fn a_partition_gets_no_advice_to_start_nodes_or_to_change_settings() {
-    let mut view = view();
-    view.discovery.expected = 3;
-    let text = render(&view, false);
+    let mut status = status();
+    status.discovery.expected = 3;
+    let text = render(&status, false);
     assert!(text.contains("\nonly 2 of 3 expected nodes are up\n"), "{text}");
     assert!(!text.contains("--expect") && !text.contains("start n3"), "{text}");
-    view.discovery.expected = 4;
-    assert!(render(&view, false).contains("correct --expect or --join"));
-    view.cluster_state = ClusterState::Degraded;
-    assert!(render(&view, false).contains("\nnext step: start n3 again\n"));
+    status.discovery.expected = 4;
+    assert!(render(&status, false).contains("correct --expect or --join"));
+    status.cluster_state = ClusterState::Degraded;
+    assert!(render(&status, false).contains("\nnext step: start n3 again\n"));
 }

@@ -17,20 +17,20 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::TableStatus;
 
-use super::render::{self, in_order, sync_percent, verdict_line};
+use super::render::{self, cluster_state_line, in_order, sync_percent};
 use crate::client::ApiError;
-use crate::progress::{self, DRAW_EVERY, Line};
+use crate::progress::{self, LiveLine, REDRAW_INTERVAL};
 use crate::terminal::print_line;
 use crate::text::shortened;
 
 /// Interval between two requests for the status when no bars are drawn.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer table names are cut, so that the progress of a table fits on one line.
 const MAX_NAME_WIDTH: usize = 32;
 
 /// The destination of the progress, and the lines that are currently shown there.
 pub(super) enum WaitDisplay {
-    Terminal { notes: Vec<Line>, bars: Vec<Line> },
+    Terminal { notes: Vec<LiveLine>, bars: Vec<LiveLine> },
     Log { previous: Vec<String> },
     Hidden,
 }
@@ -48,12 +48,16 @@ impl WaitDisplay {
 
     /// Returns the time to sleep before the next request for the status.
     pub(super) fn poll_interval(&self) -> Duration {
-        if matches!(self, WaitDisplay::Terminal { .. }) { DRAW_EVERY } else { LOG_INTERVAL }
+        if matches!(self, WaitDisplay::Terminal { .. }) {
+            REDRAW_INTERVAL
+        } else {
+            WAIT_LOG_INTERVAL
+        }
     }
 
     /// Shows a status that does not pass the check yet.
-    pub(super) fn show_status(&mut self, view: &Status) {
-        self.show(notes(view), table_rows(view));
+    pub(super) fn show_status(&mut self, status: &Status) {
+        self.show(notes(status), table_rows(status));
     }
 
     /// Shows why the last request for the status failed.
@@ -68,8 +72,8 @@ impl WaitDisplay {
                 if notes.len() < texts.len() {
                     bars.clear();
                 }
-                notes.resize_with(texts.len(), Line::plain);
-                bars.resize_with(rows.len(), Line::with_bar);
+                notes.resize_with(texts.len(), LiveLine::plain);
+                bars.resize_with(rows.len(), LiveLine::with_bar);
                 notes.iter().zip(texts).for_each(|(note, text)| note.show(text));
                 for (bar, (percent, text)) in bars.iter().zip(rows) {
                     bar.fill(percent);
@@ -89,17 +93,17 @@ impl WaitDisplay {
 
 /// Returns the cluster state. If there is a fault, the warnings follow, because the cluster state
 /// alone can be `healthy` while, for example, an expected node is missing.
-pub(super) fn notes(view: &Status) -> Vec<String> {
-    let mut notes = vec![verdict_line(view, false).trim_end().to_owned()];
-    if render::has_fault(view) {
-        notes.extend(render::remarks(view));
+pub(super) fn notes(status: &Status) -> Vec<String> {
+    let mut notes = vec![cluster_state_line(status, false).trim_end().to_owned()];
+    if render::has_fault(status) {
+        notes.extend(render::warnings(status));
     }
     notes
 }
 
 /// Returns, for each table, the percentage of its records that have arrived and its line of text.
-pub(super) fn table_rows(view: &Status) -> Vec<(u64, String)> {
-    let tables = in_order(view);
+pub(super) fn table_rows(status: &Status) -> Vec<(u64, String)> {
+    let tables = in_order(status);
     let longest = tables.iter().map(|table| table.name.chars().count()).max().unwrap_or(0);
     let width = longest.min(MAX_NAME_WIDTH);
     let row = |table: &TableStatus| {

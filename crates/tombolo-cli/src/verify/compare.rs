@@ -5,21 +5,21 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use tombolo_server::http::view::{DigestPartView, DigestView, SumView};
 
-use super::nodes::Peer;
-use crate::client::{ApiError, STATUS_WITHIN, escaped};
+use super::nodes::ComparedNode;
+use crate::client::{ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::progress::Progress;
-use crate::status::held;
+use crate::status::blocked_peers;
 
 /// Time limit of the search for the first different key. Each part that differs costs every node a
 /// walk over its table.
-const LOOK_WITHIN: Duration = Duration::from_secs(30);
+const FIRST_KEY_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Records that expire within this time are not compared, because nodes remove them at different
 /// moments.
-const LASTING: Duration = Duration::from_secs(10);
+const VERIFY_EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 /// Result of the comparison of one table.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-pub(crate) enum Finding {
+pub(crate) enum TableResult {
     /// All nodes hold the same data.
     Equal {
         /// Checksum of the data.
@@ -52,8 +52,8 @@ pub(crate) struct FirstKey {
 }
 
 /// The digests of one table on all nodes, fetched one after the other.
-pub(super) struct Round<'a> {
-    nodes: &'a [Peer],
+pub(super) struct DigestSet<'a> {
+    nodes: &'a [ComparedNode],
     table: &'a str,
     /// Records that expire before this moment are not compared, in milliseconds since the epoch.
     lasting: u128,
@@ -61,35 +61,41 @@ pub(super) struct Round<'a> {
 }
 
 /// The writes that a node has taken in, by origin, and the digests of the table's parts.
-type Sums<'a> = (&'a BTreeMap<String, u64>, &'a [String]);
+type Checksums<'a> = (&'a BTreeMap<String, u64>, &'a [String]);
 
-impl<'a> Round<'a> {
-    pub(super) fn take(nodes: &'a [Peer], table: &'a str, progress: &Progress) -> Round<'a> {
+impl<'a> DigestSet<'a> {
+    pub(super) fn fetch(
+        nodes: &'a [ComparedNode],
+        table: &'a str,
+        progress: &Progress,
+    ) -> DigestSet<'a> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         // All nodes use the same moment, so that each leaves out the same records.
-        let lasting = (now + LASTING).as_millis();
-        Round::take_lasting(nodes, table, lasting, |node| progress.advance(node.records(table)))
+        let lasting = (now + VERIFY_EXPIRY_MARGIN).as_millis();
+        DigestSet::fetch_with_cutoff(nodes, table, lasting, |node| {
+            progress.advance(node.records(table))
+        })
     }
 
     /// Calls `answered` after each node.
-    fn take_lasting(
-        nodes: &'a [Peer],
+    fn fetch_with_cutoff(
+        nodes: &'a [ComparedNode],
         table: &'a str,
         lasting: u128,
-        answered: impl Fn(&Peer),
-    ) -> Round<'a> {
-        let path = format!("digest?table={}&lasting={lasting}", escaped(table));
+        on_reply: impl Fn(&ComparedNode),
+    ) -> DigestSet<'a> {
+        let path = format!("digest?table={}&lasting={lasting}", percent_encoded(table));
         let mut digests = Vec::new();
         for node in nodes {
             digests.push(node.api.get(&path));
-            answered(node);
+            on_reply(node);
         }
-        Round { nodes, table, lasting, digests }
+        DigestSet { nodes, table, lasting, digests }
     }
 
     /// Compares the digests. They need not be from the same moment: each states the writes that it
     /// covers, and only digests that cover the same writes are compared.
-    pub(super) fn finding(&self) -> Finding {
+    pub(super) fn result(&self) -> TableResult {
         let mut why = Vec::new();
         let mut digests = Vec::new();
         for (node, digest) in self.nodes.iter().zip(&self.digests) {
@@ -99,27 +105,27 @@ impl<'a> Round<'a> {
             }
         }
         // All nodes must be equal, so one missing digest makes the result unknown.
-        if why.is_empty() { judge(&digests) } else { Finding::NotComparable { why } }
+        if why.is_empty() { compare_digests(&digests) } else { TableResult::NotComparable { why } }
     }
 
     /// The final result for the table: with the first key that differs, or with all known reasons
     /// why the nodes cannot be compared.
-    pub(super) fn explained(&self) -> Finding {
-        match self.finding() {
-            Finding::Different { .. } => self.first_key(),
-            Finding::NotComparable { mut why } => {
-                why.extend(self.kept_apart());
-                Finding::NotComparable { why }
+    pub(super) fn explained(&self) -> TableResult {
+        match self.result() {
+            TableResult::Different { .. } => self.first_key(),
+            TableResult::NotComparable { mut why } => {
+                why.extend(self.blocked_merges());
+                TableResult::NotComparable { why }
             }
-            equal @ Finding::Equal { .. } => equal,
+            equal @ TableResult::Equal { .. } => equal,
         }
     }
 
-    fn first_key(&self) -> Finding {
+    fn first_key(&self) -> TableResult {
         // Flattening loses nothing: with a missing digest, the result would not have been
         // `Different`.
         let digests: Vec<&DigestView> = self.digests.iter().flatten().collect();
-        let deadline = Instant::now() + LOOK_WITHIN;
+        let deadline = Instant::now() + FIRST_KEY_SEARCH_TIMEOUT;
         let mut first: Option<(Vec<u8>, FirstKey)> = None;
         let mut certain = true;
         for part in differing_parts(&digests) {
@@ -127,7 +133,7 @@ impl<'a> Round<'a> {
                 certain = false;
                 break;
             }
-            let table = escaped(self.table);
+            let table = percent_encoded(self.table);
             let lasting = self.lasting;
             let path = format!("digest?table={table}&part={part}&lasting={lasting}");
             let mut lists = Vec::new();
@@ -136,7 +142,7 @@ impl<'a> Round<'a> {
                     Ok(view) => lists.push((node.name.clone(), view.keys)),
                     Err(error) => {
                         let why = vec![format!("{}: {error}", node.name)];
-                        return Finding::NotComparable { why };
+                        return TableResult::NotComparable { why };
                     }
                 }
             }
@@ -146,28 +152,32 @@ impl<'a> Round<'a> {
         }
         // A second round of digests shows if the tables were written during the search. The
         // difference may then be a write in transit.
-        if Round::take_lasting(self.nodes, self.table, self.lasting, |_| {}).sums() != self.sums() {
+        if DigestSet::fetch_with_cutoff(self.nodes, self.table, self.lasting, |_| {}).checksums()
+            != self.checksums()
+        {
             let why =
                 vec!["the table changed during the search for the first difference".to_owned()];
-            return Finding::NotComparable { why };
+            return TableResult::NotComparable { why };
         }
-        Finding::Different { first: first.map(|(_, key)| FirstKey { certain, ..key }) }
+        TableResult::Different { first: first.map(|(_, key)| FirstKey { certain, ..key }) }
     }
 
     /// The compared values: the writes that were taken in, and the parts.
-    fn sums(&self) -> Vec<Option<Sums<'_>>> {
+    fn checksums(&self) -> Vec<Option<Checksums<'_>>> {
         let digests = self.digests.iter().map(|digest| digest.as_ref().ok());
         digests.map(|digest| digest.map(|digest| (&digest.seen, &digest.parts[..]))).collect()
     }
 
     /// The nodes on which the table waits to be merged, which explains a difference.
-    fn kept_apart(&self) -> Vec<String> {
+    fn blocked_merges(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for node in self.nodes {
             // A node that does not answer is reported as such elsewhere.
-            let Ok(view) = node.api.status(STATUS_WITHIN) else { continue };
+            let Ok(view) = node.api.status(STATUS_TIMEOUT) else { continue };
             let table = view.tables.iter().find(|table| table.name == self.table);
-            if let Some(peers) = table.filter(|table| !table.pending_merges.is_empty()).map(held) {
+            if let Some(peers) =
+                table.filter(|table| !table.pending_merges.is_empty()).map(blocked_peers)
+            {
                 lines.push(format!(
                     "the merge between {} and {peers} is blocked: see `tombolo preview --http {}`",
                     node.name,
@@ -180,16 +190,16 @@ impl<'a> Round<'a> {
 }
 
 /// Compares digests. Each comes with the name of its node.
-pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
+pub(super) fn compare_digests(digests: &[(&str, &DigestView)]) -> TableResult {
     let mut all: BTreeMap<&str, u64> = BTreeMap::new();
     // The newest write of each origin that any node has taken in.
     for (origin, seen) in digests.iter().flat_map(|(_, digest)| &digest.seen) {
-        let most = all.entry(origin).or_default();
-        *most = (*most).max(*seen);
+        let highest = all.entry(origin).or_default();
+        *highest = (*highest).max(*seen);
     }
     let behind = digests.iter().filter_map(|(name, digest)| {
-        let missing = |(origin, most): (&&str, &u64)| {
-            most.saturating_sub(digest.seen.get(*origin).copied().unwrap_or(0))
+        let missing = |(origin, highest): (&&str, &u64)| {
+            highest.saturating_sub(digest.seen.get(*origin).copied().unwrap_or(0))
         };
         let lacks = all.iter().map(missing).fold(0, u64::saturating_add);
         let writes = if lacks == 1 { "write" } else { "writes" };
@@ -197,10 +207,10 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
     });
     let behind: Vec<String> = behind.collect();
     if !behind.is_empty() {
-        return Finding::NotComparable { why: behind };
+        return TableResult::NotComparable { why: behind };
     }
     let Some((_, first)) = digests.first() else {
-        return Finding::NotComparable { why: vec!["no node was compared".to_owned()] };
+        return TableResult::NotComparable { why: vec!["no node was compared".to_owned()] };
     };
     // The fingerprint is consistent with `seen` even during writes, but includes expired records
     // until they are swept. The parts exclude those records, so a match of either is enough.
@@ -209,21 +219,23 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
     if digests.iter().all(|(_, digest)| same(digest))
         || digests.iter().all(|(_, digest)| lasting(digest))
     {
-        return Finding::Equal { fingerprint: first.fingerprint.clone() };
+        return TableResult::Equal { fingerprint: first.fingerprint.clone() };
     }
     // Part checksums that were computed during writes are not a consistent snapshot.
     if digests.iter().any(|(_, digest)| !digest.at_rest) {
-        return Finding::NotComparable { why: vec!["clients are writing to the table".to_owned()] };
+        return TableResult::NotComparable {
+            why: vec!["clients are writing to the table".to_owned()],
+        };
     }
-    Finding::Different { first: None }
+    TableResult::Different { first: None }
 }
 
 /// The indexes of the parts that are not equal in all digests.
 pub(super) fn differing_parts(digests: &[&DigestView]) -> Vec<usize> {
     let count = digests.iter().map(|digest| digest.parts.len()).max().unwrap_or(0);
     let differs = |part: &usize| {
-        let sums = digests.iter().map(|digest| digest.parts.get(*part));
-        sums.collect::<Vec<_>>().windows(2).any(|pair| pair[0] != pair[1])
+        let checksums = digests.iter().map(|digest| digest.parts.get(*part));
+        checksums.collect::<Vec<_>>().windows(2).any(|pair| pair[0] != pair[1])
     };
     (0..count).filter(differs).collect()
 }
@@ -247,8 +259,8 @@ pub(super) fn first_difference(lists: Vec<(String, Vec<SumView>)>) -> Option<(Ve
         }
     }
     let differs = |(_, key): &(Vec<u8>, FirstKey)| {
-        let sums: Vec<_> = key.nodes.values().collect();
-        sums.windows(2).any(|pair| pair[0] != pair[1])
+        let checksums: Vec<_> = key.nodes.values().collect();
+        checksums.windows(2).any(|pair| pair[0] != pair[1])
     };
     keys.into_iter().find(differs)
 }

@@ -18,27 +18,27 @@ use crate::client::ApiError;
 use crate::exit::{Exit, status_of};
 use crate::progress::{Progress, Unit};
 use crate::terminal::{Page, print_json, wants_colours};
-use compare::{Finding, Round};
-use nodes::{Found, Peer};
+use compare::{DigestSet, TableResult};
+use nodes::{ClusterNodes, ComparedNode};
 
 /// Shortest pause before digests are taken again, so that writes in progress can arrive. The pause
 /// is longer if taking the digests took longer.
-const PAUSE: Duration = Duration::from_millis(200);
+const VERIFY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Result of the comparison.
-pub(crate) struct Report {
+pub(crate) struct VerifyReport {
     /// Names of the nodes that were compared.
     pub(crate) nodes: Vec<String>,
     /// Members that could not be asked, each with the reason.
     pub(crate) left_out: Vec<(String, String)>,
     /// Result for each table.
-    pub(crate) tables: BTreeMap<String, Finding>,
+    pub(crate) tables: BTreeMap<String, TableResult>,
 }
 
-impl Report {
+impl VerifyReport {
     /// True if every table is known to be equal on every member.
     pub(crate) fn is_equal(&self) -> bool {
-        let equal = |finding: &Finding| matches!(finding, Finding::Equal { .. });
+        let equal = |result: &TableResult| matches!(result, TableResult::Equal { .. });
         self.left_out.is_empty() && self.tables.values().all(equal)
     }
 
@@ -65,52 +65,57 @@ pub(crate) fn verify(
     addresses: &[String],
     table: Option<&str>,
     within: Duration,
-) -> Result<Report, ApiError> {
+) -> Result<VerifyReport, ApiError> {
     let deadline = Instant::now() + within;
-    let Found { nodes, left_out, tables, conflicts } = nodes::find(addresses)?;
+    let ClusterNodes { nodes, left_out, tables, conflicts } = nodes::find_nodes(addresses)?;
     // `open` holds the tables that have no result yet.
     let mut open = wanted(tables, table)?;
-    let mut findings = BTreeMap::new();
+    let mut results = BTreeMap::new();
     for (name, conflict) in conflicts {
         // Two nodes that declare the table differently never agree, even while both tables are
         // empty.
         if open.remove(&name) {
             let why = vec![format!("it is {conflict}")];
-            findings.insert(name, Finding::NotComparable { why });
+            results.insert(name, TableResult::NotComparable { why });
         }
     }
     while !open.is_empty() {
-        let began = Instant::now();
+        let started = Instant::now();
         // The first round after the deadline is the last one, and explains what it finds.
-        let last = began >= deadline;
+        let last = started >= deadline;
         let records = |name: &String| nodes.iter().map(|node| node.records(name)).sum::<u64>();
         let total: u64 = open.iter().map(records).sum();
         let progress = Progress::start("comparing", Unit::Records, Some(total));
         for name in std::mem::take(&mut open) {
-            match look(&nodes, &name, last, &progress) {
-                Some(finding) => drop(findings.insert(name, finding)),
+            match compare_table(&nodes, &name, last, &progress) {
+                Some(result) => drop(results.insert(name, result)),
                 None => drop(open.insert(name)),
             }
         }
         if !open.is_empty() {
             // The deadline cuts the pause short, but there is always one more round after it.
-            let pause = PAUSE.max(began.elapsed());
+            let pause = VERIFY_RETRY_DELAY.max(started.elapsed());
             thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
         }
     }
-    Ok(Report {
+    Ok(VerifyReport {
         nodes: nodes.into_iter().map(|node| node.name).collect(),
         left_out,
-        tables: findings,
+        tables: results,
     })
 }
 
 /// Compares a table. Returns `None` if it is not equal and there is time for another attempt.
-fn look(nodes: &[Peer], table: &str, last: bool, progress: &Progress) -> Option<Finding> {
-    let round = Round::take(nodes, table, progress);
-    match round.finding() {
-        equal @ Finding::Equal { .. } => Some(equal),
-        _ => last.then(|| round.explained()),
+fn compare_table(
+    nodes: &[ComparedNode],
+    table: &str,
+    last: bool,
+    progress: &Progress,
+) -> Option<TableResult> {
+    let digests = DigestSet::fetch(nodes, table, progress);
+    match digests.result() {
+        equal @ TableResult::Equal { .. } => Some(equal),
+        _ => last.then(|| digests.explained()),
     }
 }
 

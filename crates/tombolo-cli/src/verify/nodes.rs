@@ -4,20 +4,20 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{NodeState, NodeStatus};
 
-use crate::client::{Api, ApiError, STATUS_WITHIN, dialled};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT, dial_address};
 
 /// Time limit for a node whose address was only guessed.
-const GUESS_PATIENCE: Duration = Duration::from_secs(2);
+const GUESSED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that can be asked.
-pub(super) struct Peer {
+pub(super) struct ComparedNode {
     pub(super) name: String,
     pub(super) api: Api,
     /// The number of records in each table, when the node was found.
     sizes: BTreeMap<String, u64>,
 }
 
-impl Peer {
+impl ComparedNode {
     /// The number of records that a digest of `table` reads.
     pub(super) fn records(&self, table: &str) -> u64 {
         self.sizes.get(table).copied().unwrap_or(0)
@@ -25,8 +25,8 @@ impl Peer {
 }
 
 /// The nodes of the cluster and their tables.
-pub(super) struct Found {
-    pub(super) nodes: Vec<Peer>,
+pub(super) struct ClusterNodes {
+    pub(super) nodes: Vec<ComparedNode>,
     /// Members that cannot be asked, each with the reason.
     pub(super) left_out: Vec<(String, String)>,
     /// Names of the tables of all nodes.
@@ -40,45 +40,45 @@ pub(super) struct Found {
 /// Members tell each other their cluster address, but not their HTTP address. In most clusters the
 /// distance between the two ports is the same on every node, so the HTTP port is derived from it.
 /// An answer from there only counts if it comes from that member of that cluster.
-pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
-    let mut asked: Vec<(String, Status)> = Vec::new();
-    for address in addresses.iter().map(|written| dialled(written)) {
-        let view = Api::new(&address).status(STATUS_WITHIN)?;
-        if let Some((_, first)) = asked.first()
-            && !is_of_one_cluster(first, &view)
+pub(super) fn find_nodes(addresses: &[String]) -> Result<ClusterNodes, ApiError> {
+    let mut reached: Vec<(String, Status)> = Vec::new();
+    for address in addresses.iter().map(|written| dial_address(written)) {
+        let status = Api::new(&address).status(STATUS_TIMEOUT)?;
+        if let Some((_, first)) = reached.first()
+            && !is_of_one_cluster(first, &status)
         {
             return Err(ApiError::Refused(format!(
                 "{} belongs to cluster {}, but {} belongs to cluster {}: give only nodes of one \
                  cluster",
-                first.name, first.cluster, view.name, view.cluster
+                first.name, first.cluster, status.name, status.cluster
             )));
         }
         // Two of the addresses may lead to the same node.
-        if asked.iter().all(|(_, other)| other.name != view.name) {
-            asked.push((address, view));
+        if reached.iter().all(|(_, other)| other.name != status.name) {
+            reached.push((address, status));
         }
     }
     let mut left_out = Vec::new();
-    for member in members(&asked) {
-        match look_for(&member, &asked) {
-            Ok(found) => asked.push(found),
-            Err(why) => left_out.push((member.name, why)),
+    for node in remaining_nodes(&reached) {
+        match reach_node(&node, &reached) {
+            Ok(found) => reached.push(found),
+            Err(why) => left_out.push((node.name, why)),
         }
     }
-    let tables = asked.iter().flat_map(|(_, view)| &view.tables);
+    let tables = reached.iter().flat_map(|(_, status)| &status.tables);
     let tables = tables.map(|table| table.name.clone()).collect();
-    let all = asked.iter().flat_map(|(_, view)| &view.tables);
+    let all = reached.iter().flat_map(|(_, status)| &status.tables);
     let conflicts =
         all.filter_map(|table| Some((table.name.clone(), table.config_mismatch.clone()?)));
     let conflicts = conflicts.collect();
-    let peer = |(address, view): &(String, Status)| Peer {
-        name: view.name.clone(),
+    let peer = |(address, status): &(String, Status)| ComparedNode {
+        name: status.name.clone(),
         api: Api::new(address),
-        sizes: view.tables.iter().map(|it| (it.name.clone(), it.records as u64)).collect(),
+        sizes: status.tables.iter().map(|it| (it.name.clone(), it.records as u64)).collect(),
     };
-    let mut nodes: Vec<Peer> = asked.iter().map(peer).collect();
+    let mut nodes: Vec<ComparedNode> = reached.iter().map(peer).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Found { nodes, left_out, tables, conflicts })
+    Ok(ClusterNodes { nodes, left_out, tables, conflicts })
 }
 
 /// Returns true if two nodes accept a cluster name in common, as linked nodes do.
@@ -87,36 +87,36 @@ fn is_of_one_cluster(one: &Status, other: &Status) -> bool {
 }
 
 /// The members that are known but have not been asked. Those that left the cluster do not count.
-fn members(asked: &[(String, Status)]) -> Vec<NodeStatus> {
+fn remaining_nodes(reached: &[(String, Status)]) -> Vec<NodeStatus> {
     let mut found: Vec<NodeStatus> = Vec::new();
-    for member in asked.iter().flat_map(|(_, view)| &view.nodes) {
-        let known = asked.iter().any(|(_, view)| view.name == member.name)
-            || found.iter().any(|other| other.name == member.name && other.state == NodeState::Up);
-        if !known && member.state != NodeState::Left {
+    for node in reached.iter().flat_map(|(_, status)| &status.nodes) {
+        let known = reached.iter().any(|(_, status)| status.name == node.name)
+            || found.iter().any(|other| other.name == node.name && other.state == NodeState::Up);
+        if !known && node.state != NodeState::Left {
             // Nodes may disagree on a member. One that any node reports as up is worth asking.
-            found.retain(|other| other.name != member.name);
-            found.push(member.clone());
+            found.retain(|other| other.name != node.name);
+            found.push(node.clone());
         }
     }
     found
 }
 
-fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
-    if member.state != NodeState::Up {
+fn reach_node(node: &NodeStatus, reached: &[(String, Status)]) -> Result<(String, Status), String> {
+    if node.state != NodeState::Up {
         return Err("it is down".to_owned());
     }
-    let Some((first, view)) = asked.first() else {
+    let Some((first, status)) = reached.first() else {
         return Err("no node knows its address".to_owned());
     };
     let name_it = "add its HTTP address to --http";
     // Any known node can serve as the reference, because the port offset is assumed to be the same
     // on all.
-    let Some(address) = guess(first, &view.address, &member.address) else {
+    let Some(address) = guess(first, &status.address, &node.address) else {
         return Err(name_it.to_owned());
     };
-    match Api::new(&address).status(GUESS_PATIENCE) {
+    match Api::new(&address).status(GUESSED_NODE_TIMEOUT) {
         // Another program or another cluster may be using the guessed port.
-        Ok(found) if found.name == member.name && is_of_one_cluster(&found, view) => {
+        Ok(found) if found.name == node.name && is_of_one_cluster(&found, status) => {
             Ok((address, found))
         }
         Ok(found) => Err(format!("the node at {address} is {}; {name_it}", found.name)),

@@ -1,44 +1,44 @@
 use serde_json::{Value, json};
 
-use super::Report;
-use super::compare::{Finding, FirstKey};
+use super::VerifyReport;
+use super::compare::{FirstKey, TableResult};
 use crate::terminal::{Page, Tone};
 use crate::text::{Grid, grouped, shortened};
 
 /// Longest part of a key that is shown.
-const SHOWN: usize = 48;
+const MAX_SHOWN_CHARS: usize = 48;
 
 /// Renders the report as text, beginning with the verdict.
-pub(super) fn render(report: &Report, colours: bool) -> Page {
+pub(super) fn render(report: &VerifyReport, colours: bool) -> Page {
     let mut page = Page::new(colours);
-    let (tone, verdict) = verdict(report);
-    page.toned(tone, verdict);
+    let (tone, headline) = headline(report);
+    page.toned(tone, headline);
     for (name, why) in &report.left_out {
         page.toned(Tone::Busy, format!("{name} was not compared: {why}"));
     }
     if !report.tables.is_empty() {
         let grid = Grid::of(&report.tables)
             .column("TABLE", |(table, _)| table)
-            .toned("RESULT", |(_, finding)| match finding {
-                Finding::Equal { .. } => ("equal", Tone::Good),
-                Finding::NotComparable { .. } => ("not comparable", Tone::Busy),
-                Finding::Different { .. } => ("DIFFERENT", Tone::Bad),
+            .toned("RESULT", |(_, result)| match result {
+                TableResult::Equal { .. } => ("equal", Tone::Good),
+                TableResult::NotComparable { .. } => ("not comparable", Tone::Busy),
+                TableResult::Different { .. } => ("DIFFERENT", Tone::Bad),
             })
-            .column("", |(_, finding)| match finding {
-                Finding::Equal { fingerprint } => format!("fingerprint {fingerprint}"),
-                Finding::NotComparable { why } => why.join("; "),
-                Finding::Different { first } => place(first.as_ref()),
+            .column("", |(_, result)| match result {
+                TableResult::Equal { fingerprint } => format!("fingerprint {fingerprint}"),
+                TableResult::NotComparable { why } => why.join("; "),
+                TableResult::Different { first } => describe_first_key(first.as_ref()),
             });
         page.gap().add("", &grid.render("", colours));
     }
     page
 }
 
-fn verdict(report: &Report) -> (Tone, String) {
+fn headline(report: &VerifyReport) -> (Tone, String) {
     let count =
-        |wanted: fn(&Finding) -> bool| report.tables.values().filter(|it| wanted(it)).count();
-    let different = count(|finding| matches!(finding, Finding::Different { .. }));
-    let open = count(|finding| matches!(finding, Finding::NotComparable { .. }));
+        |wanted: fn(&TableResult) -> bool| report.tables.values().filter(|it| wanted(it)).count();
+    let different = count(|result| matches!(result, TableResult::Different { .. }));
+    let open = count(|result| matches!(result, TableResult::NotComparable { .. }));
     let nodes = report.nodes.join(", ");
     // A proven difference takes precedence over tables that could not be compared.
     if different > 0 {
@@ -68,7 +68,7 @@ fn verdict(report: &Report) -> (Tone, String) {
 }
 
 /// Describes the first key that differs.
-fn place(first: Option<&FirstKey>) -> String {
+fn describe_first_key(first: Option<&FirstKey>) -> String {
     let Some(first) = first else {
         // The part checksums add up to the fingerprint, so finding no key means that a write came
         // in between.
@@ -84,11 +84,11 @@ fn place(first: Option<&FirstKey>) -> String {
     } else {
         "at key (there may be earlier ones)"
     };
-    format!("{which} {}: {}", shortened(&first.key, SHOWN), has.join(", "))
+    format!("{which} {}: {}", shortened(&first.key, MAX_SHOWN_CHARS), has.join(", "))
 }
 
 /// Renders the report as JSON.
-pub(super) fn json(report: &Report) -> String {
+pub(super) fn json(report: &VerifyReport) -> String {
     let left_out: Vec<Value> =
         report.left_out.iter().map(|(node, why)| json!({ "node": node, "why": why })).collect();
     let value = json!({

@@ -7,7 +7,7 @@ use tombolo::Status;
 use tombolo::status::TableStatus;
 use tombolo_server::http::view::{DigestView, SumView};
 
-use super::compare::{FirstKey, differing_parts, first_difference, judge};
+use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};
 use super::nodes::guess;
 use super::render::{self, render};
 use super::*;
@@ -25,23 +25,32 @@ fn digest(seen: &[(&str, u64)], fingerprint: &str) -> DigestView {
 fn only_digests_of_the_same_writes_are_compared() {
     let one = digest(&[("a", 5), ("b", 2)], "f");
     let same = digest(&[("b", 2), ("a", 5)], "f");
-    let equal = Finding::Equal { fingerprint: "f".into() };
-    assert_eq!(judge(&[("n1", &one), ("n2", &same)]), equal);
+    let equal = TableResult::Equal { fingerprint: "f".into() };
+    assert_eq!(compare_digests(&[("n1", &one), ("n2", &same)]), equal);
 
     let behind = digest(&[("a", 3)], "e");
     let ahead = digest(&[("a", 3), ("b", 2), ("c", 1)], "g");
-    let why = |lines: &[&str]| Finding::NotComparable {
+    let why = |lines: &[&str]| TableResult::NotComparable {
         why: lines.iter().map(|line| (*line).to_owned()).collect(),
     };
-    assert_eq!(judge(&[("n1", &one), ("n2", &behind)]), why(&["n2 is behind by 4 writes"]));
     assert_eq!(
-        judge(&[("n1", &one), ("n2", &ahead)]),
+        compare_digests(&[("n1", &one), ("n2", &behind)]),
+        why(&["n2 is behind by 4 writes"])
+    );
+    assert_eq!(
+        compare_digests(&[("n1", &one), ("n2", &ahead)]),
         why(&["n1 is behind by 1 write", "n2 is behind by 2 writes"])
     );
     let other = digest(&[("a", 5), ("b", 2)], "e");
-    assert_eq!(judge(&[("n1", &one), ("n2", &other)]), Finding::Different { first: None });
+    assert_eq!(
+        compare_digests(&[("n1", &one), ("n2", &other)]),
+        TableResult::Different { first: None }
+    );
     let moving = DigestView { at_rest: false, ..other };
-    assert_eq!(judge(&[("n1", &one), ("n2", &moving)]), why(&["clients are writing to the table"]));
+    assert_eq!(
+        compare_digests(&[("n1", &one), ("n2", &moving)]),
+        why(&["clients are writing to the table"])
+    );
     assert_eq!(differing_parts(&[&one, &moving]), [1]);
 }
 
@@ -71,7 +80,7 @@ fn the_http_port_of_members_is_derived_from_the_first_node() {
     assert_eq!(at("nowhere"), None);
 }
 
-fn report() -> Report {
+fn report() -> VerifyReport {
     let first = FirstKey {
         key: "a\x1b".into(),
         key_base64: "YRs=".into(),
@@ -79,14 +88,14 @@ fn report() -> Report {
         certain: true,
     };
     let tables = [
-        ("default".to_owned(), Finding::Equal { fingerprint: "ff".into() }),
-        ("carts".to_owned(), Finding::Different { first: Some(first) }),
+        ("default".to_owned(), TableResult::Equal { fingerprint: "ff".into() }),
+        ("carts".to_owned(), TableResult::Different { first: Some(first) }),
         (
             "jobs".to_owned(),
-            Finding::NotComparable { why: vec!["n2 is behind by 4 writes".into()] },
+            TableResult::NotComparable { why: vec!["n2 is behind by 4 writes".into()] },
         ),
     ];
-    Report {
+    VerifyReport {
         nodes: vec!["n1".into(), "n2".into()],
         left_out: vec![("n3".into(), "it is down".into())],
         tables: tables.into(),
@@ -116,7 +125,7 @@ jobs     not comparable  n2 is behind by 4 writes
 fn fake_node(name: &'static str, fingerprint: &'static str, keys: &'static [&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let answer = move |request: &str| -> serde_json::Value {
+    let respond = move |request: &str| -> serde_json::Value {
         if request.starts_with("GET /api/v1/status") {
             let table = TableStatus { name: "carts".into(), ..Default::default() };
             let view = Status {
@@ -140,7 +149,7 @@ fn fake_node(name: &'static str, fingerprint: &'static str, keys: &'static [&str
             let mut stream = stream.unwrap();
             let mut request = [0; 1024];
             let length = stream.read(&mut request).unwrap();
-            let body = answer(&String::from_utf8_lossy(&request[..length])).to_string();
+            let body = respond(&String::from_utf8_lossy(&request[..length])).to_string();
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
             let _ = stream.write_all((head + &body).as_bytes());
         }
@@ -158,18 +167,18 @@ fn different_nodes_are_reported_with_the_first_key() {
     let nodes = [nodes[0].clone(), fake_node("n3", "f", &["Yg=="])];
     let report = verify(&nodes, None, Duration::ZERO).unwrap();
     assert!(!report.is_equal());
-    let Finding::Different { first: Some(first) } = &report.tables["carts"] else {
+    let TableResult::Different { first: Some(first) } = &report.tables["carts"] else {
         panic!("{:?}", report.tables);
     };
     assert_eq!((first.key.as_str(), first.certain), ("YQ==", true));
-    let held: Vec<Option<&str>> = first.nodes.values().map(Option::as_deref).collect();
-    assert_eq!(held, [Some("e0"), None]);
+    let checksums: Vec<Option<&str>> = first.nodes.values().map(Option::as_deref).collect();
+    assert_eq!(checksums, [Some("e0"), None]);
 }
 
 #[test]
 fn the_verdict_is_equal_only_if_every_member_was_compared() {
     let mut report = report();
-    report.tables.retain(|_, finding| matches!(finding, Finding::Equal { .. }));
+    report.tables.retain(|_, result| matches!(result, TableResult::Equal { .. }));
     assert!(!report.is_equal());
     assert!(render(&report, false).starts_with("equal on n1, n2, but some nodes could not"));
     report.left_out.clear();

@@ -21,32 +21,35 @@ use crate::interrupt::INTERRUPTED;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
 use stage::Tour;
-use story::Story;
+use story::History;
 
 type Step = fn(&mut Tour<'_>) -> Result<()>;
 
 const STEPS: [(&str, Step); 10] = [
-    ("write on one node, read on all", write::run),
-    ("split the cluster with a network partition", split::cut),
-    ("write, overwrite and delete on both sides", split::edit),
-    ("heal", heal::run),
-    ("kill a node and start it again", crash::run),
-    ("the same partition under four conflict policies", policies::run),
-    ("resolve a conflict by hand, and undo a merge", ledger::run),
-    ("records that disappear with the node that wrote them", presence::run),
-    ("in a partition, a session stays writable while a strict lock is refused", strict::run),
-    ("compare all nodes", presence::compare),
+    ("write on one node, read on all", write::write_and_read),
+    ("split the cluster with a network partition", split::cut_links),
+    ("write, overwrite and delete on both sides", split::write_on_both_sides),
+    ("heal", heal::heal_partition),
+    ("kill a node and start it again", crash::crash_and_restart),
+    ("the same partition under four conflict policies", policies::compare_policies),
+    ("resolve a conflict by hand, and undo a merge", ledger::resolve_and_undo),
+    ("records that disappear with the node that wrote them", presence::hide_records),
+    (
+        "in a partition, a session stays writable while a strict lock is refused",
+        strict::refuse_strict_lock,
+    ),
+    ("compare all nodes", presence::verify_all),
 ];
 
 /// Runs all steps on a healthy cluster. Succeeds only if every step does.
 pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
-    let began = Instant::now();
-    let mut tour = Tour { cluster, began, story: Story::default() };
+    let started = Instant::now();
+    let mut tour = Tour { cluster, started, history: History::default() };
     let colours = wants_colours();
     for (index, (title, step)) in STEPS.iter().enumerate() {
         let number = index + 1;
         Page::new(colours).gap().toned(Tone::Strong, format!("{number}. {title}")).print();
-        let step_began = Instant::now();
+        let step_started = Instant::now();
         if let Err(error) = step(&mut tour) {
             let failed = format!("step {number} ({title}) failed: {error:#}");
             let mut page = Page::new(colours);
@@ -62,11 +65,11 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
                 ExitCode::FAILURE
             };
         }
-        let took = format!(", {} for the step", measured(step_began.elapsed()));
+        let took = format!(", {} for the step", measured(step_started.elapsed()));
         Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "held").line(took).print();
     }
-    let held = format!("all {} steps passed, {}", STEPS.len(), measured(began.elapsed()));
-    Page::new(colours).gap().toned(Tone::Good, held).print();
+    let passed = format!("all {} steps passed, {}", STEPS.len(), measured(started.elapsed()));
+    Page::new(colours).gap().toned(Tone::Good, passed).print();
     tour.cluster.end();
     ExitCode::SUCCESS
 }

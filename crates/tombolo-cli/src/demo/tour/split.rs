@@ -4,16 +4,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use tombolo::status::ClusterState;
 
-use super::stage::{Tour, tell};
+use super::stage::{Tour, print_step};
 use super::story::Op;
 use super::write;
 use crate::client::Reply;
-use crate::status::verdict_line;
+use crate::status::cluster_state_line;
 use crate::terminal::{Page, wants_colours};
 use crate::text::{grouped, measured};
 
 /// The keys whose outcome is listed after the heal. Each is written or deleted on one side or both.
-pub(super) const TOLD: [&str; 10] = [
+pub(super) const LISTED_KEYS: [&str; 10] = [
     "colour",
     "shape",
     "session",
@@ -27,55 +27,55 @@ pub(super) const TOLD: [&str; 10] = [
 ];
 
 /// Pause between writes to the same key, so that the printed times differ.
-const APART: Duration = Duration::from_millis(20);
+pub(super) const WRITE_GAP: Duration = Duration::from_millis(20);
 /// Records written on each side alone.
-const RECORDS: usize = 500;
+const RECORDS_PER_SIDE: usize = 500;
 
 /// Step 2: cuts every link between the two sides, at both ends.
-pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
+pub(super) fn cut_links(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides();
-    let began = Instant::now();
-    let noticed = sever(tour, right.start)?;
+    let started = Instant::now();
+    let noticed = partition_at(tour, right.start)?;
     let sides = [left, right].map(|side| tour.names(side));
     // Subtract the time until all nodes noticed the cut, which is reported separately.
-    let cut = began.elapsed().saturating_sub(noticed);
-    tell(format!("{} | {}: links cut in {}", sides[0], sides[1], measured(cut)));
-    tell(format!("every node reports the partition after {}:", measured(noticed)));
-    for view in tour.cluster.statuses()? {
+    let cut_links = started.elapsed().saturating_sub(noticed);
+    print_step(format!("{} | {}: links cut in {}", sides[0], sides[1], measured(cut_links)));
+    print_step(format!("every node reports the partition after {}:", measured(noticed)));
+    for status in tour.cluster.statuses()? {
         Page::new(false)
-            .add(&format!("     {} | ", view.name), &verdict_line(&view, wants_colours()))
+            .add(&format!("     {} | ", status.name), &cluster_state_line(&status, wants_colours()))
             .print();
     }
     Ok(())
 }
 
 /// Cuts the nodes before `right` off from the others. Returns the time until every node noticed.
-pub(super) fn sever(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
+pub(super) fn partition_at(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
     for one in 0..right {
         for other in right..tour.count() {
             // With a cut at one end only, the other end would go on dialling and be refused.
             for (node, peer) in [(one, other), (other, one)] {
                 let path = format!("cut?peer={}", tour.name(peer));
-                tour.cluster.nodes()[node].drill(&path)?;
+                tour.cluster.nodes()[node].inject_fault(&path)?;
             }
         }
     }
-    tour.wait_until("split on every node", |views| {
-        views.iter().enumerate().all(|(index, view)| {
-            let across = if index < right { right..views.len() } else { 0..right };
+    tour.wait_until("split on every node", |statuses| {
+        statuses.iter().enumerate().all(|(index, status)| {
+            let across = if index < right { right..statuses.len() } else { 0..right };
             let linked =
-                |other: usize| view.links.iter().any(|link| link.peer == views[other].name);
+                |other: usize| status.links.iter().any(|link| link.peer == statuses[other].name);
             // One missing node already makes the verdict `split`, so also check that all cross
             // links are down.
-            view.cluster_state == ClusterState::Split && !across.into_iter().any(linked)
+            status.cluster_state == ClusterState::Split && !across.into_iter().any(linked)
         })
     })
 }
 
 /// Step 3: both sides write different keys and the same keys.
-pub(super) fn edit(tour: &mut Tour<'_>) -> Result<()> {
+pub(super) fn write_on_both_sides(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides().map(|side| side.start);
-    tour.story.begin_split(right);
+    tour.history.start_partition(right);
     let script = [
         // Both sides write the same key, and each side is the later writer once.
         (left, "colour", Op::Set("red")),
@@ -99,34 +99,35 @@ pub(super) fn edit(tour: &mut Tour<'_>) -> Result<()> {
     let mut slowest = Duration::ZERO;
     let count = script.len();
     for (node, key, op) in script {
-        slowest = slowest.max(tour.act(node, key, op)?);
-        thread::sleep(APART);
+        slowest = slowest.max(tour.execute(node, key, op)?);
+        thread::sleep(WRITE_GAP);
     }
-    tell(format!(
+    print_step(format!(
         "{count} writes and deletes, none waited for the other side: slowest {}",
         measured(slowest)
     ));
 
-    let named = |side: &str| (0..RECORDS).map(|i| format!("{side}:{i:03}")).collect::<Vec<_>>();
-    let before = |range: std::ops::Range<usize>| range.map(write::key).collect::<Vec<_>>();
-    let mut took = tour.act_on_many(left, &named("left"), &Op::Set("written on the left"))?;
-    took += tour.act_on_many(right, &named("right"), &Op::Set("written on the right"))?;
-    took += tour.act_on_many(left, &before(0..100), &Op::Delete)?;
-    took += tour.act_on_many(right, &before(100..200), &Op::Delete)?;
-    took += tour.act_on_many(left, &before(200..300), &Op::Set("overwritten on the left"))?;
-    took += tour.act_on_many(right, &before(300..400), &Op::Set("overwritten on the right"))?;
-    tell(format!(
+    let named =
+        |side: &str| (0..RECORDS_PER_SIDE).map(|i| format!("{side}:{i:03}")).collect::<Vec<_>>();
+    let before = |range: std::ops::Range<usize>| range.map(write::record_key).collect::<Vec<_>>();
+    let mut took = tour.execute_many(left, &named("left"), &Op::Set("written on the left"))?;
+    took += tour.execute_many(right, &named("right"), &Op::Set("written on the right"))?;
+    took += tour.execute_many(left, &before(0..100), &Op::Delete)?;
+    took += tour.execute_many(right, &before(100..200), &Op::Delete)?;
+    took += tour.execute_many(left, &before(200..300), &Op::Set("overwritten on the left"))?;
+    took += tour.execute_many(right, &before(300..400), &Op::Set("overwritten on the right"))?;
+    print_step(format!(
         "{} more on each side, a hundred overwrites and a hundred deletes on each: {}",
-        grouped(RECORDS as u64),
+        grouped(RECORDS_PER_SIDE as u64),
         measured(took)
     ));
-    tour.story.end_split();
-    check_apart(tour, left, right)
+    tour.history.end_partition();
+    check_sides_differ(tour, left, right)
 }
 
 /// Checks that the sides do not see each other's writes. Otherwise the following steps would prove
 /// nothing.
-fn check_apart(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> {
+fn check_sides_differ(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> {
     let mut shown = Vec::new();
     for (node, value) in [(left, "red"), (right, "blue")] {
         let reply = tour.redis(node)?.call(&["GET", "colour"])?;
@@ -137,6 +138,6 @@ fn check_apart(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> {
         );
         shown.push(format!("{name} {value}"));
     }
-    tell(format!("GET colour: {}", shown.join(", ")));
+    print_step(format!("GET colour: {}", shown.join(", ")));
     Ok(())
 }

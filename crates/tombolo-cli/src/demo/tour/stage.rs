@@ -6,20 +6,20 @@ use anyhow::{Context, Result, ensure};
 use tombolo::Status;
 use tombolo::status::TableStatus;
 
-use super::story::{Op, Story};
+use super::story::{History, Op};
 use crate::client::{Api, Client, Reply};
-use crate::demo::cluster::{Cluster, PATIENCE};
+use crate::demo::cluster::{Cluster, DEMO_CONDITION_TIMEOUT};
 use crate::terminal::print_line;
 use crate::text::grouped;
 
 /// Commands per pipeline; see [`Client::pipeline`].
-const BATCH: usize = 500;
+const PIPELINE_LENGTH: usize = 500;
 
 /// State shared by the steps.
 pub(super) struct Tour<'a> {
     pub(super) cluster: &'a mut Cluster,
-    pub(super) began: Instant,
-    pub(super) story: Story,
+    pub(super) started: Instant,
+    pub(super) history: History,
 }
 
 impl Tour<'_> {
@@ -54,23 +54,23 @@ impl Tour<'_> {
     pub(super) fn wait_until(
         &mut self,
         what: &str,
-        holds: impl Fn(&[Status]) -> bool,
+        condition: impl Fn(&[Status]) -> bool,
     ) -> Result<Duration> {
-        self.cluster.wait_until(what, PATIENCE, holds)
+        self.cluster.wait_until(what, DEMO_CONDITION_TIMEOUT, condition)
     }
 
     /// Ends the cuts of all nodes.
     pub(super) fn heal(&self) -> Result<()> {
-        self.cluster.nodes().iter().try_for_each(|node| node.drill("heal"))
+        self.cluster.nodes().iter().try_for_each(|node| node.inject_fault("heal"))
     }
 
     /// Executes `op` on `key` at `node`, and records it in the story. Returns the time it took.
-    pub(super) fn act(&mut self, node: usize, key: &str, op: Op) -> Result<Duration> {
-        self.act_on_many(node, &[key.to_owned()], &op)
+    pub(super) fn execute(&mut self, node: usize, key: &str, op: Op) -> Result<Duration> {
+        self.execute_many(node, &[key.to_owned()], &op)
     }
 
     /// Executes `op` on each of `keys` at `node`, in pipelines. Returns the time for all.
-    pub(super) fn act_on_many(
+    pub(super) fn execute_many(
         &mut self,
         node: usize,
         keys: &[String],
@@ -78,19 +78,19 @@ impl Tour<'_> {
     ) -> Result<Duration> {
         let mut redis = self.redis(node)?;
         let mut took = Duration::ZERO;
-        for batch in keys.chunks(BATCH) {
-            let at = self.began.elapsed();
+        for batch in keys.chunks(PIPELINE_LENGTH) {
+            let at = self.started.elapsed();
             let commands: Vec<Vec<String>> = batch.iter().map(|key| op.command(key)).collect();
-            let began = Instant::now();
+            let started = Instant::now();
             let replies = redis.pipeline(&commands);
             // Stop the clock here, to exclude the time for checking the replies.
-            took += began.elapsed();
+            took += started.elapsed();
             let replies = replies.with_context(|| format!("on {}", self.name(node)))?;
             for (key, reply) in batch.iter().zip(replies) {
                 let checked = op.check(&reply);
                 checked.with_context(|| format!("{op} {key} on {}", self.name(node)))?;
                 // Record the change only after success, because a refused command changed nothing.
-                self.story.note(at, node, key, op.clone());
+                self.history.note(at, node, key, op.clone());
             }
         }
         Ok(took)
@@ -99,7 +99,7 @@ impl Tour<'_> {
     /// Checks that every node holds exactly the records that the tour's history predicts. Returns
     /// the number of values compared.
     pub(super) fn check_all_values(&self) -> Result<u64> {
-        let expected = self.story.expected();
+        let expected = self.history.expected();
         let live = expected.values().filter(|value| value.is_some()).count();
         let mut compared = 0;
         for node in 0..self.count() {
@@ -111,7 +111,7 @@ impl Tour<'_> {
             let is_right = size == Reply::Integer(live as i64);
             ensure!(is_right, "{name} should have {live} records; DBSIZE says {size:?}");
             let all: Vec<(&str, Option<&str>)> = expected.iter().map(|(k, v)| (*k, *v)).collect();
-            for batch in all.chunks(BATCH) {
+            for batch in all.chunks(PIPELINE_LENGTH) {
                 let commands: Vec<[&str; 2]> = batch.iter().map(|(key, _)| ["GET", key]).collect();
                 let replies = redis.pipeline(&commands).with_context(failed)?;
                 for ((key, value), reply) in batch.iter().zip(replies) {
@@ -125,13 +125,13 @@ impl Tour<'_> {
     }
 
     /// Checks that all nodes have equal tables, and prints a line about it.
-    pub(super) fn tell_equal(&mut self) -> Result<()> {
+    pub(super) fn check_equal(&mut self) -> Result<()> {
         // After a merge the leader writes the outcomes of conflicts, which change the fingerprint.
         self.wait_until("equal tables", are_equal)?;
-        let views = self.cluster.statuses()?;
-        let table = views.first().and_then(default_table).context("there is no table")?;
+        let statuses = self.cluster.statuses()?;
+        let table = statuses.first().and_then(default_table).context("there is no table")?;
         let compared = self.check_all_values()?;
-        tell(format!(
+        print_step(format!(
             "equal on all nodes: {} records, fingerprint {:016x}; {} values are as expected",
             grouped(table.records as u64),
             table.fingerprint,
@@ -142,24 +142,24 @@ impl Tour<'_> {
 }
 
 /// Prints an indented line of a step.
-pub(super) fn tell(line: impl AsRef<str>) {
+pub(super) fn print_step(line: impl AsRef<str>) {
     print_line(format!("   {}", line.as_ref()));
 }
 
-pub(super) fn table<'a>(view: &'a Status, name: &str) -> Option<&'a TableStatus> {
-    view.tables.iter().find(|table| table.name == name)
+pub(super) fn table<'a>(status: &'a Status, name: &str) -> Option<&'a TableStatus> {
+    status.tables.iter().find(|table| table.name == name)
 }
 
-pub(super) fn default_table(view: &Status) -> Option<&TableStatus> {
-    table(view, "default")
+pub(super) fn default_table(status: &Status) -> Option<&TableStatus> {
+    table(status, "default")
 }
 
 /// True if all nodes have the same number of records and the same fingerprint.
-pub(super) fn are_equal(views: &[Status]) -> bool {
+pub(super) fn are_equal(statuses: &[Status]) -> bool {
     // The fingerprint covers all values, so it and the record count are enough to compare tables.
-    let prints: Option<Vec<_>> = views
+    let prints: Option<Vec<_>> = statuses
         .iter()
-        .map(|view| default_table(view).map(|table| (table.records, table.fingerprint)))
+        .map(|status| default_table(status).map(|table| (table.records, table.fingerprint)))
         .collect();
     prints.is_some_and(|prints| prints.windows(2).all(|pair| pair[0] == pair[1]))
 }

@@ -57,7 +57,7 @@ impl fmt::Display for Op {
 
 /// A change that the tour made.
 #[derive(Clone, Debug)]
-struct Event {
+struct Change {
     /// Time since the beginning of the tour at which the command was sent.
     at: Duration,
     node: usize,
@@ -68,16 +68,16 @@ struct Event {
 /// All changes, in order. The tour makes one change at a time, so that this is also their order in
 /// real time, even across the split.
 #[derive(Debug, Default)]
-pub(super) struct Story {
-    events: Vec<Event>,
+pub(super) struct History {
+    changes: Vec<Change>,
     /// Indexes of the events during the split. `right` is the first node of its right side.
-    split: Range<usize>,
+    partition: Range<usize>,
     right: usize,
 }
 
 /// Outcome of a key that was changed during the split.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fate {
+pub(super) struct KeyOutcome {
     pub(super) key: String,
     /// Last change on each side, if there was one.
     pub(super) sides: [Option<String>; 2],
@@ -86,80 +86,87 @@ pub(super) struct Fate {
     pub(super) why: String,
 }
 
-impl Story {
+impl History {
     pub(super) fn note(&mut self, at: Duration, node: usize, key: &str, op: Op) {
-        self.events.push(Event { at, node, key: key.to_owned(), op });
+        self.changes.push(Change { at, node, key: key.to_owned(), op });
     }
 
     /// Marks the beginning of a split between the nodes before `right` and those from it on.
-    pub(super) fn begin_split(&mut self, right: usize) {
+    pub(super) fn start_partition(&mut self, right: usize) {
         self.right = right;
-        self.split = self.events.len()..self.events.len();
+        self.partition = self.changes.len()..self.changes.len();
     }
 
     /// Marks the end of the split.
-    pub(super) fn end_split(&mut self) {
-        self.split.end = self.events.len();
+    pub(super) fn end_partition(&mut self) {
+        self.partition.end = self.changes.len();
     }
 
     /// The expected content of each key once all nodes are equal.
     pub(super) fn expected(&self) -> BTreeMap<&str, Option<&'static str>> {
-        let contents = |events: Range<usize>| {
-            self.events[events].iter().map(|event| (event.key.as_str(), event.op.value()))
+        let contents = |changes: Range<usize>| {
+            self.changes[changes].iter().map(|change| (change.key.as_str(), change.op.value()))
         };
-        let mut values: BTreeMap<_, _> = contents(0..self.split.start).collect();
-        for event in &self.events[self.split.clone()] {
-            let (winner, _) = outcome(self.last_of_sides(&event.key)).unwrap_or((event, None));
-            values.insert(&event.key, winner.op.value());
+        let mut values: BTreeMap<_, _> = contents(0..self.partition.start).collect();
+        for change in &self.changes[self.partition.clone()] {
+            let (winner, _) =
+                merge_winner(self.last_of_sides(&change.key)).unwrap_or((change, None));
+            values.insert(&change.key, winner.op.value());
         }
-        values.extend(contents(self.split.end..self.events.len()));
+        values.extend(contents(self.partition.end..self.changes.len()));
         values
     }
 
     /// The last change of a key on each side of the split.
-    fn last_of_sides(&self, key: &str) -> [Option<&Event>; 2] {
-        let changes = self.events[self.split.clone()].iter().filter(|event| event.key == key);
+    fn last_of_sides(&self, key: &str) -> [Option<&Change>; 2] {
+        let changes =
+            self.changes[self.partition.clone()].iter().filter(|change| change.key == key);
         let mut sides = [None, None];
-        changes.for_each(|event| sides[usize::from(event.node >= self.right)] = Some(event));
+        changes.for_each(|change| sides[usize::from(change.node >= self.right)] = Some(change));
         sides
     }
 
     /// The outcome of each of `keys` that was changed during the split. `name` maps a node's index
     /// to its name.
-    pub(super) fn fates(&self, keys: &[&str], name: impl Fn(usize) -> String) -> Vec<Fate> {
-        let fate = |key: &&str| {
+    pub(super) fn outcomes(
+        &self,
+        keys: &[&str],
+        name: impl Fn(usize) -> String,
+    ) -> Vec<KeyOutcome> {
+        let key_outcome = |key: &&str| {
             let sides = self.last_of_sides(key);
-            let (winner, rival) = outcome(sides)?;
-            let existed = self.events[..self.split.start].iter().any(|event| event.key == *key);
-            let text = |event: &Event| {
-                format!("{} {} at {:.3} s", name(event.node), event.op, event.at.as_secs_f64())
+            let (winner, rival) = merge_winner(sides)?;
+            let existed =
+                self.changes[..self.partition.start].iter().any(|change| change.key == *key);
+            let text = |change: &Change| {
+                format!("{} {} at {:.3} s", name(change.node), change.op, change.at.as_secs_f64())
             };
-            Some(Fate {
+            Some(KeyOutcome {
                 key: (*key).to_owned(),
-                sides: sides.map(|event| event.map(text)),
+                sides: sides.map(|change| change.map(text)),
                 now: winner.op.value(),
                 why: why(winner, rival, existed, &name),
             })
         };
-        keys.iter().filter_map(fate).collect()
+        keys.iter().filter_map(key_outcome).collect()
     }
 }
 
 /// Returns the change that wins the merge, and the other side's change if any. `None` if neither
 /// side changed the key.
-fn outcome(sides: [Option<&Event>; 2]) -> Option<(&Event, Option<&Event>)> {
+fn merge_winner(sides: [Option<&Change>; 2]) -> Option<(&Change, Option<&Change>)> {
     let (one, other) = match sides {
         [Some(one), Some(other)] => (one, other),
         [one, other] => return Some((one.or(other)?, None)),
     };
     // A delete removes only what its side had seen, so a write of the other side stays.
-    let rank = |event: &Event| (event.op != Op::Delete, event.at);
+    let rank = |change: &Change| (change.op != Op::Delete, change.at);
     Some(if rank(one) > rank(other) { (one, Some(other)) } else { (other, Some(one)) })
 }
 
 fn why(
-    winner: &Event,
-    rival: Option<&Event>,
+    winner: &Change,
+    rival: Option<&Change>,
     existed: bool,
     name: impl Fn(usize) -> String,
 ) -> String {
@@ -188,49 +195,49 @@ fn why(
 mod tests {
     use super::*;
 
-    fn story() -> Story {
-        let mut story = Story::default();
+    fn history() -> History {
+        let mut history = History::default();
         let mut at = 0;
-        let mut note = |story: &mut Story, node, key: &str, op| {
+        let mut note = |history: &mut History, node, key: &str, op| {
             at += 10;
-            story.note(Duration::from_millis(at), node, key, op);
+            history.note(Duration::from_millis(at), node, key, op);
         };
-        note(&mut story, 0, "old", Op::Set("1"));
-        story.begin_split(1);
-        note(&mut story, 0, "both", Op::Set("left"));
-        note(&mut story, 1, "both", Op::Set("right"));
-        note(&mut story, 1, "old", Op::Delete);
-        note(&mut story, 1, "new", Op::Set("2"));
-        note(&mut story, 0, "new", Op::Delete);
-        story.end_split();
-        note(&mut story, 0, "later", Op::Set("3"));
-        note(&mut story, 1, "later", Op::Delete);
-        story
+        note(&mut history, 0, "old", Op::Set("1"));
+        history.start_partition(1);
+        note(&mut history, 0, "both", Op::Set("left"));
+        note(&mut history, 1, "both", Op::Set("right"));
+        note(&mut history, 1, "old", Op::Delete);
+        note(&mut history, 1, "new", Op::Set("2"));
+        note(&mut history, 0, "new", Op::Delete);
+        history.end_partition();
+        note(&mut history, 0, "later", Op::Set("3"));
+        note(&mut history, 1, "later", Op::Delete);
+        history
     }
 
     #[test]
     fn the_last_event_counts_but_a_delete_removes_only_what_it_saw() {
-        let story = story();
-        let expected: Vec<_> = story.expected().into_iter().collect();
+        let history = history();
+        let expected: Vec<_> = history.expected().into_iter().collect();
         let right = [("both", Some("right")), ("later", None), ("new", Some("2")), ("old", None)];
         assert_eq!(expected, right);
     }
 
     #[test]
     fn an_outcome_lists_both_changes_and_the_reason() {
-        let story = story();
+        let history = history();
         let name = |node| format!("n{}", node + 1);
-        let fates = story.fates(&["both", "old", "new", "untouched"], name);
-        let both = Fate {
+        let outcomes = history.outcomes(&["both", "old", "new", "untouched"], name);
+        let both = KeyOutcome {
             key: "both".into(),
             sides: [Some("n1 set left at 0.020 s".into()), Some("n2 set right at 0.030 s".into())],
             now: Some("right"),
             why: "both wrote, n2 10.0 ms later: the later wins".into(),
         };
-        assert_eq!(fates[0], both);
-        assert_eq!(fates[1].why, "only n2 deleted it, the old copies do not revive it");
+        assert_eq!(outcomes[0], both);
+        assert_eq!(outcomes[1].why, "only n2 deleted it, the old copies do not revive it");
         let words = "n1's delete had not seen n2's write: the write stays";
-        assert_eq!((fates[2].now, fates[2].why.as_str()), (Some("2"), words));
-        assert_eq!(fates.len(), 3);
+        assert_eq!((outcomes[2].now, outcomes[2].why.as_str()), (Some("2"), words));
+        assert_eq!(outcomes.len(), 3);
     }
 }
