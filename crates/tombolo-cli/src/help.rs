@@ -5,9 +5,11 @@
 //!
 //! `-h` and `--help` print one line for each flag. `tombolo help COMMAND` also prints the details.
 
-use clap::{Arg, ArgAction, Command, CommandFactory};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, Command, CommandFactory, Subcommand};
 
-use crate::args::Cli;
+use crate::args::{self, Cli};
+use crate::misuse::Misuse;
 
 /// The headings of `tombolo --help`, each with the names of its commands.
 const GROUPS: [(&str, &str); 9] = [
@@ -82,6 +84,20 @@ Most commands talk to the node at 127.0.0.1:7380. Select another node with --htt
 If the node needs a password, set the environment variable TOMBOLO_PASSWORD.
 `tombolo COMMAND --help` lists a command's options, and `tombolo help COMMAND` explains them.";
 
+/// Each removed subcommand, with advice on its replacement.
+const REMOVED_SUBCOMMANDS: [(&str, &str); 4] = [
+    ("members", "Use `tombolo status`, which lists the nodes; for scripts, add --json"),
+    ("ping", "Use `tombolo status --check alive`"),
+    (
+        "join-progress",
+        "Use `tombolo status --check synced --wait`; in place of --once, leave out --wait",
+    ),
+    (
+        "bench",
+        "Use redis-benchmark or valkey-benchmark, for example `redis-benchmark -p 7379 -t get,set`",
+    ),
+];
+
 /// Returns the command line of [`Cli`] with its complete help.
 pub(crate) fn command() -> Command {
     let help = Arg::new("help")
@@ -125,6 +141,26 @@ fn with_examples(command: Command, parent: &str) -> Command {
         text += &format!("\n  tombolo {example}");
     }
     command.after_help(text).mut_subcommands(|child| with_examples(child, &path))
+}
+
+// MERGED: Errors for subcommands that earlier releases had.
+//
+// For `tombolo ping`, clap would only report an unrecognized subcommand. This module turns that
+// error into one that names the replacement. The old names are not declared as hidden
+// subcommands, because the generated shell completions would still offer those.
+
+/// Returns an error that names the replacement, if clap rejected the command line of this process
+/// because of a removed subcommand.
+pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<Misuse> {
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return None;
+    }
+    let typed = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let (name, advice) = REMOVED_SUBCOMMANDS.into_iter().find(|(name, _)| *name == typed)?;
+    // clap reports `tombolo certs ping` in the same way, but `certs` never had that subcommand.
+    let mut preceding = std::env::args_os().skip(1).take_while(|word| word != name);
+    let is_nested = preceding.any(|word| word.to_str().is_some_and(args::Command::has_subcommand));
+    (!is_nested).then(|| Misuse(format!("the subcommand `{name}` was removed in 0.4.0. {advice}")))
 }
 
 #[cfg(test)]

@@ -19,15 +19,14 @@ mod fixtures;
 mod help;
 pub mod import;
 mod interrupt;
-pub mod join;
 pub mod laws;
 pub mod leases;
 pub mod manual;
-pub mod members;
+pub mod merge;
 pub mod misuse;
+pub mod nodes;
 mod progress;
 pub mod recover;
-mod removed;
 pub mod secret;
 pub mod serve;
 pub mod status;
@@ -53,7 +52,9 @@ pub fn main() -> ExitCode {
     let matches = help::command().try_get_matches();
     let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli),
-        Err(error) => Err(removed::explain(&error).unwrap_or_else(|| error.exit()).into()),
+        Err(error) => {
+            Err(help::explain_removed_subcommand(&error).unwrap_or_else(|| error.exit()).into())
+        }
     };
     result.unwrap_or_else(|error| exit::report(&error))
 }
@@ -87,11 +88,11 @@ fn run(cli: Cli) -> Exit {
         Command::Revoke(command) => command.run(leases::revoke),
         Command::TryFunction(args) => laws::run(&args),
         Command::Verify(args) => verify::run(&args),
-        Command::Preview(command) => command.run(join::preview),
-        Command::Approve(command) => command.run(join::approve),
-        Command::Choose(command) => command.run(join::choose),
-        Command::Forget(command) => command.run(members::forget),
-        Command::Remove(command) => command.run(members::remove),
+        Command::Preview(command) => command.run(merge::preview),
+        Command::Approve(command) => command.run(merge::approve),
+        Command::Choose(command) => command.run(merge::choose),
+        Command::Forget(command) => command.run(nodes::forget),
+        Command::Remove(command) => command.run(nodes::remove),
         Command::Recover(command) => command.run(recover::run),
         Command::Upgrade(args) => upgrade::run(&args),
         Command::Create(command) => command.run(tables::create),

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::anyhow;
-
 use clap_complete::{Shell, generate_to};
 
 use crate::args::ManualArgs;

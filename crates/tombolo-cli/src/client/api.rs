@@ -6,9 +6,8 @@ use serde_json::Value;
 use tombolo::Status;
 use tombolo_server::http::view::ErrorView;
 
+use super::connection::{connection_failure, credentials};
 use super::http::{self, Request};
-use super::login::credentials;
-use super::socket::connection_failure;
 
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
 const HTTP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,8 +13,7 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Body, Error, SendBody};
 
-use super::login::credentials;
-use super::socket::{self, Socket};
+use super::connection::{self, Socket, credentials};
 
 /// Maximum size of a response. No node sends that much, but another program at the address might.
 const MAX_RESPONSE_BYTES: u64 = 16 * 1024 * 1024;
@@ -87,7 +86,7 @@ impl Request<'_> {
     ) -> io::Result<Response<Body>> {
         let send_error = Arc::new(OnceLock::<io::Error>::new());
         let transport = SocketTransport {
-            socket: socket::connect(self.address, self.timeout)?,
+            socket: connection::connect(self.address, self.timeout)?,
             buffers: LazyBuffers::new(BUFFER_BYTES, BUFFER_BYTES),
             send_error: Arc::clone(&send_error),
         };

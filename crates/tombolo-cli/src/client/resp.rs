@@ -7,7 +7,7 @@ use anyhow::bail;
 use clap::Args;
 use tombolo_tls::Trust;
 
-use super::socket::{self, Socket};
+use super::connection::{self, Socket};
 use super::{credentials, dial_address};
 use crate::misuse::Misuse;
 
@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 32;
 #[derive(Args, Clone, Debug)]
 pub struct NodeAddress {
     /// Redis address of the node.
-    #[arg(help_heading = super::login::CONNECTION)]
+    #[arg(help_heading = crate::client::connection::CONNECTION)]
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
     pub resp: String,
 }
@@ -201,7 +201,7 @@ impl Client {
     ///
     /// If nobody listens there.
     pub fn connect(address: &str, timeout: Duration) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(socket::connect(address, timeout)?) })
+        Ok(Self { stream: BufReader::new(connection::connect(address, timeout)?) })
     }
 
     /// Connects to a server that the TLS options for nodes do not apply to.
@@ -210,7 +210,7 @@ impl Client {
         timeout: Duration,
         trust: Option<&Trust>,
     ) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(socket::connect_with(address, timeout, trust)?) })
+        Ok(Self { stream: BufReader::new(connection::connect_with(address, timeout, trust)?) })
     }
 
     /// Connects to a node, and logs in as the user of this process.
@@ -219,7 +219,8 @@ impl Client {
     ///
     /// If no node answers there, or it refuses the user.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let cannot_reach = |error| Misuse(socket::connection_failure(address, "--resp", &error));
+        let cannot_reach =
+            |error| Misuse(connection::connection_failure(address, "--resp", &error));
         let mut client = Client::connect(&dial_address(address), timeout).map_err(cannot_reach)?;
         let reply = match credentials() {
             Some((user, password)) => client.call(&["AUTH", user, &password]),

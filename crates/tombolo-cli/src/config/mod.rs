@@ -1,24 +1,31 @@
 //! Configuration of a node, from flags, environment variables, a file and defaults.
 
-mod setting;
 mod settings;
 mod sources;
-mod tables;
-#[cfg(test)]
-mod tests;
 mod value;
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
-use tombolo::{Consistency, Evict};
-
-use crate::misuse::Misuse;
-
-pub use setting::Setting;
-pub use settings::{Config, SETTINGS};
+pub use settings::{Config, SETTINGS, Setting};
 pub use sources::{Flags, Sources};
 pub use value::{MaxMemory, byte_count as parse_size};
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::str::FromStr;
+use std::time::Duration;
+
+use tombolo::{Consistency, Evict, TableConfig};
+use tombolo_server::TableSpec;
+
+use crate::misuse::Misuse;
+use value::{DURATION, byte_count, duration};
+
+const TABLE_OPTIONS: &str =
+    "kind, policy, owner_down, merge, ttl, consistency, max_memory, evict, encoding and index";
+
+const TABLE_SYNTAX: &str = "Write the table's name, and then its options as KEY=VALUE with spaces \
+                      between them. Put a `;` between two tables, as in \
+                      'codes ttl=5m index=1; rooms kind=bag'";
 
 impl Config {
     /// Builds the configuration from values as they were given.
@@ -158,6 +165,44 @@ impl Config {
         }
         Ok(())
     }
+
+    /// Parses the setting `tables`.
+    ///
+    /// # Errors
+    ///
+    /// The first mistake, with the name of its table. There is none after [`Config::new`].
+    pub fn table_specs(&self) -> Result<Vec<TableSpec>, String> {
+        let mut specs: Vec<TableSpec> = Vec::new();
+        for text in self.tables.iter().flat_map(|texts| texts.split(';')) {
+            let mut words = text.split_whitespace();
+            let Some(name) = words.next() else { continue };
+            if name.contains('=') {
+                return Err(format!("`{name}` is not a table name. {TABLE_SYNTAX}"));
+            }
+            let spec = parse_table(name, words)
+                .and_then(|it| self.check_against(&it, &specs).map(|()| it));
+            specs.push(spec.map_err(|reason| format!("table {name}: {reason}"))?);
+        }
+        Ok(specs)
+    }
+
+    /// Refuses a table that contradicts an earlier table or another setting.
+    fn check_against(&self, spec: &TableSpec, earlier: &[TableSpec]) -> Result<(), String> {
+        if earlier.iter().any(|other| other.name() == spec.name()) {
+            return Err("the table is configured twice. Keep one".to_owned());
+        }
+        let Some(number) = spec.number() else { return Ok(()) };
+        if let Some(other) = earlier.iter().find(|other| other.number() == Some(number)) {
+            return Err(format!("{} has the index {number} too. Choose another", other.name()));
+        }
+        if self.strict_databases.contains(&number) && !spec.declaration().is_strict() {
+            return Err(format!(
+                "its index {number} is listed in strict-databases. Add consistency=strict, or \
+                 choose another index"
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// Parses a duration, as all options take it.
@@ -168,3 +213,57 @@ impl Config {
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     value::duration(text).ok_or_else(|| format!("expected {}", value::DURATION.accepted))
 }
+
+// MERGED: The setting `tables`: the tables that a node creates at its start.
+//
+// A table is written as `tombolo status` prints it, and semicolons separate tables:
+// `rooms kind=bag owner_down=hide index=4; codes ttl=5m`. The sections `[tables.NAME]` of a file
+// are converted to the same texts, so all sources share one parser.
+
+fn parse_table<'t>(
+    name: &str,
+    options: impl Iterator<Item = &'t str>,
+) -> Result<TableSpec, String> {
+    let is_numbered = (1..16).any(|number| name == format!("db{number}"));
+    if is_numbered || name == "default" || name.starts_with("tombolo:") {
+        return Err("this name is reserved for a built-in table. Choose another name".to_owned());
+    }
+    let mut config = TableConfig::default();
+    let mut number = None;
+    let mut given = BTreeSet::new();
+    for option in options {
+        let malformed = || format!("`{option}` is not an option. {TABLE_SYNTAX}");
+        let (key, value) = option.split_once('=').ok_or_else(malformed)?;
+        let key = key.replace('-', "_");
+        let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");
+        match key.as_str() {
+            "kind" => config.kind = parse_word(value)?,
+            "policy" => config.policy = parse_word(value)?,
+            "owner_down" => config.owner_down = parse_word(value)?,
+            "merge" => config.merge = parse_word(value)?,
+            "consistency" => config.consistency = parse_word(value)?,
+            "evict" => config.evict = parse_word(value)?,
+            "encoding" => config.encoding = parse_word(value)?,
+            "ttl" => config.ttl = Some(duration(value).ok_or_else(|| wrong(DURATION.accepted))?),
+            "max_memory" => {
+                let bytes = byte_count(value).ok_or_else(|| wrong("a size, such as 100MB"))?;
+                config.max_memory = Some(bytes);
+            }
+            "index" => number = Some(value.parse().map_err(|_| wrong("a number from 1 to 15"))?),
+            _ => {
+                return Err(format!("there is no option `{key}`. The options are {TABLE_OPTIONS}"));
+            }
+        }
+        if !given.insert(key.clone()) {
+            return Err(format!("`{key}` is given twice. Keep one"));
+        }
+    }
+    TableSpec::new(name, config, number)
+}
+
+fn parse_word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+#[cfg(test)]
+mod tests;

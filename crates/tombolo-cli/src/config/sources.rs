@@ -6,7 +6,8 @@ use std::{env, fmt, process};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::setting::{CONFIDENTIAL, ValueParser, ValueType, alias, variable_of};
+use super::settings::{CONFIDENTIAL, alias, variable_of};
+use super::value::{ValueParser, ValueType};
 use super::{Config, SETTINGS, Setting};
 use crate::misuse::Misuse;
 use crate::text::suggestion;

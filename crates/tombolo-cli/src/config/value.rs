@@ -7,7 +7,27 @@ use std::time::Duration;
 use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
-use super::setting::{ValueParser, ValueType};
+/// Values that a setting accepts.
+pub(super) struct ValueType<T> {
+    /// Word for the value in `--help`.
+    pub placeholder: &'static str,
+    /// Description of the accepted values, for error messages.
+    pub accepted: &'static str,
+    /// Parser of the values as they were given.
+    pub parse: ValueParser<T>,
+}
+
+/// Parser of a setting's values. `None` is an invalid value.
+pub(super) enum ValueParser<T> {
+    /// Parses a single value.
+    One(fn(&str) -> Option<T>),
+    /// Parses a switch, whose flag may be given without a value to mean `true`.
+    Switch(fn(&str) -> Option<T>),
+    /// Takes a list: a text with commas, a repeated flag, or a list in the file.
+    Joined(fn(&str) -> Option<T>),
+    /// Takes a list whose values may contain commas.
+    Each(fn(&[String]) -> Option<T>),
+}
 
 pub(super) const NAME: ValueType<String> = ValueType {
     placeholder: "NAME",

@@ -1,8 +1,6 @@
 //! `tombolo demo`: a cluster of real node processes on this machine.
 
 mod cluster;
-mod node;
-mod relay;
 mod sites;
 mod tour;
 
@@ -18,8 +16,7 @@ use crate::exit::Exit;
 use crate::interrupt::{INTERRUPTED, Interrupt};
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
-use cluster::Cluster;
-use node::{NodePlan, NodeProcess, program};
+use cluster::{Cluster, NodePlan, NodeProcess, program};
 
 /// Interval for checking that the processes still run.
 const DEMO_WATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,7 +37,7 @@ pub fn run(args: &DemoArgs) -> Exit {
     // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;
     if args.zones {
-        relay::start_relays(sites::relays(&plans))
+        sites::start_relays(sites::relays(&plans))
             .context("cannot start the relays between the sites")?;
     }
     let interrupt = Interrupt::listen(true).context("cannot listen to signals")?;

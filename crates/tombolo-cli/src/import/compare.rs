@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tombolo_redis::rdb::{Entry, Item, StreamItem};
 
-use super::deadlines::EXPIRY_TOLERANCE_MS;
+use super::expiries::EXPIRY_TOLERANCE_MS;
 use super::key::{Dump, ItemVisitor, Key, is_numbered};
+use super::load::{self, library_title};
 use super::replies::{self, accepted};
 use super::source::Source;
-use super::survey::{self, library_title};
 use super::target::{MAX_BATCH_BYTES, Target};
 use crate::client::Batch;
 use crate::progress::{Progress, Unit, say};
@@ -124,7 +124,7 @@ fn hash_of_item(item: Item<'_>, position: u64) -> u64 {
 }
 
 /// A comparison that is under way.
-pub(super) struct Comparison<'a> {
+pub(crate) struct Comparison<'a> {
     target: &'a mut Target,
     /// True if the keys and libraries that only Tombolo has do not count.
     merges: bool,
@@ -136,13 +136,13 @@ pub(super) struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    pub(super) fn new(target: &'a mut Target, merges: bool) -> Comparison<'a> {
+    pub(crate) fn new(target: &'a mut Target, merges: bool) -> Comparison<'a> {
         Comparison { target, merges, seen: HashSet::new(), differences: 0, busy: 0 }
     }
 
     /// Returns true if the cluster has the content of the file.
-    pub(super) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
-        let mut reader = survey::open_rdb(file, "comparing")?;
+    pub(crate) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
+        let mut reader = load::open_rdb(file, "comparing")?;
         let mut libraries = Vec::new();
         let mut page: Vec<(Key, KeyDigest)> = Vec::new();
         while let Some(entry) = reader.next_entry()? {
@@ -172,7 +172,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns true if the cluster has the content of the server, apart from busy keys.
-    pub(super) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
+    pub(crate) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
         let mut suspects = Vec::new();
         let mut compare_page = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
             let theirs = source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump);

@@ -21,7 +21,7 @@ const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
 /// A reason why the clients must not move now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub(super) enum FailoverRisk {
+pub(crate) enum FailoverRisk {
     #[error(
         "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they would treat the \
          pause as a failure and promote a replica, whose writes would be lost"
@@ -49,7 +49,7 @@ pub(super) enum FailoverRisk {
 type CheckResult = Result<(), FailoverRisk>;
 
 /// A thread that warns of each new danger, until this is dropped.
-pub(super) struct FailoverWatch {
+pub(crate) struct FailoverWatch {
     requests: Sender<Sender<CheckResult>>,
     changes: Receiver<CheckResult>,
     is_safe: bool,
@@ -57,7 +57,7 @@ pub(super) struct FailoverWatch {
 
 impl FailoverWatch {
     /// Returns after the first look, so that its warning comes before anything is written.
-    pub(super) fn start(source: Source) -> FailoverWatch {
+    pub(crate) fn start(source: Source) -> FailoverWatch {
         let probe = FailoverProbe { source, replicas: BTreeSet::new() };
         let (requests, received_requests) = channel();
         let (changed, changes) = channel();
@@ -68,14 +68,14 @@ impl FailoverWatch {
     }
 
     /// Looks at the servers now.
-    pub(super) fn check(&self) -> CheckResult {
+    pub(crate) fn check(&self) -> CheckResult {
         let (reply_sender, reply) = channel();
         self.requests.send(reply_sender).expect("the thread runs as long as it can be asked");
         reply.recv().expect("each question is answered")
     }
 
     /// Returns true if the latest look has found no danger.
-    pub(super) fn is_safe(&mut self) -> bool {
+    pub(crate) fn is_safe(&mut self) -> bool {
         if let Some(result) = self.changes.try_iter().last() {
             self.is_safe = result.is_ok();
         }

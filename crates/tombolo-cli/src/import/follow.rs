@@ -1,24 +1,22 @@
 //! Following a running server: its snapshot, then its writes, until a signal ends the import.
 
-use std::io;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::Receiver;
-use std::thread;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use anyhow::{Context as _, bail};
 
-use super::args::ImportArgs;
-use super::deadlines::ExpiryIndex;
+use super::expiries::ExpiryIndex;
 use super::failover::FailoverWatch;
-use super::feed::{self, Offsets, StreamStep};
-use super::link::{self, FullSync};
 use super::load;
-use super::marks::PositionTracker;
 use super::replay::{NeedsFullSync, Replay};
-use super::source::Source;
+use super::replica::{self, FullSync, Offsets, StreamStep};
+use super::source::{Source, StreamPosition};
 use super::target::{MAX_BATCH_BYTES, Target};
+use crate::args::ImportArgs;
 use crate::interrupt::Interrupt;
 use crate::progress::{self, LiveLine, say};
 use crate::text::{bytes, grouped, measured};
@@ -34,6 +32,9 @@ const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
+/// Time between two questions to the source.
+const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
 /// The reason why a stream of writes is followed no further.
@@ -45,7 +46,7 @@ enum FollowEnd {
 }
 
 /// Imports the source until a signal comes. Sets `has_written` before the first write.
-pub(super) fn run(
+pub(crate) fn run(
     args: &ImportArgs,
     source: &mut Source,
     target: &mut Target,
@@ -53,7 +54,7 @@ pub(super) fn run(
 ) -> anyhow::Result<()> {
     source.check_permissions()?;
     let failover = &mut FailoverWatch::start(source.new_connection());
-    let full_syncs = link::start_replica(&source.address);
+    let full_syncs = replica::start_replica(&source.address);
     let mut full_sync = full_syncs.recv()??;
     let mut interrupt = None;
     let mut flushes = args.flush;
@@ -75,7 +76,7 @@ pub(super) fn run(
         };
         say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
              has all earlier writes");
-        let steps = feed::start_parser(writes, summary.selected, &offsets);
+        let steps = replica::start_parser(writes, summary.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
         let replay = Replay::new(source, target, args.merge, expiries, summary.left_out, start);
         let status_line =
@@ -268,5 +269,57 @@ impl SourceFollower<'_> {
             let missing = bytes(self.end().saturating_sub(self.replay.offset));
             format!("behind: lag {}, {missing}; {writes} writes{stale}", measured(lag))
         }
+    }
+}
+
+// MERGED: The times at which the source was at the offsets of its stream of writes.
+
+/// The answers of the source, which is asked until this is dropped.
+pub(crate) struct PositionTracker {
+    replies: Receiver<Option<(StreamPosition, Instant)>>,
+    /// The marks beyond the applied offset, each with the moment of its arrival.
+    ahead: VecDeque<(StreamPosition, Instant)>,
+    /// The source's time before all writes that are not yet applied, or 0.
+    pub(crate) time: u64,
+    /// True unless the last question has failed.
+    pub(crate) is_responding: bool,
+}
+
+impl PositionTracker {
+    pub(crate) fn start(mut source: Source) -> PositionTracker {
+        let (sender, replies) = channel();
+        thread::spawn(move || {
+            while sender
+                .send(source.position().ok().map(|position| (position, Instant::now())))
+                .is_ok()
+            {
+                thread::sleep(POSITION_POLL_INTERVAL);
+            }
+        });
+        PositionTracker { replies, ahead: VecDeque::new(), time: 0, is_responding: true }
+    }
+
+    /// Takes in new answers, and passes the marks up to `applied`.
+    pub(crate) fn advance(&mut self, applied: u64) {
+        for reply in self.replies.try_iter() {
+            self.is_responding = reply.is_some();
+            self.ahead.extend(reply);
+        }
+        while let Some((position, _)) =
+            self.ahead.front().filter(|(position, _)| position.offset <= applied)
+        {
+            self.time = position.time;
+            self.ahead.pop_front();
+        }
+    }
+
+    /// The greatest offset that the source has named, unless it is applied.
+    pub(crate) fn end(&self) -> Option<u64> {
+        self.ahead.back().map(|(position, _)| position.offset)
+    }
+
+    /// The least age of the oldest write that is not yet applied.
+    pub(crate) fn lag(&self) -> Duration {
+        self.ahead.front().map(|(_, at)| at.elapsed()).unwrap_or_default()
     }
 }

@@ -4,23 +4,19 @@
 //! as usual. A file is read twice: `survey` checks it, and `load` writes it. A running server sends
 //! such a file, and then its writes: `link` → `spool` → `feed` → `replay`, driven by `follow`.
 
-mod args;
 mod compare;
-mod deadlines;
+mod expiries;
 mod failover;
-mod feed;
 mod follow;
 mod key;
-mod link;
 mod load;
-mod marks;
 mod replay;
+mod replica;
 mod replies;
 mod source;
-mod spool;
-mod survey;
 mod target;
-mod writer;
+
+pub use crate::args::ImportArgs;
 
 use std::fs::File;
 use std::io;
@@ -28,14 +24,12 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
 
-pub use args::ImportArgs;
-
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
 use crate::progress::say;
 use compare::Comparison;
+use replica::TempFileError;
 use source::{Source, SourceAddress};
-use spool::TempFileError;
 use target::Target;
 
 /// Runs `tombolo import`.

@@ -6,21 +6,21 @@ use anyhow::{Context as _, anyhow, bail};
 use tombolo_redis::protocol::Args;
 use tombolo_tls::Trust;
 
-use super::args::ImportArgs;
 use super::key::{Dump, Key};
 use super::replies::{self, accepted};
+use crate::args::ImportArgs;
 use crate::client::{Batch, Client, Reply};
 use crate::misuse::Misuse;
 
 /// Longest wait for a connection.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for an answer, as Redis's own `repl-timeout`.
-pub(super) const SOURCE_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SOURCE_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The address of the source, with all that is needed to log in.
 #[derive(Clone)]
-pub(super) struct SourceAddress {
-    pub(super) host_port: String,
+pub(crate) struct SourceAddress {
+    pub(crate) host_port: String,
     /// The words behind AUTH.
     login: Vec<Vec<u8>>,
     trust: Option<Trust>,
@@ -28,7 +28,7 @@ pub(super) struct SourceAddress {
 
 impl SourceAddress {
     /// Returns `None` if the source is a file.
-    pub(super) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
+    pub(crate) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
         let Some((scheme, rest)) = args.source.split_once("://") else { return Ok(None) };
         let trust = match scheme {
             "redis" | "valkey" if args.source_ca.is_none() && args.source_cert.is_none() => None,
@@ -62,7 +62,7 @@ impl SourceAddress {
     }
 
     /// Connects and logs in.
-    pub(super) fn connect(&self) -> anyhow::Result<Client> {
+    pub(crate) fn connect(&self) -> anyhow::Result<Client> {
         let mut client =
             Client::connect_with(&self.host_port, SOURCE_CONNECT_TIMEOUT, self.trust.as_ref())?;
         let auth = [&b"AUTH"[..]].into_iter().chain(self.login.iter().map(Vec::as_slice));
@@ -122,26 +122,26 @@ fn unescaped(text: &str) -> Vec<u8> {
 
 /// A point in the source's stream of writes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct StreamPosition {
-    pub(super) offset: u64,
+pub(crate) struct StreamPosition {
+    pub(crate) offset: u64,
     /// The source's clock, in milliseconds. No write behind the offset was executed earlier.
-    pub(super) time: u64,
+    pub(crate) time: u64,
 }
 
 /// A connection to the source, which is made again after it has broken.
-pub(super) struct Source {
-    pub(super) address: SourceAddress,
+pub(crate) struct Source {
+    pub(crate) address: SourceAddress,
     client: Option<Client>,
     /// The product and its version.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// True for a node of Redis Cluster, whose transactions have the keys of one slot only.
-    pub(super) is_shard: bool,
+    pub(crate) is_shard: bool,
     /// True if the server has PEXPIRETIME, as since Redis 7.
     has_pexpiretime: bool,
 }
 
 impl Source {
-    pub(super) fn open(address: &SourceAddress) -> anyhow::Result<Source> {
+    pub(crate) fn open(address: &SourceAddress) -> anyhow::Result<Source> {
         let mut source = Source {
             address: address.clone(),
             client: None,
@@ -173,12 +173,12 @@ impl Source {
     }
 
     /// Makes a connection for another thread.
-    pub(super) fn new_connection(&self) -> Source {
+    pub(crate) fn new_connection(&self) -> Source {
         Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
     }
 
     /// Makes a connection to another server that has the same users, such as a replica.
-    pub(super) fn connection_to(&self, host_port: &str) -> Source {
+    pub(crate) fn connection_to(&self, host_port: &str) -> Source {
         let address = SourceAddress { host_port: host_port.to_owned(), ..self.address.clone() };
         Source { address, ..self.new_connection() }
     }
@@ -196,12 +196,12 @@ impl Source {
         Ok(replies)
     }
 
-    pub(super) fn call(&mut self, arguments: &[&str]) -> anyhow::Result<Reply> {
+    pub(crate) fn call(&mut self, arguments: &[&str]) -> anyhow::Result<Reply> {
         Ok(accepted(self.exchange(&Batch::of(arguments))?)?.remove(0))
     }
 
     /// Fails unless the user has the rights that following needs, which would show only later.
-    pub(super) fn check_permissions(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn check_permissions(&mut self) -> anyhow::Result<()> {
         let mut batch = self.reads(&[Key::new(0, b"")]);
         batch.push(["COMMAND", "GETKEYS", "GET", "key"]);
         let replies = self.exchange(&batch.into_transaction())?;
@@ -219,7 +219,7 @@ impl Source {
     }
 
     /// Asks for the present end of the stream of writes.
-    pub(super) fn position(&mut self) -> anyhow::Result<StreamPosition> {
+    pub(crate) fn position(&mut self) -> anyhow::Result<StreamPosition> {
         let batch = self.reads(&[]);
         position_of(&accepted(self.exchange(&batch)?)?)
     }
@@ -246,14 +246,14 @@ impl Source {
     }
 
     /// Reads the values of keys, one after the other.
-    pub(super) fn dumps(&mut self, keys: &[Key]) -> anyhow::Result<Vec<Option<Dump>>> {
+    pub(crate) fn dumps(&mut self, keys: &[Key]) -> anyhow::Result<Vec<Option<Dump>>> {
         let batch = self.reads(keys);
         let replies = accepted(self.exchange(&batch)?)?;
         Ok(self.dumps_of(&replies)?.0)
     }
 
     /// Reads the values that keys have at one point of the stream of writes.
-    pub(super) fn dumps_at(
+    pub(crate) fn dumps_at(
         &mut self,
         keys: &[Key],
     ) -> anyhow::Result<(Vec<Option<Dump>>, StreamPosition)> {
@@ -263,7 +263,7 @@ impl Source {
     }
 
     /// Returns a page of the keys of a database, and the next cursor.
-    pub(super) fn scan(
+    pub(crate) fn scan(
         &mut self,
         database: u64,
         cursor: &str,
@@ -274,7 +274,7 @@ impl Source {
     }
 
     /// Asks for the keys of a command that Tombolo does not know.
-    pub(super) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
+    pub(crate) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
         let arguments = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
         let replies = accepted(self.exchange(&Batch::of(arguments))?)?;
         let names = replies[0].elements().iter().map(|name| name.bytes().map(<[u8]>::to_vec));

@@ -1,30 +1,29 @@
 //! `tombolo serve`: runs one node with its Redis and HTTP servers until a signal.
 
-mod limits;
-mod listen;
 mod log;
-mod memory;
 mod node;
-mod sentinel;
-mod signals;
-mod systemd;
+mod resources;
 
+pub use node::{NodeResources, node};
+pub use resources::Connections;
+
+use std::io;
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
-use std::thread::available_parallelism;
+use std::sync::Arc;
+use std::thread::{self, available_parallelism};
 use std::time::Duration;
 
 use anyhow::Context;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 use tombolo::{CountedSystem, StartError};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::args::ServeArgs;
 use crate::config::{Config, Sources};
 use crate::exit::{Exit, NOT_STARTED};
 use crate::terminal::print_error;
-pub use limits::Connections;
-pub use node::{NodeResources, node};
-use signals::Signals;
 
 /// Time limit at shutdown for tasks that block a thread, such as discovery.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -65,8 +64,8 @@ fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
     let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;
     let resources = NodeResources {
         connections: Connections::allowed(config.max_clients),
-        memory: memory::granted_memory(),
-        max_memory: memory::memory_limit(config.max_memory),
+        memory: resources::granted_memory(),
+        max_memory: resources::memory_limit(config.max_memory),
         host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
     };
     if let Some(bytes) = resources.max_memory {
@@ -79,4 +78,49 @@ fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
     });
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     ended
+}
+
+/// The events that ask the node to stop.
+struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    parent_ended: Arc<Notify>,
+}
+
+impl Signals {
+    /// Starts to listen. With `to_parent`, the end of the parent process is such an event, too.
+    fn listen(to_parent: bool) -> io::Result<Self> {
+        let parent_ended = Arc::default();
+        if to_parent {
+            watch_parent(Arc::clone(&parent_ended));
+        }
+        let interrupt = signal(SignalKind::interrupt())?;
+        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())?, parent_ended })
+    }
+
+    /// Resolves each time the node is asked to stop.
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => info!("SIGINT: shutting down"),
+            _ = self.terminate.recv() => info!("SIGTERM: shutting down"),
+            () = self.parent_ended.notified() => info!("the parent process ended: shutting down"),
+        }
+    }
+}
+
+/// Notifies `ended` when standard input closes. The parent process holds the other end of that
+/// pipe, so this detects its end by any cause, even SIGKILL.
+fn watch_parent(ended: Arc<Notify>) {
+    // A separate thread, because a pending read of tokio's stdin would block the runtime's
+    // shutdown.
+    let watch = move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        ended.notify_one();
+    };
+    if thread::Builder::new().name("tombolo-parent".to_owned()).spawn(watch).is_err() {
+        warn!(
+            "cannot start a thread to watch the parent process: this node will keep running after \
+             the parent ends"
+        );
+    }
 }

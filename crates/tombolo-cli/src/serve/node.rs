@@ -1,6 +1,12 @@
 //! The node of `tombolo serve` with its servers, on the current platform.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::ffi::OsStr;
+use std::io;
+use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,21 +14,24 @@ use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tombolo::{Consistency, Node, StartError, StopReason};
+use tombolo_platform::net::Listener;
 use tombolo_platform::task::{self, TaskSet};
+use tombolo_server::http;
 use tombolo_server::resp::acl::AclFile;
-use tombolo_server::{http, resp};
+use tombolo_server::resp::{self, Address, SentinelPort};
 use tombolo_tls::Tls;
 use tracing::{info, warn};
 
-use super::limits::Connections;
-use super::listen::{self, Listeners};
-use super::{sentinel, systemd};
+use super::resources::Connections;
 use crate::check;
 use crate::config::Config;
 
 /// Time limit for an orderly shutdown. It includes the last snapshots, and is shorter than the 30
 /// seconds that supervisors usually wait before they kill a process.
 const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Time beyond `node-timeout` that other nodes may need to notice a lost link.
+const SENTINEL_MARGIN: Duration = Duration::from_secs(1);
 
 /// The share of its machine that a node gets.
 #[derive(Clone, Debug)]
@@ -66,7 +75,7 @@ async fn serve<Signal: Future<Output = ()>>(
     signal: &impl Fn() -> Signal,
     started_after: SystemTime,
 ) -> anyhow::Result<()> {
-    let listeners = listen::open_listeners(config)?;
+    let listeners = open_listeners(config)?;
     check::port_access(config).iter().for_each(|line| info!("{line}"));
     check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
     let tls = match (&config.tls_cert, &config.tls_key) {
@@ -91,7 +100,7 @@ async fn serve<Signal: Future<Output = ()>>(
     );
     let shutdown = CancellationToken::new();
     let mut servers = spawn_servers(listeners, &node, config, (tls, users), resources, &shutdown)?;
-    systemd::report_start_to_systemd(node.clone());
+    report_start_to_systemd(node.clone());
     let ended = tokio::select! {
         () = signal() => Ok(()),
         reason = node.stopped() => match reason {
@@ -210,7 +219,7 @@ async fn start(
         builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
     }
     builder.start().await.map_err(|error| match error {
-        StartError::Listen { address, error } => listen::cannot_listen("listen", address, &error),
+        StartError::Listen { address, error } => cannot_listen("listen", address, &error),
         StartError::Stopped(reason) => anyhow::Error::new(reason).context("the node cannot start"),
         other => anyhow::Error::new(other).context("the node cannot start"),
     })
@@ -226,8 +235,7 @@ fn spawn_servers(
     shutdown: &CancellationToken,
 ) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
     let data = listeners.resp.local_addr()?;
-    let sentinel =
-        listeners.sentinel.map(|listener| sentinel::sentinel_port(listener, data, node, config));
+    let sentinel = listeners.sentinel.map(|listener| sentinel_port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
         task::spawn(async move { tls.follow(shutdown, || {}).await });
@@ -293,4 +301,111 @@ fn default_name(config: &Config, host_name: &str) -> Option<String> {
     let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
     let (_, port) = address.rsplit_once(':')?;
     (port != "0").then(|| format!("{host_name}-{port}"))
+}
+
+/// The sockets for clients.
+pub(super) struct Listeners {
+    pub(super) resp: Listener,
+    pub(super) sentinel: Option<Listener>,
+    pub(super) http: Listener,
+}
+
+/// Opens the sockets for clients. Called before the node starts, because a node that clients cannot
+/// reach should not join a cluster.
+pub(super) fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
+    let open = |flag, address| {
+        tombolo_platform::current()
+            .listen(address)
+            .map_err(|error| cannot_listen(flag, address, &error))
+    };
+    Ok(Listeners {
+        resp: open("resp", config.resp)?,
+        sentinel: config.sentinel.map(|address| open("sentinel", address)).transpose()?,
+        http: open("http", config.http)?,
+    })
+}
+
+/// Explains why the address given with `--flag` cannot be used, and what to do.
+pub(super) fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
+    let port = address.port();
+    match error.kind() {
+        io::ErrorKind::AddrInUse => anyhow::anyhow!(
+            "--{flag}: port {port} on {} is in use, perhaps by another node. Stop what uses it \
+             (`ss -ltnp 'sport = :{port}'` shows it), or choose another with --{flag} IP:PORT",
+            address.ip()
+        ),
+        io::ErrorKind::AddrNotAvailable => anyhow::anyhow!(
+            "--{flag}: {} is not an address of this machine. Choose a local address with --{flag} \
+             IP:PORT",
+            address.ip()
+        ),
+        io::ErrorKind::PermissionDenied => anyhow::anyhow!(
+            "--{flag}: port {port} needs privileges that this user does not have. Choose one above \
+             1023 with --{flag} IP:PORT"
+        ),
+        _ => anyhow::anyhow!("--{flag}: cannot listen on {address}: {error}"),
+    }
+}
+
+// MERGED: The addresses that a node's Sentinel tells to clients.
+
+/// Describes the Sentinel on `listener`. `resp` is the address of the socket for data.
+pub(super) fn sentinel_port(
+    listener: Listener,
+    resp: SocketAddr,
+    node: &Node,
+    config: &Config,
+) -> io::Result<SentinelPort> {
+    let advertised = config.advertise_resp.as_deref().map(split_address);
+    let address_of = |bound: SocketAddr| {
+        let host = match &advertised {
+            Some(advertised) => advertised.host.clone(),
+            None if bound.ip().is_unspecified() => split_address(&node.status().address).host,
+            None => bound.ip().to_string(),
+        };
+        Address { host, port: bound.port() }
+    };
+    Ok(SentinelPort {
+        names: config.cluster_names.clone(),
+        data: advertised.clone().unwrap_or_else(|| address_of(resp)),
+        address: address_of(listener.local_addr()?),
+        named_after_loss: config.node_timeout + SENTINEL_MARGIN,
+        listener,
+    })
+}
+
+/// Splits a `HOST:PORT` that was checked before.
+fn split_address(address: &str) -> Address {
+    let (host, port) = address.rsplit_once(':').expect("the address has a port");
+    let port = port.parse().expect("the port is a number");
+    Address { host: host.trim_matches(['[', ']']).to_owned(), port }
+}
+
+// MERGED: Reports to systemd, which names a socket for them in the variable `NOTIFY_SOCKET`.
+
+/// Reports that the ports are open, and later that the node has its data.
+///
+/// The start of the service ends with the first report: a node may wait for others that are started
+/// after it. `ops/debian/postinst` waits for the text of the second.
+pub(super) fn report_start_to_systemd(node: Node) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let report = move |text| {
+        if let Err(error) = notify_systemd(&socket, text) {
+            warn!("cannot report to systemd at {}: {error}", socket.display());
+        }
+    };
+    report("READY=1\nSTATUS=Waiting for other nodes or their data: see `tombolo status`");
+    tombolo_platform::task::spawn(async move {
+        if node.wait_for_ready(Duration::MAX).await.is_ok() {
+            report("STATUS=Serving");
+        }
+    });
+}
+
+fn notify_systemd(socket: &OsStr, text: &str) -> io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => UnixAddr::from_abstract_name(name)?,
+        None => UnixAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(text.as_bytes(), &address).map(drop)
 }

@@ -1,4 +1,5 @@
 use std::time::Duration;
+
 use tombolo::Status;
 use tombolo::status::{
     BackendStatus, ConflictLogStatus, DiscoveryPhase, DiscoveryStatus, Evidence, LinkStatus,
@@ -318,11 +319,8 @@ fn a_wait_shows_the_cluster_state_and_the_progress_of_each_table() {
         (41, "big      syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2"),
         (0, "waiting  syncing: not writable yet, waiting for n3"),
     ];
-    assert_eq!(
-        wait::table_rows(&status),
-        expected.map(|(percent, text)| (percent, text.to_owned()))
-    );
-    assert_eq!(wait::notes(&status), ["split: n1 cannot reach n3"]);
+    assert_eq!(table_rows(&status), expected.map(|(percent, text)| (percent, text.to_owned())));
+    assert_eq!(wait_notes(&status), ["split: n1 cannot reach n3"]);
 }
 
 #[test]

@@ -9,7 +9,6 @@ use tombolo_server::http::view::{DigestView, SumView};
 
 use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};
 use super::nodes::guess;
-use super::render::{self, render};
 use super::*;
 
 fn digest(seen: &[(&str, u64)], fingerprint: &str) -> DigestView {
@@ -114,7 +113,7 @@ default  equal           fingerprint ff
 jobs     not comparable  n2 is behind by 4 writes
 ";
     assert_eq!(&*render(&report(), false), golden);
-    let value: serde_json::Value = serde_json::from_str(&render::json(&report())).unwrap();
+    let value: serde_json::Value = serde_json::from_str(&render_json(&report())).unwrap();
     assert_eq!(value["equal"], false);
     assert_eq!(value["tables"]["carts"]["first"]["nodes"]["n1"], "2");
     assert_eq!(value["tables"]["jobs"]["result"], "not_comparable");

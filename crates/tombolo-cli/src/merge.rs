@@ -1,19 +1,64 @@
+//! The commands for tables that wait to be merged: `tombolo preview`, `approve` and `choose`.
+
+use std::process::ExitCode;
 use std::time::SystemTime;
 
+use anyhow::bail;
 use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
 use tombolo::{Policy, Status};
 
-use crate::terminal::{Page, Tone};
+use crate::args::{PreviewArgs, TableArgs};
+use crate::client::{Api, STATUS_TIMEOUT};
+use crate::exit::Exit;
+use crate::tables::post_to_table;
+use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::{Grid, age, counted, shell_word, shortened};
 
 /// Number of keys that are listed for each kind of change.
 const MAX_LISTED_KEYS: usize = 8;
+
 /// Longest part of a key that is shown.
 const MAX_SHOWN_CHARS: usize = 32;
 
+/// Runs `tombolo preview`.
+pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {
+    let status = api.status(STATUS_TIMEOUT)?;
+    let table = args.table.as_deref();
+    // Without this check, a misspelt name would look like a table with nothing to merge.
+    if let Some(name) = table
+        && status.tables.iter().all(|table| table.name != name)
+    {
+        let known: Vec<&str> = status.tables.iter().map(|table| table.name.as_str()).collect();
+        bail!("there is no table {name}. The tables are: {}", known.join(", "));
+    }
+    render(&status, table, &api.hint(), wants_colours()).print();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `tombolo approve`.
+pub fn approve(api: &Api, args: &TableArgs) -> Exit {
+    let done = "is now merging with the other side; the table's conflict policy decides each \
+                conflict";
+    decide_merge(api, args, "tables/approve", done)
+}
+
+/// Runs `tombolo choose`.
+pub fn choose(api: &Api, args: &TableArgs) -> Exit {
+    let done = "will have the data of this node's side on every node; the discarded changes of the \
+                other side go to the conflict log";
+    decide_merge(api, args, "tables/choose", done)
+}
+
+fn decide_merge(api: &Api, args: &TableArgs, path: &str, done: &str) -> Exit {
+    post_to_table(api, path, &args.table)?;
+    print_line(format!("table {} {done}", args.table));
+    print_line(format!("to follow the merge: tombolo status{}", api.hint()));
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Renders the previews of all merges that wait on the asked node, or those of one table. `hint` is
 /// the option that makes the suggested commands ask the same node.
-pub(super) fn render(status: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
+fn render(status: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
     let tables = status.tables.iter().filter(|table| only.is_none_or(|name| table.name == name));
     let pending: Vec<&TableStatus> =
         tables.filter(|table| !table.pending_merges.is_empty()).collect();
@@ -99,7 +144,7 @@ fn keys(pending: &PendingMerge, page: &mut Page) {
     for (what, named, count) in lists {
         if !named.is_empty() {
             let shown: Vec<String> =
-                named.iter().take(MAX_LISTED_KEYS).map(|key| self::key(key)).collect();
+                named.iter().take(MAX_LISTED_KEYS).map(|key| key(key)).collect();
             // A preview names the first few keys only, but counts all.
             let more = if count > shown.len() as u64 { ", …" } else { "" };
             page.line(format!("  {}, {what}: {}{more}", pending.peer, shown.join(", ")));
@@ -119,4 +164,78 @@ fn add_next_commands(table: &TableStatus, status: &Status, hint: &str, page: &mu
         page.line(format!("  to merge: tombolo approve {name}{hint}"));
     }
     page.line(format!("  to keep only the side of {}: tombolo choose {name}{hint}", status.name));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::render;
+    use crate::fixtures::at;
+    use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
+    use tombolo::{Merge, Policy, Status, TableConfig};
+
+    fn table(name: &str) -> TableStatus {
+        TableStatus {
+            name: name.into(),
+            config: TableConfig {
+                policy: Policy::Newest,
+                merge: Merge::Manual,
+                ..TableConfig::last_writer_wins()
+            },
+            records: 1_200,
+            writable: true,
+            complete: true,
+            ..Default::default()
+        }
+    }
+
+    fn status(tables: Vec<TableStatus>) -> Status {
+        Status { name: "n1".into(), now: at(100_000), tables, ..Default::default() }
+    }
+
+    #[test]
+    fn a_preview_lists_the_changes_and_the_next_commands() {
+        let preview = PreviewStatus {
+            adds: 1_000,
+            updates: 2,
+            deletes: 0,
+            conflicts: 1,
+            keys: [
+                (0..20).map(|index| format!("k{index}").into_bytes()).collect(),
+                vec![],
+                vec![b"a\x1bb".to_vec()],
+            ],
+            looked: at(96_000),
+        };
+        let blocked = PendingMerge {
+            peer: "n2".into(),
+            since: at(90_000),
+            blocked: true,
+            preview: Some(preview),
+            missing_memory: None,
+        };
+        let early = PendingMerge {
+            peer: "n3".into(),
+            since: at(99_500),
+            blocked: false,
+            ..Default::default()
+        };
+        let carts = TableStatus { pending_merges: vec![blocked, early], ..table("carts") };
+        let status = status(vec![carts, table("other")]);
+        let golden = "\
+preview of the blocked merges on n1
+
+carts  policy=newest merge=manual
+  PEER   FOR  PREVIEWED    ADD  UPDATE  DELETE  CONFLICT  NOTE
+  n2    10 s    4 s ago  1,000       2       0         1  conflicts: the newest value wins
+  n3     0 s          -      -       -       -         -  checking whether a merge is needed
+  n2, added: k0, k1, k2, k3, k4, k5, k6, k7, …
+  n2, in conflict: a?b
+  to merge: tombolo approve carts --http h:1
+  to keep only the side of n1: tombolo choose carts --http h:1
+";
+        assert_eq!(&*render(&status, None, " --http h:1", false), golden);
+        let none = render(&status, Some("other"), "", false);
+        assert!(none.starts_with("no table on n1 has a blocked merge\n"), "{none}");
+        assert!(none.contains("merge=manual") && none.contains("rehearse"), "{none}");
+    }
 }

@@ -1,18 +1,19 @@
 //! The connection on which the import is a replica of the source.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::sync::Arc;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use tombolo_redis::protocol::Command;
 
-use super::feed::Offsets;
 use super::source::{SOURCE_REPLY_TIMEOUT, SourceAddress};
-use super::spool::{self, TempFileError};
 use crate::client::{Client, Reply};
 use crate::progress::say;
 use crate::transfer::{self, TransferError};
@@ -22,20 +23,26 @@ const REPLICA_READ_TIMEOUT: Duration = Duration::from_millis(10);
 /// Time between signs of life, and between attempts to connect.
 const REPLICA_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Size from which on a file gets a successor. A file is freed when all of it has been read.
+const SEGMENT_BYTES: u64 = 16 << 20;
+
+/// Bytes of writes that are parsed before they are applied.
+const MAX_PARSED_AHEAD: u64 = 8 << 20;
+
 /// All data of the source at one offset, and the writes from there on.
-pub(super) struct FullSync {
-    pub(super) file: File,
-    pub(super) writes: spool::SpoolReader,
+pub(crate) struct FullSync {
+    pub(crate) file: File,
+    pub(crate) writes: SpoolReader,
     /// Dropping these asks for another snapshot.
-    pub(super) offsets: Arc<Offsets>,
+    pub(crate) offsets: Arc<Offsets>,
     /// True if it follows a snapshot of another history: the source was restarted or replaced.
-    pub(super) is_of_other_history: bool,
+    pub(crate) is_of_other_history: bool,
 }
 
 /// The stream of writes that is being received.
 struct ReplicationStream {
     id: String,
-    writes: spool::SpoolWriter,
+    writes: SpoolWriter,
     offsets: Arc<Offsets>,
 }
 
@@ -47,7 +54,7 @@ struct ReplicaLink {
 
 /// Follows the source on a thread of its own, until the process ends. There is a snapshot at first,
 /// and again whenever the source has lost the writes that were missed. An error comes last.
-pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<FullSync>> {
+pub(crate) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<FullSync>> {
     let (full_syncs, receiver) = channel();
     let mut link = ReplicaLink { address: address.clone(), full_syncs, stream: None };
     thread::spawn(move || {
@@ -116,7 +123,7 @@ impl ReplicaLink {
         keys: Option<u64>,
     ) -> anyhow::Result<&mut ReplicationStream> {
         let file = download(client, keys).context("the snapshot of the source has not arrived")?;
-        let (writer, writes) = spool::spool();
+        let (writer, writes) = spool();
         let offsets = Arc::new(Offsets::default());
         offsets.received.store(offset, Relaxed);
         offsets.applied.store(offset, Relaxed);
@@ -175,4 +182,162 @@ impl ReplicationStream {
 
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::Interrupted)
+}
+
+// MERGED: A pipe through temporary files, whose writer never waits for its reader.
+//
+// A primary drops a replica that falls behind by some hundred megabytes. So the import takes all
+// writes at once, also while it is still busy with the snapshot.
+
+/// A temporary file cannot be written.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot write a temporary file in {folder}: {0}. Set the variable TMPDIR to a directory with \
+     enough space for the data of the source",
+    folder = std::env::temp_dir().display()
+)]
+pub(crate) struct TempFileError(pub(crate) io::Error);
+
+/// A range of a file.
+#[derive(Clone)]
+struct FileRange {
+    file: Arc<File>,
+    start: u64,
+    end: u64,
+}
+
+pub(crate) struct SpoolWriter {
+    ranges: Sender<FileRange>,
+    last: Option<FileRange>,
+}
+
+/// Reads what was written. The input ends when the writer is dropped.
+pub(crate) struct SpoolReader {
+    ranges: Receiver<FileRange>,
+    current: Option<FileRange>,
+}
+
+pub(crate) fn spool() -> (SpoolWriter, SpoolReader) {
+    let (sender, receiver) = channel();
+    (SpoolWriter { ranges: sender, last: None }, SpoolReader { ranges: receiver, current: None })
+}
+
+impl SpoolWriter {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), TempFileError> {
+        let (file, start) = match self.last.take().filter(|last| last.end < SEGMENT_BYTES) {
+            Some(last) => (last.file, last.end),
+            None => (Arc::new(tempfile::tempfile().map_err(TempFileError)?), 0),
+        };
+        file.write_all_at(bytes, start).map_err(TempFileError)?;
+        let range = self.last.insert(FileRange { file, start, end: start + bytes.len() as u64 });
+        // Without a reader, nobody needs the bytes.
+        let _ = self.ranges.send(range.clone());
+        Ok(())
+    }
+}
+
+impl Read for SpoolReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let rest = self.current.take().filter(|range| range.start < range.end);
+        let Some(range) = rest.or_else(|| self.ranges.recv().ok()) else { return Ok(0) };
+        let count = buffer.len().min((range.end - range.start) as usize);
+        range.file.read_exact_at(&mut buffer[..count], range.start)?;
+        self.current = Some(FileRange { start: range.start + count as u64, ..range });
+        Ok(count)
+    }
+}
+
+// MERGED: The writes that follow a snapshot, as commands in their databases.
+
+/// Offsets in the source's stream of writes.
+#[derive(Default)]
+pub(crate) struct Offsets {
+    pub(crate) received: AtomicU64,
+    pub(crate) applied: AtomicU64,
+    /// The offset up to which Tombolo has the effect of every write. The source is told this one.
+    pub(crate) acknowledged: AtomicU64,
+}
+
+/// One command or one transaction of the source.
+pub(crate) struct StreamStep {
+    /// The writes, each with its database. A sign of life has none.
+    pub(crate) writes: Vec<(u64, Command)>,
+    /// The offset behind the step.
+    pub(crate) end: u64,
+}
+
+/// Parses `input` on a thread of its own. It begins at the applied offset, in `database`.
+pub(crate) fn start_parser(
+    input: impl Read + Send + 'static,
+    database: u64,
+    offsets: &Arc<Offsets>,
+) -> Receiver<io::Result<StreamStep>> {
+    let (sender, receiver) = channel();
+    let start = offsets.applied.load(Relaxed);
+    let offsets = Arc::downgrade(offsets);
+    thread::spawn(move || {
+        // The limit is never reached. Its rest tells the number of bytes that were read.
+        let mut input = BufReader::with_capacity(1 << 16, input).take(u64::MAX - start);
+        let mut parser = StepParser { database, writes: Vec::new(), is_in_transaction: false };
+        loop {
+            let writes = match parser.step(&mut input) {
+                // Another snapshot has replaced this stream.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return,
+                writes => writes,
+            };
+            let end = u64::MAX - input.limit();
+            if sender.send(writes.map(|writes| StreamStep { writes, end })).is_err() {
+                return;
+            }
+            while is_far_ahead(end, &offsets) {
+                thread::sleep(Duration::from_millis(5));
+            }
+        }
+    });
+    receiver
+}
+
+fn is_far_ahead(offset: u64, offsets: &Weak<Offsets>) -> bool {
+    offsets.upgrade().is_some_and(|it| offset > it.applied.load(Relaxed) + MAX_PARSED_AHEAD)
+}
+
+struct StepParser {
+    database: u64,
+    writes: Vec<(u64, Command)>,
+    is_in_transaction: bool,
+}
+
+impl StepParser {
+    fn step(&mut self, input: &mut impl BufRead) -> io::Result<Vec<(u64, Command)>> {
+        loop {
+            self.command(input)?;
+            if !self.is_in_transaction {
+                return Ok(std::mem::take(&mut self.writes));
+            }
+        }
+    }
+
+    fn command(&mut self, input: &mut impl BufRead) -> io::Result<()> {
+        let reply = Reply::read(input)?;
+        let command: Command = reply.elements().iter().filter_map(Reply::bytes).collect();
+        let args = command.args();
+        let wrong = || io::Error::other(format!("{:.80} is not a command", format!("{reply:?}")));
+        let number = |at| str::from_utf8(args.get(at)?).ok()?.parse().ok();
+        match &args.get(0).ok_or_else(wrong)?.to_ascii_lowercase()[..] {
+            b"select" => self.database = number(1).ok_or_else(wrong)?,
+            b"multi" => self.is_in_transaction = true,
+            b"exec" => self.is_in_transaction = false,
+            b"ping" | b"replconf" | b"cluster" => {}
+            // An active replica of KeyDB wraps each write, and again if it passes one on.
+            b"rreplay" => {
+                self.database = number(3).unwrap_or(self.database);
+                let mut inner = args.get(2).ok_or_else(wrong)?;
+                while !inner.is_empty() {
+                    self.command(&mut inner).map_err(|_| wrong())?;
+                }
+            }
+            _ => self.writes.push((self.database, command)),
+        }
+        Ok(())
+    }
 }

@@ -17,6 +17,12 @@ const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS wi
 /// including those to nodes that it discovers.
 static TRUST: OnceLock<Trust> = OnceLock::new();
 
+/// Heading in `--help` of the flags that select a node and log in to it.
+pub(crate) const CONNECTION: &str = "Connecting to a node";
+
+/// User name that this process sends with its requests.
+static USER: OnceLock<String> = OnceLock::new();
+
 /// Uses TLS for all connections of this process. Trusts the authority in the file `ca`, or those
 /// of the system.
 ///
@@ -106,7 +112,7 @@ pub(super) fn connection_failure(address: &str, flag: &str, error: &io::Error) -
         "Use a host name that the certificate lists".to_owned()
     } else if cause.contains("invalid peer certificate") {
         "Replace the node's certificate".to_owned()
-    } else if cause == super::http::NOT_HTTP {
+    } else if cause == crate::client::http::NOT_HTTP {
         format!("Give {flag} the node's HTTP port (7380 by default), not its Redis or node port")
     } else if cause.contains("invalid socket address") {
         format!("Give the address with its port, as {flag} HOST:PORT")
@@ -160,4 +166,25 @@ fn wrap_in_tls(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::R
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let stream = trust.connect(host, stream).map_err(io::Error::other)?;
     Ok(Socket(Box::new(stream)))
+}
+
+// MERGED: The user that the requests of this process come from.
+
+/// Chooses the user that all requests of this process come from.
+pub fn log_in_as(user: Option<String>) {
+    if let Some(user) = user {
+        // Ignore the result: the command line is parsed once, so the user cannot be set already.
+        let _ = USER.set(user);
+    }
+}
+
+/// The user and its password, if one of them was given. The password comes from the variable
+/// `TOMBOLO_PASSWORD`, because a flag would show it to other users of the machine.
+pub fn credentials() -> Option<(&'static str, String)> {
+    let password = std::env::var("TOMBOLO_PASSWORD").ok().filter(|it| !it.is_empty());
+    let user = USER.get().map(String::as_str);
+    // A request without credentials runs as `default`. So a given user is sent even without a
+    // password, and the node refuses it if one is required.
+    let is_given = user.is_some() || password.is_some();
+    is_given.then(|| (user.unwrap_or("default"), password.unwrap_or_default()))
 }
