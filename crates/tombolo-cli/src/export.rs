@@ -3,7 +3,6 @@
 use std::io::{BufReader, BufWriter, Read, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
@@ -16,13 +15,11 @@ use crate::exit::{Exit, INCOMPLETE};
 use crate::progress::ProgressReader;
 use crate::terminal::{print_error, print_line};
 use crate::text::{bytes, grouped};
+use crate::timeouts::EXPORT_TIMEOUT;
 use crate::transfer;
 
-/// Longest wait for the node. It counts the members of a collection before it sends the first.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(120);
-
-const NAME_THE_SERVER: &str = "Redis and Valkey cannot both load a file with this data. Name the target \
-                       server, for example with --for redis-8.0 or --for valkey-9.1";
+const NAME_THE_SERVER: &str = "Redis and Valkey cannot both load a file with this data. Name the \
+                               target server, for example with --for redis-8.0 or --for valkey-9.1";
 
 /// Options of `tombolo export`.
 #[derive(Args, Clone, Debug)]

@@ -33,6 +33,7 @@ pub mod status;
 pub mod tables;
 pub mod terminal;
 mod text;
+mod timeouts;
 pub mod top;
 mod transfer;
 pub mod upgrade;

@@ -144,7 +144,7 @@ fn keys(pending: &PendingMerge, page: &mut Page) {
     for (what, named, count) in lists {
         if !named.is_empty() {
             let shown: Vec<String> =
-                named.iter().take(MAX_LISTED_KEYS).map(|key| key(key)).collect();
+                named.iter().take(MAX_LISTED_KEYS).map(|key| key_text(key)).collect();
             // A preview names the first few keys only, but counts all.
             let more = if count > shown.len() as u64 { ", …" } else { "" };
             page.line(format!("  {}, {what}: {}{more}", pending.peer, shown.join(", ")));
@@ -152,7 +152,7 @@ fn keys(pending: &PendingMerge, page: &mut Page) {
     }
 }
 
-fn key(key: &[u8]) -> String {
+fn key_text(key: &[u8]) -> String {
     shortened(&String::from_utf8_lossy(key), MAX_SHOWN_CHARS)
 }
 

@@ -12,9 +12,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, P
 
 use crate::terminal::{print_line, printable};
 use crate::text::{bytes, grouped, span};
-
-/// Interval for redrawing the progress.
-pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+use crate::timeouts::REDRAW_INTERVAL;
 
 /// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
 const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";

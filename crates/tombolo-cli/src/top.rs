@@ -15,8 +15,8 @@ use crate::exit::Exit;
 use crate::status::cluster_state_line;
 use crate::terminal::{Page, Tone, wants_colours};
 use crate::text::{Grid, counted, grouped, measured};
+use crate::timeouts::TOP_INTERVAL;
 
-const TOP_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of tables that are shown when the height of the terminal is not known.
 const DEFAULT_TABLE_ROWS: usize = 20;
 /// Number of lines besides links and tables: the verdict, two headings, two empty lines, and two

@@ -8,15 +8,7 @@ use tombolo_server::http::view::ErrorView;
 
 use super::connection::{connection_failure, credentials};
 use super::http::{self, Request};
-
-/// Time limit for a response. The slowest is a digest, which walks a whole table.
-const HTTP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time limit for the response to an upload. A restore writes, deletes and waits for peers first.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Usual time limit for a status.
-pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::timeouts::{HTTP_RESPONSE_TIMEOUT, UPLOAD_TIMEOUT};
 
 /// Default HTTP address of `tombolo serve`.
 pub const DEFAULT_HTTP: &str = "127.0.0.1:7380";

@@ -5,7 +5,8 @@ mod connection;
 mod http;
 mod resp;
 
-pub use api::{Api, ApiError, DEFAULT_HTTP, STATUS_TIMEOUT, dial_address, percent_encoded};
+pub use crate::timeouts::STATUS_TIMEOUT;
+pub use api::{Api, ApiError, DEFAULT_HTTP, dial_address, percent_encoded};
 pub(crate) use connection::CONNECTION;
 pub use connection::{credentials, log_in_as, use_tls};
 pub use http::{HttpResponse, request};

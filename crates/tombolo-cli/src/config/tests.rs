@@ -295,7 +295,7 @@ fn every_setting_has_a_row_in_the_documentation() {
 fn every_setting_that_another_source_overrules_is_named_without_its_value() {
     let config = config(Flags::default(), &[], None).unwrap();
     for Setting { name, .. } in SETTINGS {
-        let variable = setting::variable_of(name);
+        let variable = settings::variable_of(name);
         let is_named = |flag| {
             let value = |asked: &str| (asked == variable).then(|| "one".to_owned());
             let sources = Sources::collect(None, &[(*name, flag)].into(), value).unwrap();
@@ -356,7 +356,7 @@ fn a_mistake_in_the_tables_is_named_with_its_source() {
 #[test]
 fn every_setting_is_under_one_heading_of_the_help() {
     let mut grouped =
-        Vec::from_iter(setting::HELP_GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
+        Vec::from_iter(settings::HELP_GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
     let mut all = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
     grouped.sort_unstable();
     all.sort_unstable();
@@ -382,7 +382,7 @@ fn former_names_work_as_flags_variables_and_keys_but_are_not_in_the_help() {
         assert!(!is_set(&config(Flags::default(), &[], None).unwrap()), "{old}");
         let matches = command().try_get_matches_from(["serve", &format!("--{old}={value}")]);
         let flags = Flags::from_arg_matches(&matches.unwrap()).unwrap();
-        let variable = setting::variable_of(old);
+        let variable = settings::variable_of(old);
         for given in [
             config(flags, &[], None),
             config(Flags::default(), &[(&variable, value)], None),

@@ -13,24 +13,16 @@ use tombolo::status::{ClusterState, NodeState};
 
 use crate::client::{Api, Client, Reply};
 use crate::interrupt::Interrupt;
+use crate::timeouts::{
+    DEMO_CONDITION_TIMEOUT, DEMO_POLL_INTERVAL, DEMO_SHUTDOWN_TIMEOUT, DEMO_STATUS_TIMEOUT,
+    DEMO_WRITE_TIMEOUT,
+};
 
-/// Time limit for every condition that the demo waits for.
-pub(super) const DEMO_CONDITION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time that nodes have for an orderly shutdown before they are killed.
-const DEMO_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval for checking conditions, and so the precision of the times shown.
-const DEMO_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// Log lines that are shown of a node that failed.
 const SHOWN_LINES: usize = 12;
 
 /// Number of bytes read from the end of a log.
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
-
-/// Time limit for a request to a node.
-const DEMO_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time limit for a write. Must be longer than the node's own wait for acknowledgements.
-const DEMO_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node processes of the demo. Dropping the cluster stops them.
 pub(super) struct Cluster {

@@ -7,7 +7,7 @@ mod tour;
 use std::net::TcpListener;
 use std::process::ExitCode;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -16,10 +16,8 @@ use crate::exit::Exit;
 use crate::interrupt::{INTERRUPTED, Interrupt};
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::measured;
+use crate::timeouts::DEMO_WATCH_INTERVAL;
 use cluster::{Cluster, NodePlan, NodeProcess, program};
-
-/// Interval for checking that the processes still run.
-const DEMO_WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs `tombolo demo`.
 pub fn run(args: &DemoArgs) -> Exit {

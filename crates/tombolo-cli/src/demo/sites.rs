@@ -12,13 +12,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{self, sleep, sleep_until};
 
-use super::cluster::{
-    Cluster, DEMO_CONDITION_TIMEOUT, NodePlan, NodeProcess, SitePlacement, address, program,
-};
+use super::cluster::{Cluster, NodePlan, NodeProcess, SitePlacement, address, program};
 use super::port_of;
 use crate::client::{Client, Reply};
 use crate::terminal::{Page, print_line};
 use crate::text::measured;
+use crate::timeouts::DEMO_CONDITION_TIMEOUT;
 
 const SITES: [&str; 3] = ["eu", "us", "ap"];
 /// Zones of each site. Each has one node.
@@ -235,11 +234,11 @@ fn call(redis: &mut Client, command: &[&str]) -> Result<()> {
 /// A relay in front of the cluster port of one node.
 pub(super) struct Relay {
     /// Address that the other nodes dial.
-    pub(super) listen: String,
+    listen: String,
     /// Cluster address of the node.
-    pub(super) target: String,
+    target: String,
     /// Name of each node that may dial, with the delay in each direction.
-    pub(super) delays: Vec<(String, Duration)>,
+    delays: Vec<(String, Duration)>,
 }
 
 impl Relay {

@@ -17,14 +17,13 @@ use super::target::{MAX_BATCH_BYTES, Target};
 use crate::client::Batch;
 use crate::progress::{Progress, Unit, say};
 use crate::text::grouped;
+use crate::timeouts::COMPARE_RETRY_DELAYS_MS;
 use crate::transfer::keys_in;
 
 /// Number of keys that are compared at once.
 const KEYS_PER_PAGE: usize = 256;
 /// Number of differences that are listed.
 const MAX_LISTED: u64 = 100;
-/// The pauses before further looks at a key that differs, in milliseconds.
-const COMPARE_RETRY_DELAYS_MS: [u64; 6] = [50, 100, 200, 400, 800, 1600];
 
 fn hash_of(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
@@ -124,7 +123,7 @@ fn hash_of_item(item: Item<'_>, position: u64) -> u64 {
 }
 
 /// A comparison that is under way.
-pub(crate) struct Comparison<'a> {
+pub(super) struct Comparison<'a> {
     target: &'a mut Target,
     /// True if the keys and libraries that only Tombolo has do not count.
     merges: bool,
@@ -136,12 +135,12 @@ pub(crate) struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    pub(crate) fn new(target: &'a mut Target, merges: bool) -> Comparison<'a> {
+    pub(super) fn new(target: &'a mut Target, merges: bool) -> Comparison<'a> {
         Comparison { target, merges, seen: HashSet::new(), differences: 0, busy: 0 }
     }
 
     /// Returns true if the cluster has the content of the file.
-    pub(crate) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
+    pub(super) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
         let mut reader = load::open_rdb(file, "comparing")?;
         let mut libraries = Vec::new();
         let mut page: Vec<(Key, KeyDigest)> = Vec::new();
@@ -172,7 +171,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns true if the cluster has the content of the server, apart from busy keys.
-    pub(crate) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
+    pub(super) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
         let mut suspects = Vec::new();
         let mut compare_page = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
             let theirs = source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump);

@@ -12,17 +12,17 @@ use tombolo_redis::protocol::{Args, parse_i64};
 use super::key::Key;
 
 /// Error of an expiry that is given as a duration, in milliseconds, up to which it is accepted.
-pub(crate) const EXPIRY_TOLERANCE_MS: u64 = 1000;
+pub(super) const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// Allowance for the clocks of the nodes, in milliseconds.
 const CLOCK_DRIFT_MS: u64 = 250;
 
 /// The time between a write on the source and its repetition here, in Unix milliseconds.
 #[derive(Clone, Copy)]
-pub(crate) struct ReplayWindow {
+pub(super) struct ReplayWindow {
     /// The source's time at some moment before the write.
-    pub(crate) from: u64,
+    pub(super) from: u64,
     /// The cluster's time at some moment after the repetition.
-    pub(crate) until: u64,
+    pub(super) until: u64,
 }
 
 impl ReplayWindow {
@@ -33,7 +33,7 @@ impl ReplayWindow {
 
 /// Expiries by the hash of their key. One that is out of date only costs a needless fetch.
 #[derive(Default)]
-pub(crate) struct ExpiryIndex {
+pub(super) struct ExpiryIndex {
     hasher: RandomState,
     of_keys: HashMap<u64, u64>,
     of_fields: BTreeSet<(u64, u64)>,
@@ -42,7 +42,7 @@ pub(crate) struct ExpiryIndex {
 }
 
 impl ExpiryIndex {
-    pub(crate) fn set(&mut self, key: &Key, expires: Option<u64>) {
+    pub(super) fn set(&mut self, key: &Key, expires: Option<u64>) {
         let id = self.hasher.hash_one(key);
         match expires {
             Some(at) => self.of_keys.insert(id, at),
@@ -50,12 +50,12 @@ impl ExpiryIndex {
         };
     }
 
-    pub(crate) fn add_field(&mut self, key: &Key, expires: u64) {
+    pub(super) fn add_field(&mut self, key: &Key, expires: u64) {
         self.of_fields.insert((self.hasher.hash_one(key), expires));
     }
 
     /// True if the key or one of its fields expires within the window.
-    pub(crate) fn is_near(&self, key: &Key, window: ReplayWindow) -> bool {
+    pub(super) fn is_near(&self, key: &Key, window: ReplayWindow) -> bool {
         let id = self.hasher.hash_one(key);
         let of_field = self.of_fields.range((id, window.earliest())..=(id, u64::MAX)).next();
         let mut both = of_field.map(|(_, at)| at).into_iter().chain(self.of_keys.get(&id));
@@ -64,7 +64,7 @@ impl ExpiryIndex {
 
     /// Notes the expiry that a write gives to its keys. Returns false if that is a duration which
     /// began too late here.
-    pub(crate) fn note(
+    pub(super) fn note(
         &mut self,
         name: &str,
         args: Args<'_>,
@@ -98,7 +98,7 @@ impl ExpiryIndex {
     }
 
     /// Forgets the expiries before the window, each time that the number of entries has doubled.
-    pub(crate) fn prune(&mut self, window: ReplayWindow) {
+    pub(super) fn prune(&mut self, window: ReplayWindow) {
         if self.of_keys.len() + self.of_fields.len() > 2 * self.kept {
             self.of_keys.retain(|_, at| *at >= window.earliest());
             self.of_fields.retain(|(_, at)| *at >= window.earliest());

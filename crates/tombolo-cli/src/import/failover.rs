@@ -6,22 +6,19 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
-use std::time::Duration;
 
 use super::replies;
 use super::source::Source;
 use crate::client::Reply;
 use crate::progress::say;
-
-/// Time between two looks at the source.
-const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::FAILOVER_CHECK_INTERVAL;
 
 /// Counts the subscribers of the channel on which each Sentinel listens for the others.
 const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
 /// A reason why the clients must not move now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub(crate) enum FailoverRisk {
+pub(super) enum FailoverRisk {
     #[error(
         "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they would treat the \
          pause as a failure and promote a replica, whose writes would be lost"
@@ -49,7 +46,7 @@ pub(crate) enum FailoverRisk {
 type CheckResult = Result<(), FailoverRisk>;
 
 /// A thread that warns of each new danger, until this is dropped.
-pub(crate) struct FailoverWatch {
+pub(super) struct FailoverWatch {
     requests: Sender<Sender<CheckResult>>,
     changes: Receiver<CheckResult>,
     is_safe: bool,
@@ -57,7 +54,7 @@ pub(crate) struct FailoverWatch {
 
 impl FailoverWatch {
     /// Returns after the first look, so that its warning comes before anything is written.
-    pub(crate) fn start(source: Source) -> FailoverWatch {
+    pub(super) fn start(source: Source) -> FailoverWatch {
         let probe = FailoverProbe { source, replicas: BTreeSet::new() };
         let (requests, received_requests) = channel();
         let (changed, changes) = channel();
@@ -68,14 +65,14 @@ impl FailoverWatch {
     }
 
     /// Looks at the servers now.
-    pub(crate) fn check(&self) -> CheckResult {
+    pub(super) fn check(&self) -> CheckResult {
         let (reply_sender, reply) = channel();
         self.requests.send(reply_sender).expect("the thread runs as long as it can be asked");
         reply.recv().expect("each question is answered")
     }
 
     /// Returns true if the latest look has found no danger.
-    pub(crate) fn is_safe(&mut self) -> bool {
+    pub(super) fn is_safe(&mut self) -> bool {
         if let Some(result) = self.changes.try_iter().last() {
             self.is_safe = result.is_ok();
         }

@@ -20,20 +20,11 @@ use crate::args::ImportArgs;
 use crate::interrupt::Interrupt;
 use crate::progress::{self, LiveLine, say};
 use crate::text::{bytes, grouped, measured};
-
-/// Longest wait for a write, after which the other duties get their turn.
-const STEP_WAIT: Duration = Duration::from_millis(20);
-/// Lag up to which the import is shown as being in step.
-const IN_SYNC_LAG: Duration = Duration::from_millis(250);
-/// Time without progress after which the end waits no longer for a source that does not answer.
-const FINISH_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two looks at the state.
-const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    FINISH_STALL_TIMEOUT, IN_SYNC_LAG, POSITION_POLL_INTERVAL, STATUS_LINE_INTERVAL, STEP_WAIT,
+};
 
 const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
-
-/// Time between two questions to the source.
-const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
@@ -46,7 +37,7 @@ enum FollowEnd {
 }
 
 /// Imports the source until a signal comes. Sets `has_written` before the first write.
-pub(crate) fn run(
+pub(super) fn run(
     args: &ImportArgs,
     source: &mut Source,
     target: &mut Target,
@@ -54,12 +45,12 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     source.check_permissions()?;
     let failover = &mut FailoverWatch::start(source.new_connection());
-    let full_syncs = replica::start_replica(&source.address);
-    let mut full_sync = full_syncs.recv()??;
+    let syncs = replica::start_replica(&source.address);
+    let mut sync = syncs.recv()??;
     let mut interrupt = None;
     let mut flushes = args.flush;
     loop {
-        let FullSync { file, writes, offsets, .. } = full_sync;
+        let FullSync { file, writes, offsets, .. } = sync;
         let positions = PositionTracker::start(source.new_connection());
         let summary = load::check(&file, args, target)?;
         if args.dry_run {
@@ -91,41 +82,56 @@ pub(crate) fn run(
             writes: 0,
             status_line,
         };
-        let end = follower.run(&full_syncs, interrupt.insert(signals));
+        let end = follower.run(&syncs, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
         // This gives up the stream of writes.
         drop(follower);
-        full_sync = match end {
-            Ok(FollowEnd::Finished) if losses == 0 || args.skip_unsupported => {
-                say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
-                return Ok(());
-            }
-            Ok(FollowEnd::Finished) => {
-                bail!("{losses} unsupported items were not imported, as listed above")
-            }
-            Ok(FollowEnd::Replaced(_)) if args.merge => {
-                bail!(
-                    "the import missed writes that are no longer in the source's replication \
-                     backlog; raise repl-backlog-size on the source"
-                )
-            }
-            Ok(FollowEnd::Replaced(next)) => next,
-            Err(error) if error.is::<NeedsFullSync>() && !args.merge => {
-                say(error);
-                full_syncs.recv()??
-            }
-            Err(error) => return Err(error),
-        };
-        // Clients may have moved by now, and a restarted source may be empty.
-        if full_sync.is_of_other_history {
-            bail!("the source was restarted or replaced, and may have lost its data");
-        }
-        say("replication from the source cannot be resumed, so all data is copied again");
+        let Some(next) = next_sync(end, losses, &count, args, &syncs)? else { return Ok(()) };
+        sync = next;
         flushes = true;
     }
 }
 
+/// Decides what follows the end of a replication stream. Returns the full sync to start over with,
+/// or `None` if the import is done. `losses` counts the unsupported items, and `count` the writes.
+fn next_sync(
+    end: anyhow::Result<FollowEnd>,
+    losses: usize,
+    count: &str,
+    args: &ImportArgs,
+    syncs: &FullSyncs,
+) -> anyhow::Result<Option<FullSync>> {
+    let sync = match end {
+        Ok(FollowEnd::Finished) if losses == 0 || args.skip_unsupported => {
+            say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
+            return Ok(None);
+        }
+        Ok(FollowEnd::Finished) => {
+            bail!("{losses} unsupported items were not imported, as listed above")
+        }
+        Ok(FollowEnd::Replaced(_)) if args.merge => {
+            bail!(
+                "the import missed writes that are no longer in the source's replication \
+                 backlog; raise repl-backlog-size on the source"
+            )
+        }
+        Ok(FollowEnd::Replaced(next)) => next,
+        Err(error) if error.is::<NeedsFullSync>() && !args.merge => {
+            say(error);
+            syncs.recv()??
+        }
+        Err(error) => return Err(error),
+    };
+    // Clients may have moved by now, and a restarted source may be empty.
+    if sync.is_of_other_history {
+        bail!("the source was restarted or replaced, and may have lost its data");
+    }
+    say("replication from the source cannot be resumed, so all data is copied again");
+    Ok(Some(sync))
+}
+
+/// Applies one replication stream to the cluster, and reports the lag.
 struct SourceFollower<'a> {
     replay: Replay<'a>,
     steps: Receiver<io::Result<StreamStep>>,
@@ -161,9 +167,9 @@ impl StatusLine {
 }
 
 impl SourceFollower<'_> {
-    fn run(&mut self, full_syncs: &FullSyncs, interrupt: &Interrupt) -> anyhow::Result<FollowEnd> {
+    fn run(&mut self, syncs: &FullSyncs, interrupt: &Interrupt) -> anyhow::Result<FollowEnd> {
         while !interrupt.is_set() {
-            if let Ok(next) = full_syncs.try_recv() {
+            if let Ok(next) = syncs.try_recv() {
                 return next.map(FollowEnd::Replaced);
             }
             self.advance()?;
@@ -174,7 +180,7 @@ impl SourceFollower<'_> {
         say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
         let mut moved = Instant::now();
         while self.replay.complete() < goal {
-            if let Ok(next) = full_syncs.try_recv() {
+            if let Ok(next) = syncs.try_recv() {
                 return next.map(FollowEnd::Replaced);
             }
             let before = self.replay.offset;
@@ -275,18 +281,18 @@ impl SourceFollower<'_> {
 // MERGED: The times at which the source was at the offsets of its stream of writes.
 
 /// The answers of the source, which is asked until this is dropped.
-pub(crate) struct PositionTracker {
+struct PositionTracker {
     replies: Receiver<Option<(StreamPosition, Instant)>>,
     /// The marks beyond the applied offset, each with the moment of its arrival.
     ahead: VecDeque<(StreamPosition, Instant)>,
     /// The source's time before all writes that are not yet applied, or 0.
-    pub(crate) time: u64,
+    time: u64,
     /// True unless the last question has failed.
-    pub(crate) is_responding: bool,
+    is_responding: bool,
 }
 
 impl PositionTracker {
-    pub(crate) fn start(mut source: Source) -> PositionTracker {
+    fn start(mut source: Source) -> PositionTracker {
         let (sender, replies) = channel();
         thread::spawn(move || {
             while sender
@@ -300,7 +306,7 @@ impl PositionTracker {
     }
 
     /// Takes in new answers, and passes the marks up to `applied`.
-    pub(crate) fn advance(&mut self, applied: u64) {
+    fn advance(&mut self, applied: u64) {
         for reply in self.replies.try_iter() {
             self.is_responding = reply.is_some();
             self.ahead.extend(reply);
@@ -314,12 +320,12 @@ impl PositionTracker {
     }
 
     /// The greatest offset that the source has named, unless it is applied.
-    pub(crate) fn end(&self) -> Option<u64> {
+    fn end(&self) -> Option<u64> {
         self.ahead.back().map(|(position, _)| position.offset)
     }
 
     /// The least age of the oldest write that is not yet applied.
-    pub(crate) fn lag(&self) -> Duration {
+    fn lag(&self) -> Duration {
         self.ahead.front().map(|(_, at)| at.elapsed()).unwrap_or_default()
     }
 }

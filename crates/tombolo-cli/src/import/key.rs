@@ -20,13 +20,13 @@ const STREAM_OVERHEAD: usize = 192;
 const STREAM_STRING_OVERHEAD: usize = 9;
 
 /// Bytes of memory that a node needs for a key, beside its name and its items.
-pub(crate) const KEY_MEMORY: usize = 80;
+pub(super) const KEY_MEMORY: usize = 80;
 
 /// A key of one database.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Key {
-    pub(crate) database: u64,
-    pub(crate) name: Vec<u8>,
+pub(super) struct Key {
+    pub(super) database: u64,
+    pub(super) name: Vec<u8>,
 }
 
 impl fmt::Display for Key {
@@ -40,17 +40,17 @@ impl fmt::Display for Key {
 }
 
 impl Key {
-    pub(crate) fn new(database: u64, name: &[u8]) -> Key {
+    pub(super) fn new(database: u64, name: &[u8]) -> Key {
         Key { database, name: name.to_vec() }
     }
 
     /// True if a node refuses every command on this key.
-    pub(crate) fn is_reserved(&self) -> bool {
+    pub(super) fn is_reserved(&self) -> bool {
         Subject::is_reserved(&self.name)
     }
 
     /// Returns the reason why a node refuses this key with an item, if it does.
-    pub(crate) fn refusal(&self, item: Item<'_>) -> Option<String> {
+    pub(super) fn refusal(&self, item: Item<'_>) -> Option<String> {
         if self.is_reserved() {
             return Some("a key that begins with the bytes FF 54 FF".to_owned());
         }
@@ -72,12 +72,12 @@ impl Key {
 }
 
 /// True if Tombolo has a database of this number.
-pub(crate) fn is_numbered(database: u64) -> bool {
+pub(super) fn is_numbered(database: u64) -> bool {
     database < u64::from(DATABASES)
 }
 
 /// Bytes of the strings in an item.
-pub(crate) fn size_of(item: Item<'_>) -> usize {
+pub(super) fn size_of(item: Item<'_>) -> usize {
     match item {
         Item::String(it) | Item::Element(it) | Item::Member(it) | Item::Scored(it, _) => it.len(),
         Item::Field(name, value, _) => name.len() + value.len(),
@@ -88,7 +88,7 @@ pub(crate) fn size_of(item: Item<'_>) -> usize {
 }
 
 /// Returns about the bytes of memory that a node needs for an item (`docs/how-to/sizing.md`).
-pub(crate) fn memory_of(item: Item<'_>) -> usize {
+pub(super) fn memory_of(item: Item<'_>) -> usize {
     match item {
         Item::String(value) => value.len(),
         Item::Element(value) => value.len() + 11,
@@ -101,23 +101,23 @@ pub(crate) fn memory_of(item: Item<'_>) -> usize {
 }
 
 /// A function that gets each item of a value.
-pub(crate) type ItemVisitor<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
+pub(super) type ItemVisitor<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
 
 /// A value as DUMP returns it, with its expiry in milliseconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Dump {
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) expires: Option<u64>,
+pub(super) struct Dump {
+    pub(super) bytes: Vec<u8>,
+    pub(super) expires: Option<u64>,
 }
 
 impl Dump {
     /// Visits the items. Fails if `visit` does, or if the value is of an unknown type.
-    pub(crate) fn items(&self, visit: ItemVisitor<'_>) -> anyhow::Result<()> {
+    pub(super) fn items(&self, visit: ItemVisitor<'_>) -> anyhow::Result<()> {
         self.read(visit).map(drop)
     }
 
     /// Fails if the value cannot be carried. Otherwise returns the part of it that cannot.
-    pub(crate) fn check(&self, key: &Key) -> anyhow::Result<Option<String>> {
+    pub(super) fn check(&self, key: &Key) -> anyhow::Result<Option<String>> {
         self.read(&mut |item| key.refusal(item).map_or(Ok(()), |it| Err(anyhow!(it))))
     }
 

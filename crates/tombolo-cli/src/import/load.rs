@@ -22,7 +22,7 @@ use crate::text::{bytes, grouped};
 const MAX_LISTED: usize = 50;
 
 /// Reads the whole file, and lists its content. Fails unless it may be written.
-pub(crate) fn check(
+pub(super) fn check(
     file: &File,
     args: &ImportArgs,
     target: &mut Target,
@@ -41,7 +41,7 @@ pub(crate) fn check(
 }
 
 /// Writes a file that was checked, and notes its expiries in `deadlines` if it is given.
-pub(crate) fn write(
+pub(super) fn write(
     file: &File,
     summary: &RdbSummary,
     flushes: bool,
@@ -95,7 +95,7 @@ pub(crate) fn write(
 }
 
 /// Writes a value, and notes the expiries of its fields.
-pub(crate) fn put(
+pub(super) fn put(
     writer: &mut KeyWriter<'_>,
     key: &Key,
     expires: Option<u64>,
@@ -115,7 +115,7 @@ pub(crate) fn put(
 // MERGED: The first reading of an RDB file, which checks it and finds what cannot be carried.
 
 /// Begins to read an RDB file. The progress is shown as `doing`, until the reader is dropped.
-pub(crate) fn open_rdb<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
+pub(super) fn open_rdb<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
     file.rewind()?;
     let input = ProgressReader::start(doing, file, Some(file.metadata()?.len()));
     Ok(Reader::open(BufReader::with_capacity(1 << 18, input))?)
@@ -123,29 +123,29 @@ pub(crate) fn open_rdb<'f>(mut file: &'f File, doing: &'static str) -> anyhow::R
 
 /// The content of a file that is whole.
 #[derive(Default)]
-pub(crate) struct RdbSummary {
+pub(super) struct RdbSummary {
     /// The number of keys of each type, in each database.
     keys: BTreeMap<u64, BTreeMap<&'static str, u64>>,
     /// Bytes of all keys and values that have not expired.
-    pub(crate) size: u64,
+    size: u64,
     /// Estimate of the memory that they take on each node, in bytes.
     memory: u64,
     /// The sources of the libraries that can be carried.
-    pub(crate) libraries: Vec<Vec<u8>>,
+    libraries: Vec<Vec<u8>>,
     /// The database of the first writes behind the file, if the source is itself a replica.
-    pub(crate) selected: u64,
+    pub(super) selected: u64,
     /// The keys of the numbered databases that cannot be carried, wholly or in part.
-    pub(crate) left_out: HashSet<Key>,
+    pub(super) left_out: HashSet<Key>,
     /// The keys that must not be written.
-    pub(crate) refused: HashSet<Key>,
+    refused: HashSet<Key>,
     /// A line for each thing that cannot be carried.
-    pub(crate) findings: Vec<String>,
+    findings: Vec<String>,
     has_checksum: bool,
 }
 
 impl RdbSummary {
     /// Reads the whole file. `now` is the time in milliseconds since the Unix epoch.
-    pub(crate) fn of(file: &File, now: u64) -> anyhow::Result<RdbSummary> {
+    fn of(file: &File, now: u64) -> anyhow::Result<RdbSummary> {
         let mut reader = open_rdb(file, "checking")?;
         let mut summary = RdbSummary::default();
         let mut last_type = None;
@@ -221,7 +221,7 @@ impl RdbSummary {
     }
 
     /// Prints the content, and up to `most` of the things that cannot be carried.
-    pub(crate) fn print(&self, limit: usize) {
+    fn print(&self, limit: usize) {
         for (database, types) in &self.keys {
             let each = types.iter().map(|(name, count)| format!("{} {name}", grouped(*count)));
             let each = each.collect::<Vec<_>>().join(", ");
@@ -251,7 +251,7 @@ fn rest_of(file: &File, end: u64) -> std::io::Result<u64> {
 }
 
 /// Names a library by the first line of its source.
-pub(crate) fn library_title(source: &[u8]) -> String {
+pub(super) fn library_title(source: &[u8]) -> String {
     let line = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
     format!("library \"{:.200}\"", String::from_utf8_lossy(line).trim_end())
 }

@@ -28,7 +28,7 @@ const MAX_FETCHED_BYTES: usize = 64 << 20;
 /// The source has done something that only a new snapshot can repeat.
 #[derive(Debug, thiserror::Error)]
 #[error("the source has executed {0}")]
-pub(crate) struct NeedsFullSync(String);
+pub(super) struct NeedsFullSync(String);
 
 /// A command that waits to be sent.
 struct QueuedWrite {
@@ -48,8 +48,8 @@ struct FetchedValues {
 }
 
 /// The state of following one stream of writes.
-pub(crate) struct Replay<'a> {
-    pub(crate) source: &'a mut Source,
+pub(super) struct Replay<'a> {
+    pub(super) source: &'a mut Source,
     target: &'a mut Target,
     /// True if Tombolo has keys of other origin, which no flush of the source may delete.
     merges: bool,
@@ -64,15 +64,15 @@ pub(crate) struct Replay<'a> {
     /// The keys that unsupported.
     left_out: HashSet<Key>,
     /// The things that could not be carried since the snapshot.
-    pub(crate) losses: HashSet<String>,
+    pub(super) losses: HashSet<String>,
     /// The offset behind the last step that was applied.
-    pub(crate) offset: u64,
+    pub(super) offset: u64,
     /// The source's time before the steps that are applied next.
-    pub(crate) time: u64,
+    pub(super) time: u64,
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(
+    pub(super) fn new(
         source: &'a mut Source,
         target: &'a mut Target,
         merges: bool,
@@ -98,21 +98,21 @@ impl<'a> Replay<'a> {
     }
 
     /// The offset up to which Tombolo has the effect of every write.
-    pub(crate) fn complete(&self) -> u64 {
+    pub(super) fn complete(&self) -> u64 {
         self.stale.front().map_or(self.offset, |(_, since)| *since)
     }
 
     /// The number of stale keys.
-    pub(crate) fn stale(&self) -> usize {
+    pub(super) fn stale(&self) -> usize {
         self.stale.len()
     }
 
     /// The offset that [`Replay::apply`] must stop at.
-    pub(crate) fn stop(&self) -> u64 {
+    pub(super) fn stop(&self) -> u64 {
         self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
     }
 
-    pub(crate) fn apply(&mut self, steps: Vec<StreamStep>) -> anyhow::Result<()> {
+    pub(super) fn apply(&mut self, steps: Vec<StreamStep>) -> anyhow::Result<()> {
         let mut end = self.offset;
         for step in steps {
             for (database, command) in step.writes {
@@ -307,7 +307,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Fetches the next stale keys. The error is the source's.
-    pub(crate) fn fetch(&mut self) -> anyhow::Result<()> {
+    pub(super) fn fetch(&mut self) -> anyhow::Result<()> {
         let done: usize = self.fetched.iter().map(|fetched| fetched.values.len()).sum();
         let size: usize = self.fetched.iter().map(|fetched| fetched.size).sum();
         if done == self.stale.len() || size >= MAX_FETCHED_BYTES {
@@ -322,7 +322,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Replaces the keys that were fetched at the offset that the import has reached.
-    pub(crate) fn repair(&mut self) -> anyhow::Result<()> {
+    pub(super) fn repair(&mut self) -> anyhow::Result<()> {
         while self.stop() <= self.offset {
             match self.fetched.pop_front().filter(|fetched| fetched.offset == self.offset) {
                 Some(fetched) => self.replace(&fetched)?,

@@ -13,15 +13,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use tombolo_redis::protocol::Command;
 
-use super::source::{SOURCE_REPLY_TIMEOUT, SourceAddress};
+use super::source::SourceAddress;
 use crate::client::{Client, Reply};
 use crate::progress::say;
+use crate::timeouts::{REPLICA_READ_TIMEOUT, REPLICA_RETRY_INTERVAL, SOURCE_REPLY_TIMEOUT};
 use crate::transfer::{self, TransferError};
-
-/// Longest delay of an acknowledgement.
-const REPLICA_READ_TIMEOUT: Duration = Duration::from_millis(10);
-/// Time between signs of life, and between attempts to connect.
-const REPLICA_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Size from which on a file gets a successor. A file is freed when all of it has been read.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -30,13 +26,13 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 const MAX_PARSED_AHEAD: u64 = 8 << 20;
 
 /// All data of the source at one offset, and the writes from there on.
-pub(crate) struct FullSync {
-    pub(crate) file: File,
-    pub(crate) writes: SpoolReader,
+pub(super) struct FullSync {
+    pub(super) file: File,
+    pub(super) writes: SpoolReader,
     /// Dropping these asks for another snapshot.
-    pub(crate) offsets: Arc<Offsets>,
+    pub(super) offsets: Arc<Offsets>,
     /// True if it follows a snapshot of another history: the source was restarted or replaced.
-    pub(crate) is_of_other_history: bool,
+    pub(super) is_of_other_history: bool,
 }
 
 /// The stream of writes that is being received.
@@ -54,7 +50,7 @@ struct ReplicaLink {
 
 /// Follows the source on a thread of its own, until the process ends. There is a snapshot at first,
 /// and again whenever the source has lost the writes that were missed. An error comes last.
-pub(crate) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<FullSync>> {
+pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<FullSync>> {
     let (full_syncs, receiver) = channel();
     let mut link = ReplicaLink { address: address.clone(), full_syncs, stream: None };
     thread::spawn(move || {
@@ -196,7 +192,7 @@ fn is_timeout(error: &io::Error) -> bool {
      enough space for the data of the source",
     folder = std::env::temp_dir().display()
 )]
-pub(crate) struct TempFileError(pub(crate) io::Error);
+pub(super) struct TempFileError(pub(super) io::Error);
 
 /// A range of a file.
 #[derive(Clone)]
@@ -206,24 +202,24 @@ struct FileRange {
     end: u64,
 }
 
-pub(crate) struct SpoolWriter {
+struct SpoolWriter {
     ranges: Sender<FileRange>,
     last: Option<FileRange>,
 }
 
 /// Reads what was written. The input ends when the writer is dropped.
-pub(crate) struct SpoolReader {
+pub(super) struct SpoolReader {
     ranges: Receiver<FileRange>,
     current: Option<FileRange>,
 }
 
-pub(crate) fn spool() -> (SpoolWriter, SpoolReader) {
+fn spool() -> (SpoolWriter, SpoolReader) {
     let (sender, receiver) = channel();
     (SpoolWriter { ranges: sender, last: None }, SpoolReader { ranges: receiver, current: None })
 }
 
 impl SpoolWriter {
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), TempFileError> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), TempFileError> {
         let (file, start) = match self.last.take().filter(|last| last.end < SEGMENT_BYTES) {
             Some(last) => (last.file, last.end),
             None => (Arc::new(tempfile::tempfile().map_err(TempFileError)?), 0),
@@ -251,23 +247,23 @@ impl Read for SpoolReader {
 
 /// Offsets in the source's stream of writes.
 #[derive(Default)]
-pub(crate) struct Offsets {
-    pub(crate) received: AtomicU64,
-    pub(crate) applied: AtomicU64,
+pub(super) struct Offsets {
+    pub(super) received: AtomicU64,
+    pub(super) applied: AtomicU64,
     /// The offset up to which Tombolo has the effect of every write. The source is told this one.
-    pub(crate) acknowledged: AtomicU64,
+    pub(super) acknowledged: AtomicU64,
 }
 
 /// One command or one transaction of the source.
-pub(crate) struct StreamStep {
+pub(super) struct StreamStep {
     /// The writes, each with its database. A sign of life has none.
-    pub(crate) writes: Vec<(u64, Command)>,
+    pub(super) writes: Vec<(u64, Command)>,
     /// The offset behind the step.
-    pub(crate) end: u64,
+    pub(super) end: u64,
 }
 
 /// Parses `input` on a thread of its own. It begins at the applied offset, in `database`.
-pub(crate) fn start_parser(
+pub(super) fn start_parser(
     input: impl Read + Send + 'static,
     database: u64,
     offsets: &Arc<Offsets>,

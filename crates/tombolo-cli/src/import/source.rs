@@ -1,7 +1,5 @@
 //! The running server that is imported, as one of its clients sees it.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, anyhow, bail};
 use tombolo_redis::protocol::Args;
 use tombolo_tls::Trust;
@@ -11,16 +9,12 @@ use super::replies::{self, accepted};
 use crate::args::ImportArgs;
 use crate::client::{Batch, Client, Reply};
 use crate::misuse::Misuse;
-
-/// Longest wait for a connection.
-const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for an answer, as Redis's own `repl-timeout`.
-pub(crate) const SOURCE_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::timeouts::{SOURCE_CONNECT_TIMEOUT, SOURCE_REPLY_TIMEOUT};
 
 /// The address of the source, with all that is needed to log in.
 #[derive(Clone)]
-pub(crate) struct SourceAddress {
-    pub(crate) host_port: String,
+pub(super) struct SourceAddress {
+    pub(super) host_port: String,
     /// The words behind AUTH.
     login: Vec<Vec<u8>>,
     trust: Option<Trust>,
@@ -28,7 +22,7 @@ pub(crate) struct SourceAddress {
 
 impl SourceAddress {
     /// Returns `None` if the source is a file.
-    pub(crate) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
+    pub(super) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
         let Some((scheme, rest)) = args.source.split_once("://") else { return Ok(None) };
         let trust = match scheme {
             "redis" | "valkey" if args.source_ca.is_none() && args.source_cert.is_none() => None,
@@ -62,7 +56,7 @@ impl SourceAddress {
     }
 
     /// Connects and logs in.
-    pub(crate) fn connect(&self) -> anyhow::Result<Client> {
+    pub(super) fn connect(&self) -> anyhow::Result<Client> {
         let mut client =
             Client::connect_with(&self.host_port, SOURCE_CONNECT_TIMEOUT, self.trust.as_ref())?;
         let auth = [&b"AUTH"[..]].into_iter().chain(self.login.iter().map(Vec::as_slice));
@@ -122,26 +116,26 @@ fn unescaped(text: &str) -> Vec<u8> {
 
 /// A point in the source's stream of writes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StreamPosition {
-    pub(crate) offset: u64,
+pub(super) struct StreamPosition {
+    pub(super) offset: u64,
     /// The source's clock, in milliseconds. No write behind the offset was executed earlier.
-    pub(crate) time: u64,
+    pub(super) time: u64,
 }
 
 /// A connection to the source, which is made again after it has broken.
-pub(crate) struct Source {
-    pub(crate) address: SourceAddress,
+pub(super) struct Source {
+    pub(super) address: SourceAddress,
     client: Option<Client>,
     /// The product and its version.
-    pub(crate) name: String,
+    pub(super) name: String,
     /// True for a node of Redis Cluster, whose transactions have the keys of one slot only.
-    pub(crate) is_shard: bool,
+    pub(super) is_shard: bool,
     /// True if the server has PEXPIRETIME, as since Redis 7.
     has_pexpiretime: bool,
 }
 
 impl Source {
-    pub(crate) fn open(address: &SourceAddress) -> anyhow::Result<Source> {
+    pub(super) fn open(address: &SourceAddress) -> anyhow::Result<Source> {
         let mut source = Source {
             address: address.clone(),
             client: None,
@@ -173,12 +167,12 @@ impl Source {
     }
 
     /// Makes a connection for another thread.
-    pub(crate) fn new_connection(&self) -> Source {
+    pub(super) fn new_connection(&self) -> Source {
         Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
     }
 
     /// Makes a connection to another server that has the same users, such as a replica.
-    pub(crate) fn connection_to(&self, host_port: &str) -> Source {
+    pub(super) fn connection_to(&self, host_port: &str) -> Source {
         let address = SourceAddress { host_port: host_port.to_owned(), ..self.address.clone() };
         Source { address, ..self.new_connection() }
     }
@@ -196,12 +190,12 @@ impl Source {
         Ok(replies)
     }
 
-    pub(crate) fn call(&mut self, arguments: &[&str]) -> anyhow::Result<Reply> {
+    pub(super) fn call(&mut self, arguments: &[&str]) -> anyhow::Result<Reply> {
         Ok(accepted(self.exchange(&Batch::of(arguments))?)?.remove(0))
     }
 
     /// Fails unless the user has the rights that following needs, which would show only later.
-    pub(crate) fn check_permissions(&mut self) -> anyhow::Result<()> {
+    pub(super) fn check_permissions(&mut self) -> anyhow::Result<()> {
         let mut batch = self.reads(&[Key::new(0, b"")]);
         batch.push(["COMMAND", "GETKEYS", "GET", "key"]);
         let replies = self.exchange(&batch.into_transaction())?;
@@ -219,7 +213,7 @@ impl Source {
     }
 
     /// Asks for the present end of the stream of writes.
-    pub(crate) fn position(&mut self) -> anyhow::Result<StreamPosition> {
+    pub(super) fn position(&mut self) -> anyhow::Result<StreamPosition> {
         let batch = self.reads(&[]);
         position_of(&accepted(self.exchange(&batch)?)?)
     }
@@ -246,14 +240,14 @@ impl Source {
     }
 
     /// Reads the values of keys, one after the other.
-    pub(crate) fn dumps(&mut self, keys: &[Key]) -> anyhow::Result<Vec<Option<Dump>>> {
+    pub(super) fn dumps(&mut self, keys: &[Key]) -> anyhow::Result<Vec<Option<Dump>>> {
         let batch = self.reads(keys);
         let replies = accepted(self.exchange(&batch)?)?;
         Ok(self.dumps_of(&replies)?.0)
     }
 
     /// Reads the values that keys have at one point of the stream of writes.
-    pub(crate) fn dumps_at(
+    pub(super) fn dumps_at(
         &mut self,
         keys: &[Key],
     ) -> anyhow::Result<(Vec<Option<Dump>>, StreamPosition)> {
@@ -263,7 +257,7 @@ impl Source {
     }
 
     /// Returns a page of the keys of a database, and the next cursor.
-    pub(crate) fn scan(
+    pub(super) fn scan(
         &mut self,
         database: u64,
         cursor: &str,
@@ -274,7 +268,7 @@ impl Source {
     }
 
     /// Asks for the keys of a command that Tombolo does not know.
-    pub(crate) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
+    pub(super) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
         let arguments = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
         let replies = accepted(self.exchange(&Batch::of(arguments))?)?;
         let names = replies[0].elements().iter().map(|name| name.bytes().map(<[u8]>::to_vec));

@@ -14,20 +14,15 @@ use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
 use crate::progress::{Progress, Unit, say};
+use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
 use crate::transfer::keys_in;
 
-/// Longest wait for an answer.
-const TARGET_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a request is repeated while the cluster fails.
-const TARGET_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Age at which the cluster's clock is read again.
-const TARGET_CLOCK_MAX_AGE: Duration = Duration::from_secs(10);
 /// Errors that go away when the cluster has a leader and a majority again.
 const TRANSIENT_ERRORS: [&str; 5] =
     ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
 
 /// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
-pub(crate) const MAX_BATCH_BYTES: usize = 64 << 10;
+pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Bytes of a request from which on it is sent.
 const MAX_REQUEST_BYTES: usize = 256 << 10;
@@ -43,7 +38,7 @@ const MAX_MSET_KEYS: usize = 128;
 const MAX_MSET_VALUE: usize = 1_024;
 
 /// Connections to one of the nodes.
-pub(crate) struct Target {
+pub(super) struct Target {
     /// The addresses of the nodes, first the one in use.
     addresses: Vec<String>,
     /// A connection for each database. With a SELECT in a pipeline, the writes behind it would go
@@ -54,22 +49,22 @@ pub(crate) struct Target {
 }
 
 /// Commands whose replies were not read yet.
-pub(crate) struct PendingReplies {
-    pub(crate) database: u64,
+struct PendingReplies {
+    database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
     outcome: anyhow::Result<Result<Client, Reply>>,
 }
 
 /// The replies to commands that were sent until they got a result or a lasting error.
-pub(crate) struct FinalReplies {
-    pub(crate) replies: Vec<Reply>,
+struct FinalReplies {
+    replies: Vec<Reply>,
     /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
-    pub(crate) was_resent: bool,
+    was_resent: bool,
 }
 
 impl Target {
     /// Connects to the first of the nodes that answers.
-    pub(crate) fn open(addresses: &str) -> anyhow::Result<Target> {
+    pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
         let mut addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let mut left = addresses.len();
         while let Err(error) = Client::to_node(&addresses[0], TARGET_REPLY_TIMEOUT) {
@@ -84,7 +79,7 @@ impl Target {
 
     /// Sends commands once, and does not wait. The caller must pass the result to
     /// [`Target::complete`] before it sends anything else.
-    pub(crate) fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
+    fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
         let outcome = self.connection(database).and_then(|connection| match connection {
             Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
             refusal => Ok(refusal),
@@ -137,13 +132,13 @@ impl Target {
     }
 
     /// Sends commands that must not be executed twice. Returns `None` if their outcome is unknown.
-    pub(crate) fn exchange_once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
+    pub(super) fn exchange_once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
         let sent = self.send(database, batch);
         self.receive(sent, batch).ok()
     }
 
     /// Sends commands that may be executed twice, until each has a result or a lasting error.
-    pub(crate) fn exchange_retrying(
+    pub(super) fn exchange_retrying(
         &mut self,
         database: u64,
         batch: &Batch,
@@ -153,7 +148,7 @@ impl Target {
     }
 
     /// Does the rest of [`Target::exchange_retrying`] for commands that were sent once.
-    pub(crate) fn complete(
+    fn complete(
         &mut self,
         mut sent: PendingReplies,
         batch: &Batch,
@@ -178,13 +173,13 @@ impl Target {
     }
 
     /// Sends a command that may be executed twice. An error reply is an error.
-    pub(crate) fn call(&mut self, database: u64, arguments: &[&str]) -> anyhow::Result<Reply> {
+    pub(super) fn call(&mut self, database: u64, arguments: &[&str]) -> anyhow::Result<Reply> {
         let replies = accepted(self.exchange_retrying(database, &Batch::of(arguments))?);
         Ok(replies.with_context(|| format!("Tombolo refuses {}", arguments[0]))?.remove(0))
     }
 
     /// Deletes all keys and all libraries of functions.
-    pub(crate) fn flush_all(&mut self) -> anyhow::Result<()> {
+    pub(super) fn flush_all(&mut self) -> anyhow::Result<()> {
         let total = keys_in(&self.call(0, &["INFO", "keyspace"])?);
         let mut observer = Client::to_node(&self.addresses[0], TARGET_REPLY_TIMEOUT).ok();
         let deleted = || {
@@ -197,7 +192,7 @@ impl Target {
     }
 
     /// The cluster's time in milliseconds since the Unix epoch, or a moment later.
-    pub(crate) fn now(&mut self) -> anyhow::Result<u64> {
+    pub(super) fn now(&mut self) -> anyhow::Result<u64> {
         let (time, requested_at) = match self
             .clock
             .filter(|(_, requested_at)| requested_at.elapsed() < TARGET_CLOCK_MAX_AGE)
@@ -217,7 +212,7 @@ impl Target {
     }
 
     /// The sources of the cluster's libraries of functions.
-    pub(crate) fn libraries(&mut self) -> anyhow::Result<Vec<Vec<u8>>> {
+    pub(super) fn libraries(&mut self) -> anyhow::Result<Vec<Vec<u8>>> {
         Ok(replies::libraries(&self.call(0, &["FUNCTION", "LIST", "WITHCODE"])?))
     }
 }
@@ -258,7 +253,7 @@ fn explain_disconnection(error: anyhow::Error) -> anyhow::Error {
 // appended is a request of its own. So a piece never takes effect before an earlier piece.
 
 /// Writes keys, in their order. The last ones wait for [`KeyWriter::flush`].
-pub(crate) struct KeyWriter<'a> {
+pub(super) struct KeyWriter<'a> {
     target: &'a mut Target,
     /// The database of `request` and of `strings`.
     database: u64,
@@ -321,7 +316,7 @@ fn concurrent_write(key: &Key) -> anyhow::Error {
 }
 
 impl<'a> KeyWriter<'a> {
-    pub(crate) fn new(target: &'a mut Target) -> KeyWriter<'a> {
+    pub(super) fn new(target: &'a mut Target) -> KeyWriter<'a> {
         KeyWriter {
             target,
             database: 0,
@@ -333,7 +328,7 @@ impl<'a> KeyWriter<'a> {
     }
 
     /// Replaces a key by the items that `items` visits. Without any, the key is deleted.
-    pub(crate) fn put(
+    pub(super) fn put(
         &mut self,
         key: &Key,
         expires: Option<u64>,
@@ -367,7 +362,7 @@ impl<'a> KeyWriter<'a> {
         expires.map_or(Ok(()), |at| self.send(key, &[b"PEXPIREAT", &key.name, at.as_bytes()]))
     }
 
-    pub(crate) fn delete(&mut self, key: &Key) -> anyhow::Result<()> {
+    pub(super) fn delete(&mut self, key: &Key) -> anyhow::Result<()> {
         if key.is_reserved() { Ok(()) } else { self.send(key, &[b"DEL", &key.name]) }
     }
 
@@ -423,7 +418,7 @@ impl<'a> KeyWriter<'a> {
     }
 
     /// Sends a command on a key.
-    pub(crate) fn send(&mut self, key: &Key, arguments: &[&[u8]]) -> anyhow::Result<()> {
+    pub(super) fn send(&mut self, key: &Key, arguments: &[&[u8]]) -> anyhow::Result<()> {
         self.send_if_full(key, arguments.iter().map(|word| word.len()).sum())?;
         self.request.push(&key.name, arguments.iter().copied());
         Ok(())
@@ -471,7 +466,7 @@ impl<'a> KeyWriter<'a> {
     }
 
     /// Writes all that waits.
-    pub(crate) fn flush(&mut self) -> anyhow::Result<()> {
+    pub(super) fn flush(&mut self) -> anyhow::Result<()> {
         self.send_request()?;
         self.complete_request()
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
-use std::time::Duration;
 
 use tracing::Level;
 use tracing::field::Field;
@@ -20,11 +19,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::terminal::printable;
+use crate::timeouts::LOG_FLUSH_TIMEOUT;
 
 /// Maximum number of queued log lines. Further lines are dropped.
 const MAX_QUEUED_LINES: usize = 4096;
-/// Time limit for writing the last lines when the process ends.
-const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Target of the messages of the Raft library.
 const RAFT: &str = "openraft";
 

@@ -12,7 +12,6 @@ use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread::{self, available_parallelism};
-use std::time::Duration;
 
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -24,9 +23,7 @@ use crate::args::ServeArgs;
 use crate::config::{Config, Sources};
 use crate::exit::{Exit, NOT_STARTED};
 use crate::terminal::print_error;
-
-/// Time limit at shutdown for tasks that block a thread, such as discovery.
-const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
+use crate::timeouts::RUNTIME_SHUTDOWN_TIMEOUT;
 
 /// Runs `tombolo serve`.
 pub fn run(args: &ServeArgs) -> Exit {

@@ -25,13 +25,7 @@ use tracing::{info, warn};
 use super::resources::Connections;
 use crate::check;
 use crate::config::Config;
-
-/// Time limit for an orderly shutdown. It includes the last snapshots, and is shorter than the 30
-/// seconds that supervisors usually wait before they kill a process.
-const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// Time beyond `node-timeout` that other nodes may need to notice a lost link.
-const SENTINEL_MARGIN: Duration = Duration::from_secs(1);
+use crate::timeouts::{NODE_SHUTDOWN_TIMEOUT, SENTINEL_MARGIN};
 
 /// The share of its machine that a node gets.
 #[derive(Clone, Debug)]
@@ -218,11 +212,15 @@ async fn start(
     for spec in &config.discovery {
         builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
     }
-    builder.start().await.map_err(|error| match error {
+    builder.start().await.map_err(explain_start_error)
+}
+
+fn explain_start_error(error: StartError) -> anyhow::Error {
+    match error {
         StartError::Listen { address, error } => cannot_listen("listen", address, &error),
         StartError::Stopped(reason) => anyhow::Error::new(reason).context("the node cannot start"),
         other => anyhow::Error::new(other).context("the node cannot start"),
-    })
+    }
 }
 
 /// Starts the Redis server and the HTTP server.
@@ -304,15 +302,15 @@ fn default_name(config: &Config, host_name: &str) -> Option<String> {
 }
 
 /// The sockets for clients.
-pub(super) struct Listeners {
-    pub(super) resp: Listener,
-    pub(super) sentinel: Option<Listener>,
-    pub(super) http: Listener,
+struct Listeners {
+    resp: Listener,
+    sentinel: Option<Listener>,
+    http: Listener,
 }
 
 /// Opens the sockets for clients. Called before the node starts, because a node that clients cannot
 /// reach should not join a cluster.
-pub(super) fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
+fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
     let open = |flag, address| {
         tombolo_platform::current()
             .listen(address)
@@ -326,7 +324,7 @@ pub(super) fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
 }
 
 /// Explains why the address given with `--flag` cannot be used, and what to do.
-pub(super) fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
+fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
     let port = address.port();
     match error.kind() {
         io::ErrorKind::AddrInUse => anyhow::anyhow!(
@@ -350,7 +348,7 @@ pub(super) fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) 
 // MERGED: The addresses that a node's Sentinel tells to clients.
 
 /// Describes the Sentinel on `listener`. `resp` is the address of the socket for data.
-pub(super) fn sentinel_port(
+fn sentinel_port(
     listener: Listener,
     resp: SocketAddr,
     node: &Node,
@@ -387,7 +385,7 @@ fn split_address(address: &str) -> Address {
 ///
 /// The start of the service ends with the first report: a node may wait for others that are started
 /// after it. `ops/debian/postinst` waits for the text of the second.
-pub(super) fn report_start_to_systemd(node: Node) {
+fn report_start_to_systemd(node: Node) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let report = move |text| {
         if let Err(error) = notify_systemd(&socket, text) {

@@ -20,13 +20,11 @@ use tombolo::status::{ClusterState, TableStatus};
 use crate::args::{StatusArgs, StatusCheck};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::{Exit, status_of};
-use crate::progress::{self, LiveLine, REDRAW_INTERVAL};
+use crate::progress::{self, LiveLine};
 use crate::terminal::{print_json, print_line, wants_colours};
 use crate::text::shortened;
+use crate::timeouts::{REDRAW_INTERVAL, WAIT_LOG_INTERVAL};
 use render::{in_order, sync_percent};
-
-/// Interval between two requests for the status when no bars are drawn.
-const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longer table names are cut, so that the progress of a table fits on one line.
 const MAX_NAME_WIDTH: usize = 32;

@@ -1,5 +1,5 @@
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
@@ -9,13 +9,8 @@ use super::nodes::ComparedNode;
 use crate::client::{ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::progress::Progress;
 use crate::status::blocked_peers;
+use crate::timeouts::{FIRST_KEY_SEARCH_TIMEOUT, VERIFY_EXPIRY_MARGIN};
 
-/// Time limit of the search for the first different key. Each part that differs costs every node a
-/// walk over its table.
-const FIRST_KEY_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Records that expire within this time are not compared, because nodes remove them at different
-/// moments.
-const VERIFY_EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 /// Result of the comparison of one table.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]

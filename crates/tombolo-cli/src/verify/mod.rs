@@ -18,12 +18,9 @@ use crate::exit::{Exit, status_of};
 use crate::progress::{Progress, Unit};
 use crate::terminal::{Page, Tone, print_json, wants_colours};
 use crate::text::{Grid, grouped, shortened};
+use crate::timeouts::VERIFY_RETRY_DELAY;
 use compare::{DigestSet, FirstKey, TableResult};
 use nodes::{ClusterNodes, ComparedNode};
-
-/// Shortest pause before digests are taken again, so that writes in progress can arrive. The pause
-/// is longer if taking the digests took longer.
-const VERIFY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Longest part of a key that is shown.
 const MAX_SHOWN_CHARS: usize = 48;

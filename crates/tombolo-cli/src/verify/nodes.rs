@@ -1,13 +1,10 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{NodeState, NodeStatus};
 
 use crate::client::{Api, ApiError, STATUS_TIMEOUT, dial_address};
-
-/// Time limit for a node whose address was only guessed.
-const GUESSED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::timeouts::GUESSED_NODE_TIMEOUT;
 
 /// A node that can be asked.
 pub(super) struct ComparedNode {

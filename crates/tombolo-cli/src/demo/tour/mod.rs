@@ -10,11 +10,12 @@ use anyhow::{Context, Result, ensure};
 use tombolo::Status;
 use tombolo::status::TableStatus;
 
-use super::cluster::{Cluster, DEMO_CONDITION_TIMEOUT};
+use super::cluster::Cluster;
 use crate::client::{Api, Client, Reply};
 use crate::interrupt::INTERRUPTED;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::{grouped, measured};
+use crate::timeouts::DEMO_CONDITION_TIMEOUT;
 use history::{History, Op};
 
 const STEPS: [(&str, Step); 10] = [

@@ -10,10 +10,12 @@ use tombolo_server::http::view::ConflictsView;
 use super::history::Op;
 use super::{Tour, are_equal, default_table, print_step, table};
 use crate::client::Reply;
+use crate::conflicts;
 use crate::demo::cluster::is_healthy;
 use crate::status::cluster_state_line;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::{Grid, grouped, measured};
+use crate::timeouts::{TOUR_TOMBSTONE_TIMEOUT, TOUR_VERIFY_TIMEOUT};
 use crate::verify::verify;
 
 /// Records written in one pipeline.
@@ -195,9 +197,6 @@ fn check_sides_differ(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> 
     print_step(format!("GET colour: {}", shown.join(", ")));
     Ok(())
 }
-
-/// Time limit for tombstones to be dropped. After it, the tour continues.
-const TOUR_TOMBSTONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Step 4: the islands merge, and every key has the same outcome on every node.
 pub(super) fn heal_partition(tour: &mut Tour<'_>) -> Result<()> {
@@ -460,7 +459,7 @@ pub(super) fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
         statuses.iter().any(noted)
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
-    let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
+    let text = conflicts::render(&view, std::time::SystemTime::now(), "", wants_colours());
     print_step(format!("tombolo conflicts, on {}:", tour.name(0)));
     Page::new(false).gap().add("     ", &text).print();
     resolve(tour, &view)?;
@@ -491,8 +490,8 @@ fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
     tour.wait_until("end of the alarm", |statuses| unresolved(statuses).all(|count| count == 0))?;
     print_line("");
     print_step(format!(
-        "tombolo resolve {} {CONFLICT_KEY} --take {dot}: {wanted} on every node, and the conflict is \
-         resolved",
+        "tombolo resolve {} {CONFLICT_KEY} --take {dot}: {wanted} on every node, and the \
+         conflict is resolved",
         BY_HAND.table
     ));
     Ok(())
@@ -522,9 +521,6 @@ fn undo(tour: &mut Tour<'_>) -> Result<()> {
     print_step(format!("tombolo undo {id} --table {table}: {lost} again, on every node"));
     Ok(())
 }
-
-/// Time limit for writes in progress before the final comparison.
-const TOUR_VERIFY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Step 8: the records of a killed node are hidden, and removed when the node starts again.
 pub(super) fn hide_records(tour: &mut Tour<'_>) -> Result<()> {
