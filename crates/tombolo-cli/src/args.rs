@@ -1,4 +1,8 @@
-//! Definition of the command line. Values of `serve` stay text here; [`crate::config`] parses them.
+//! Defines the command line, with `clap`.
+//!
+//! The doc comments on the types in this file are the help texts that users see. The options of
+//! `tombolo serve` stay unparsed text here. [`crate::config`] parses them, so that flags,
+//! environment variables and the configuration file share the same checks.
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -286,7 +290,7 @@ pub struct AtNode<T: Args> {
 }
 
 impl<T: Args> AtNode<T> {
-    /// Runs `command` with the interface of the node.
+    /// Runs `command` with a client for the node that `--http` names.
     pub fn run<R>(&self, command: fn(&Api, &T) -> R) -> R {
         command(&Api::new(&self.node.http), &self.args)
     }
@@ -627,7 +631,7 @@ pub struct TableConfigArgs {
     pub evict: Option<String>,
 }
 
-/// Validates a word with the library's parser, and returns it unchanged for the node.
+/// Checks that `text` parses as a `T`, and returns the text unchanged, to be sent to the node.
 fn validated_word<T: std::str::FromStr<Err: std::fmt::Display>>(
     text: &str,
 ) -> Result<String, String> {
@@ -655,8 +659,6 @@ fn ttl(text: &str) -> Result<u64, String> {
 fn refuse_fragments(_: &str) -> Result<String, &'static str> {
     Err(tombolo_server::FRAGMENTS_REMOVED)
 }
-
-// MERGED: The options of `tombolo import`.
 
 /// Options of `tombolo import`.
 #[derive(Args, Clone, Debug)]

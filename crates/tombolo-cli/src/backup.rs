@@ -1,4 +1,11 @@
-//! `tombolo backup` and `tombolo restore`.
+//! `tombolo backup` and `tombolo restore`: move a backup file between this machine and a node.
+//!
+//! The node encodes and decodes the backup. These commands only stream the file over HTTP, and
+//! guard against two accidents:
+//!
+//! - An interrupted download must not replace a good backup. So the file is written under a
+//!   temporary name, and renamed once it is complete.
+//! - A damaged file must not be restored in part. So it is uploaded twice, first as a dry run.
 
 use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
@@ -52,19 +59,20 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     Ok(status_of(has_all_texts))
 }
 
-/// The tables of the backup, if the node tells its status.
+/// Returns the status of each table in the backup, or `None` if the node's status is unavailable.
 fn saved_tables(api: &Api, args: &BackupArgs) -> Option<Vec<TableStatus>> {
     let mut tables = api.status(STATUS_TIMEOUT).ok()?.tables;
     tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
     Some(tables)
 }
 
-/// The number of records that the backup will have, if the node tells it.
+/// Returns the expected number of records in the backup, for the progress bar.
 fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
     Some(saved_tables(api, args)?.iter().map(|table| table.records as u64).sum())
 }
 
-/// Prints a warning, and returns true, if the node had no text of the table's Lua function to save.
+/// Warns if the node lacks the source of the table's Lua conflict function, so that the backup
+/// lacks it too. Returns true if it has warned.
 fn warn_of_missing_text(table: &TableStatus) -> bool {
     let (Policy::Lua(_), Some(alarm)) = (&table.config.policy, &table.missing_function) else {
         return false;
@@ -80,7 +88,8 @@ fn warn_of_missing_text(table: &TableStatus) -> bool {
 /// Prints a warning if the backup has only one of several concurrent values of some keys.
 fn warn_of_unresolved_keys(table: &TableStatus) {
     let keys = match table.config.policy {
-        // A daemon decides none of these, but counts none as unresolved while a node is down.
+        // With these policies, a server resolves no conflict by itself. Its count of
+        // unresolved keys can be 0 while a node is down, so count all keys with siblings instead.
         Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
         _ => table.conflict_log.unresolved,
     };
@@ -94,11 +103,12 @@ fn warn_of_unresolved_keys(table: &TableStatus) {
     }
 }
 
-/// Passes a backup on, and counts its records. The node compresses it while it sends it, so the
-/// number of its bytes is not known in advance.
+/// A writer that passes a backup on to `out`, and shows the progress in records. Bytes would not
+/// do: the node compresses the backup while it sends it, so the total size is unknown.
 struct ProgressWriter<W> {
     out: W,
-    /// `None` after bytes that this release cannot read, which are saved all the same.
+    /// Counts the records. It becomes `None` if this release cannot decode the backup, which is
+    /// still saved.
     tally: Option<Tally>,
     progress: Progress,
 }
@@ -118,7 +128,9 @@ impl<W: Write> Write for ProgressWriter<W> {
     }
 }
 
-/// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
+/// Creates or replaces the file `path` atomically. `write_content` writes to a temporary file,
+/// which is then flushed to disk and renamed. After an error or Ctrl-C, an existing file is
+/// unchanged.
 pub(crate) fn write_atomically<T>(
     path: &Path,
     write_content: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
@@ -137,7 +149,8 @@ pub(crate) fn write_atomically<T>(
     remove_on_signal(new.temporary().to_owned())?;
     let mut out = BufWriter::with_capacity(1 << 20, new.file());
     let written = write_content(&mut out);
-    // Flush first: a download would report a file error as an error of the node.
+    // An error of the flush takes precedence, because a download reports a failed write to the file
+    // as if the node had failed.
     let result = out.flush().map_err(failed).and(written)?;
     drop(out);
     new.keep().map_err(failed)?;
@@ -204,7 +217,8 @@ fn upload_backup(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result
     let adopt = if args.adopt { "&adopt=true" } else { "" };
     let path = format!("restore?dry_run={dry_run}&exact={}{table}{adopt}", args.exact);
     let doing = if dry_run { "checking" } else { "restoring" };
-    // The bytes that were sent say little: the sockets hold megabytes, which are seconds of work.
+    // Ask the node for its progress. The number of bytes sent would mislead, because the socket
+    // buffers contain megabytes that the node has not processed yet.
     let done = || {
         let all = api.get::<Vec<RestoringView>>("restores").ok()?;
         Some(all.iter().rfind(|it| it.size == Some(length)).map_or(0, |own| own.done))

@@ -1,4 +1,8 @@
-//! `tombolo certs`: a private certificate authority, for clusters that have no other.
+//! `tombolo certs`: a private certificate authority (CA), for clusters that have no other.
+//!
+//! `tombolo certs init` creates `ca.pem` and `ca-key.pem`. `tombolo certs issue n1` then creates
+//! `n1.pem` and `n1-key.pem`, which are valid both for serving clients and for links between nodes.
+//! No command overwrites an existing file.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -17,7 +21,7 @@ use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::exit::Exit;
 use crate::terminal::print_line;
 
-/// Validity of the authority in days. `ISSUED_DAYS` is that of the certificates it issues.
+/// Validity of the CA's certificate, and of the certificates that the CA issues.
 const CA_VALID_DAYS: u64 = 3_650;
 const NODE_VALID_DAYS: u64 = 365;
 
@@ -67,8 +71,8 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
         )
     })?;
     let ca_key = KeyPair::from_pem(&ca_key).context("the private key of the CA is not valid")?;
-    // Authorities differ only in their keys, so the issuer is rebuilt. `ca.pem` is read only for
-    // its expiry.
+    // All CAs from `init` differ only in their keys, so the issuer can be rebuilt from the key.
+    // `ca.pem` is read only for its expiry.
     let issuer = Issuer::new(ca()?, ca_key);
     let key = KeyPair::generate()?;
     let hosts: Vec<&str> =
@@ -76,7 +80,8 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     let ca = dir.join("ca.pem");
     let days = valid_days(&ca)?;
     let mut params = params(name, &hosts, days)?;
-    // All authorities have the same name. Clients that trust several find the right one by its key.
+    // All CAs from `init` have the same name. A client that trusts several of them needs the key
+    // identifier to find the right one.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // A node that dials another is the client of that connection.
@@ -96,8 +101,8 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     ))
 }
 
-/// Returns the validity of a new certificate in days. It must expire before its authority: clients
-/// would refuse it afterwards, and a node warns only about its own files.
+/// Returns the validity of a new certificate, in days. The certificate must not outlive its CA:
+/// clients would reject it from then on, without a warning in advance.
 fn valid_days(ca: &Path) -> anyhow::Result<u64> {
     let Some(end) = End::of_authority(ca)? else { return Ok(NODE_VALID_DAYS) };
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
@@ -111,10 +116,10 @@ fn valid_days(ca: &Path) -> anyhow::Result<u64> {
     Ok(days.min(NODE_VALID_DAYS))
 }
 
-/// Content of the authority's certificate.
+/// Returns the parameters of the CA's own certificate.
 fn ca() -> anyhow::Result<CertificateParams> {
     let mut params = params("Tombolo authority", &[], CA_VALID_DAYS)?;
-    // The authority issues certificates for nodes, and none for further authorities.
+    // The CA may issue certificates for nodes, but not for intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -152,7 +157,8 @@ fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
     let written = NewFile::create(file).and_then(|mut new| {
         new.file().set_mode(mode)?;
         new.file().write_all(text.as_bytes())?;
-        // Only one process can claim the name.
+        // Create the final name exclusively. This fails if the file exists, even if another process
+        // runs the same command concurrently.
         File::create_new(file)?;
         new.keep()
     });

@@ -1,4 +1,12 @@
-//! `tombolo check`: the weaknesses of a configuration, and the risks of its running cluster.
+//! `tombolo check`: finds insecure settings, and lists the risks of a running cluster.
+//!
+//! The command first checks the settings, as `tombolo serve` would get them. It prints who may use
+//! each port ([`port_access`]) and what is insecure ([`weaknesses`]). For example, a secret of
+//! eight characters is valid, but gets a warning. `tombolo serve` logs the same lines when it
+//! starts.
+//!
+//! The command then connects to the node with those settings. If the node is running, it prints the
+//! risks from the node's status, such as having only two voters.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -70,7 +78,8 @@ pub fn run(args: &ServeArgs) -> Exit {
         print_line(format!("warning: {weakness}"));
     }
     let mut problems = Vec::from_iter(count_of(weak.len(), "security warning"));
-    // A configuration is also checked before its node starts.
+    // It is no error if the node is not running, because settings are often checked before the
+    // first start.
     match check_cluster(&Api::new(&config.http.to_string())) {
         Ok(of_cluster) => problems.extend(of_cluster),
         Err(ApiError::NoNode(why)) => {
@@ -86,7 +95,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     Ok(print_result(&problems))
 }
 
-/// Prints the last line, which agrees with the exit status that is returned.
+/// Prints the summary line, and returns the exit status: 0 if there are no `problems`, otherwise 1.
 fn print_result(problems: &[String]) -> ExitCode {
     match problems {
         [] => print_line("result: no problems found"),
@@ -119,7 +128,8 @@ struct TableSummary {
     missing_function: Option<String>,
 }
 
-/// Prints the risks that a node names. Returns the problems for the last line.
+/// Prints the faults and risks in a node's status. Returns their counts as texts, for the summary
+/// line.
 fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
     let report: StatusSummary = api.get("status")?;
     let StatusSummary { name, cluster, cluster_state, strict, risks, tables } = report;
@@ -160,7 +170,8 @@ fn print_risk(risk: &Risk) {
     print_line(format!(" fix: {}", risk.remedy));
 }
 
-/// Returns the risk that a running node would name too late, because it hurts at the start.
+/// Returns the risk of using discovery without `--expect`. A running node reports this risk too,
+/// but by then it may already have bootstrapped a second cluster.
 fn bootstrap_risk(config: &Config) -> Option<Risk> {
     let lacks_expect = !config.discovery.is_empty()
         && config.expect.is_none()
@@ -194,7 +205,7 @@ pub fn users(config: &Config) -> anyhow::Result<Option<AclFile>> {
     Ok(Some(file))
 }
 
-/// Describes for each port who may use it, and what for.
+/// Returns a line for each port that says who can use the port, and with which permissions.
 pub fn port_access(config: &Config) -> Vec<String> {
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let password = config.password.is_some();
@@ -330,7 +341,7 @@ fn has_password(text: &str) -> bool {
     rest.split_once('@').is_some_and(|(user, _)| user.contains(':')) || rest.contains("password=")
 }
 
-/// Describes the weakness of an ACL file that has a short password in plain text.
+/// Returns a warning if the ACL file has a short password in plain text.
 fn short_password(file: &AclFile) -> Option<String> {
     (file.shortest_password()? < MIN_PASSWORD_LENGTH).then(|| {
         format!(

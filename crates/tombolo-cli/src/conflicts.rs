@@ -1,4 +1,12 @@
-//! `tombolo conflicts`, `resolve` and `undo`: inspection and resolution of conflicts.
+//! `tombolo conflicts`, `tombolo resolve` and `tombolo undo`: inspect and decide conflicts.
+//!
+//! Suppose that n1 writes `red` and n2 writes `blue` to one key during a network partition. After
+//! the merge, the table's conflict policy leads to one of two states:
+//!
+//! - The key keeps both values as siblings. `conflicts` lists the key as unresolved, and `resolve`
+//!   chooses its value.
+//! - The policy has discarded one value. `conflicts` lists that value from the node's conflict log,
+//!   and `undo` restores it.
 
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -74,7 +82,8 @@ pub fn undo(api: &Api, args: &UndoArgs) -> Exit {
     post_decision(api, "conflicts/undo", &body, &format!("{}: {done}", args.id))
 }
 
-/// Sends a decision and prints `done`. After a refusal, names the command that lists valid names.
+/// Posts a resolution or an undo, and prints `done`. If the node refuses, the error suggests
+/// `tombolo conflicts`.
 fn post_decision(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
     match api.post(path, body) {
         Ok(_) => print_line(done),
@@ -87,8 +96,8 @@ fn post_decision(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Renders conflicts as text. Keys that wait for a decision come first, each with the command to
-/// resolve it. `hint` is the option that makes these commands ask the same node.
+/// Renders conflicts as text. Unresolved keys come first, each with the command that resolves it.
+/// `hint`, from [`Api::hint`], is appended to these commands.
 pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) -> Page {
     let mut page = Page::new(colours);
     let (tone, headline) = headline(view);
@@ -148,7 +157,7 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
         age(waiting.since, now),
         waiting.cause
     ));
-    // Siblings come in the order of their stamps, the newest last.
+    // Siblings are sorted by their HLC timestamps, so the newest is the last.
     let dot = waiting.siblings.last().map_or("NODE:SEQ@PROCESS", |sibling| sibling.dot.as_str());
     let read = |sibling: &KeyEvent| {
         if sibling.dot == dot { "  (newest; readers see this value)" } else { "" }
@@ -170,13 +179,15 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
     page
 }
 
-/// The key as an argument for the shell, and the option that it needs.
+/// Returns the key as a shell argument for `tombolo resolve`, and ` --base64` if the key had to be
+/// encoded.
 fn key_argument(waiting: &Unresolved) -> (String, &'static str) {
     let typed = str::from_utf8(&waiting.key).ok().filter(|key| {
         // clap would read a key that begins with a dash as an option.
         !key.contains(crate::terminal::is_harmful) && !key.starts_with('-') && !key.is_empty()
     });
-    // The bytes of a typed key may look like text, and mean another one.
+    // In a typed table, the encoded bytes of a key may be valid text, but not the text that names
+    // the key.
     let typed = typed.filter(|key| *key == waiting.key_text);
     match typed {
         Some(key) => (shell_word(key), ""),

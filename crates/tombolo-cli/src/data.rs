@@ -1,4 +1,4 @@
-//! `tombolo get`, `set`, `del`, `scan` and `watch`: the records of a table, for people and scripts.
+//! `tombolo get`, `set`, `del`, `scan` and `watch`: read and write keys through the HTTP interface.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -89,7 +89,7 @@ pub fn watch(api: &Api, args: &WatchArgs) -> Exit {
     }
 }
 
-/// Prints the events of a stream as they arrive.
+/// A writer that parses server-sent events, and prints each change as it arrives.
 struct ChangePrinter {
     line: Vec<u8>,
     cursor: Option<String>,

@@ -1,4 +1,4 @@
-//! The end of a command: its error message and its exit status.
+//! The exit statuses of the commands, and the reporting of their errors.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,8 @@ use crate::terminal::print_error;
 /// Result of a command: its exit status, or an error that [`report`] prints.
 pub type Exit = anyhow::Result<ExitCode>;
 
-/// Exit status of a command that could not begin. clap uses the same for unknown flags.
+/// Exit status of a command that could not start, because of a wrong option or an unreachable node.
+/// clap uses the same status for unknown flags.
 pub const NOT_STARTED: u8 = 2;
 
 /// Exit status of an export that has written its file, but has left data out.
@@ -20,7 +21,8 @@ pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))
 }
 
-/// Prints an error. Returns [`NOT_STARTED`] for a [`Misuse`] and if no node answers, otherwise 1.
+/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`Misuse`] or an unreachable
+/// node, otherwise 1.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     print_error(format!("{error:#}"));
     let is_unreachable = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));

@@ -1,4 +1,12 @@
-//! `tombolo export`.
+//! `tombolo export`: writes an RDB file that Redis or Valkey can load.
+//!
+//! The command acts like `redis-cli --rdb`: it sends `SYNC`, and the node replies with the file.
+//! The command then reads the file back before it gives the file its final name. That check finds a
+//! damaged file, and data that Redis and Valkey encode differently, for which the user must name
+//! the server with `--for`.
+//!
+//! The node lists data that it could not export in auxiliary fields of the file. The command prints
+//! those fields.
 
 use std::io::{BufReader, BufWriter, Read, Write as _};
 use std::path::PathBuf;
@@ -115,7 +123,8 @@ fn download(
     Ok(out.flush()?)
 }
 
-/// Reads the whole file. Unless it is for one server, fails at data from which some do not start.
+/// Reads and checks the entire file. Unless `is_for_one` says that the user has named the target
+/// server, fails on data that either Redis or Valkey could not load.
 fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<ExportSummary> {
     let mut file = Reader::open(BufReader::with_capacity(1 << 16, input))?;
     let mut summary = ExportSummary::default();

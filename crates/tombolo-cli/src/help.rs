@@ -1,9 +1,14 @@
-//! The layout of `--help`.
+//! The layout of `--help`, and the errors for removed subcommands.
 //!
 //! The texts of the commands and flags are the doc comments in [`crate::args`]. This module groups
-//! the commands by task, which clap cannot do, and adds an example to each command.
+//! the commands by task, which clap cannot do, and adds an example to each command. `-h` and
+//! `--help` print one line for each flag. `tombolo help COMMAND` also prints the details.
 //!
-//! `-h` and `--help` print one line for each flag. `tombolo help COMMAND` also prints the details.
+//! # Removed subcommands
+//!
+//! For `tombolo ping`, clap would only report an unrecognized subcommand. This module turns that
+//! error into one that names the replacement. The old names are not declared as hidden
+//! subcommands, because the generated shell completions would still offer those.
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory, Subcommand};
@@ -142,12 +147,6 @@ fn with_examples(command: Command, parent: &str) -> Command {
     }
     command.after_help(text).mut_subcommands(|child| with_examples(child, &path))
 }
-
-// MERGED: Errors for subcommands that earlier releases had.
-//
-// For `tombolo ping`, clap would only report an unrecognized subcommand. This module turns that
-// error into one that names the replacement. The old names are not declared as hidden
-// subcommands, because the generated shell completions would still offer those.
 
 /// Returns an error that names the replacement, if clap rejected the command line of this process
 /// because of a removed subcommand.

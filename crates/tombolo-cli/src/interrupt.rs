@@ -1,4 +1,7 @@
-//! Signals that ask a command to end in order.
+//! Handles Ctrl-C and SIGTERM in commands that must clean up before they exit.
+//!
+//! The first signal starts the clean-up. A second signal ends the process at once, so that a user
+//! can always get out.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,13 +13,12 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Exit status after Ctrl-C, by the shells' convention.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Flag that a signal asked the command to stop, such as Ctrl-C.
+/// A flag that is set by the first Ctrl-C or SIGTERM.
 #[derive(Clone)]
 pub(crate) struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Starts to listen. The first signal sets the flag, for an orderly shutdown. The second ends
-    /// this process at once.
+    /// Installs the signal handlers. With `also_to_hangup`, SIGHUP counts as a signal too.
     pub(crate) fn listen(also_to_hangup: bool) -> std::io::Result<Self> {
         let interrupt = Interrupt(Arc::default());
         let mark = interrupt.clone();

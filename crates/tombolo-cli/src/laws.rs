@@ -1,6 +1,15 @@
-//! `tombolo try-function`: tries a conflict function for the laws that merges rely on.
+//! `tombolo try-function`: tests that a Lua conflict function makes the nodes converge.
 //!
-//! Three islands merge in any order, and a value may meet its own outcome again.
+//! Nodes may see concurrent values in different orders. With three sides of a partition, one node
+//! may compute `f(f(a, b), c)`, and another `f(a, f(b, c))`. A node may also merge a result with
+//! one of its inputs again. The nodes only agree if the function obeys three laws:
+//!
+//! - *order*: `f(a, b) = f(b, a)`
+//! - *grouping*: `f(a, b, c) = f(f(a, b), c) = f(a, f(b, c))`
+//! - *repeats*: `f(f(a, b), a) = f(a, b)`
+//!
+//! The command tries all pairs and triples of the sample values. That can find a counterexample,
+//! but is no proof.
 
 use std::path::PathBuf;
 
@@ -49,7 +58,8 @@ pub fn run(args: &TryFunctionArgs) -> Exit {
     let merge = |terms: &[&Term]| {
         let texts: Vec<_> = terms.iter().map(|term| term.text.as_str()).collect();
         let text = format!("{function}({})", texts.join(", "));
-        // As in a table, a delete leaves the other values, and equal values are no conflict.
+        // Do as a node does: ignore deletes if there are other values, and do not call the function
+        // for equal values.
         let values: Vec<_> = terms.iter().filter_map(|term| term.value.as_deref()).collect();
         let value = match values.iter().all(|value| *value == values[0]) {
             true => Ok(values.first().map(|value| value.to_vec())),

@@ -1,7 +1,16 @@
-//! The command line of Tombolo: `tombolo serve`, `tombolo demo`, and the operator's commands.
+//! The `tombolo` binary: the server, the demo, and the commands of an operator.
 //!
-//! Each subject has a module. Only [`serve`] runs a node. The other commands use the public
-//! interfaces of running nodes, over HTTP and the Redis protocol.
+//! [`main`] parses the command line, which [`args`] defines, and calls one function for the
+//! subcommand. That function returns an [`exit::Exit`]. The subcommands are of three kinds:
+//!
+//! - [`serve`] runs a node in this process, with the settings from [`config`]. [`demo`] starts
+//!   several such processes.
+//! - Most others are clients of a running node. For example, `tombolo status` sends
+//!   `GET /api/v1/status`, and formats the response. They use [`client`], and can do nothing that
+//!   another HTTP or Redis client could not.
+//! - A few need no node, such as [`certs`] and [`secret`].
+//!
+//! All output goes through [`terminal`], which escapes keys and names that come from elsewhere.
 
 pub mod args;
 pub mod backup;

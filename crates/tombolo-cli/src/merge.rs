@@ -1,4 +1,11 @@
-//! The commands for tables that wait to be merged: `tombolo preview`, `approve` and `choose`.
+//! `tombolo preview`, `tombolo approve` and `tombolo choose`: decide a blocked merge.
+//!
+//! Suppose that the table `carts` has `merge=manual`, and a partition between n1 and n2 heals. The
+//! nodes do not merge the table, and each keeps serving its own data. `preview` shows what the
+//! merge would change on one node. `approve` lets the merge proceed. `choose` keeps only the side
+//! of the node that gets the command.
+//!
+//! The nodes compute the previews, and include them in their status.
 
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -56,8 +63,8 @@ fn decide_merge(api: &Api, args: &TableArgs, path: &str, done: &str) -> Exit {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Renders the previews of all merges that wait on the asked node, or those of one table. `hint` is
-/// the option that makes the suggested commands ask the same node.
+/// Renders the previews of the node's blocked merges, for all tables or for the table `only`.
+/// `hint`, from [`Api::hint`], is appended to the suggested commands.
 fn render(status: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
     let tables = status.tables.iter().filter(|table| only.is_none_or(|name| table.name == name));
     let pending: Vec<&TableStatus> =
@@ -156,7 +163,7 @@ fn key_text(key: &[u8]) -> String {
     shortened(&String::from_utf8_lossy(key), MAX_SHOWN_CHARS)
 }
 
-/// The commands that an operator can use now.
+/// Adds the commands that end the blocked merge of `table`.
 fn add_next_commands(table: &TableStatus, status: &Status, hint: &str, page: &mut Page) {
     let name = shell_word(&table.name);
     // A table with the policy `ignore` always waits for a choice.

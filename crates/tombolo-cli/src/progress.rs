@@ -1,5 +1,7 @@
-//! Lines at the bottom of a terminal that show how far a long command is. `indicatif` draws them.
-//! A pipe or a file gets none of them.
+//! Progress bars at the bottom of a terminal, which `indicatif` draws.
+//!
+//! If stdout is a pipe or a file, nothing is drawn. While a bar is visible, print other lines with
+//! [`say`], so that they do not mix with the bar.
 
 use std::fmt::{self, Display};
 use std::io::{self, Read};
@@ -17,7 +19,7 @@ use crate::timeouts::REDRAW_INTERVAL;
 /// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
 const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";
 
-/// The lines of all threads.
+/// All live lines of this process.
 static LINES: LazyLock<MultiProgress> =
     LazyLock::new(|| MultiProgress::with_draw_target(ProgressDrawTarget::stdout()));
 
@@ -26,7 +28,8 @@ pub(crate) fn is_shown() -> bool {
     !LINES.is_hidden()
 }
 
-/// Prints a line that stays, above the progress, unless it repeats the last one.
+/// Prints a permanent line above the progress bars. A line that equals the previous one is skipped,
+/// so that retries do not flood the output.
 pub(crate) fn say(line: impl Display) {
     static LAST: Mutex<String> = Mutex::new(String::new());
     let text = line.to_string();
@@ -85,7 +88,7 @@ impl Drop for LiveLine {
 pub(crate) enum Unit {
     Bytes,
     Keys,
-    /// Strings, and members of collections.
+    /// Strings, and elements of collections.
     Records,
 }
 
@@ -100,7 +103,8 @@ impl Unit {
 
     fn describe(self, done: u64, total: Option<u64>, rate: u64, left: Duration) -> String {
         let mut parts = vec![match total {
-            // A total is taken before the work begins, so writers may have added to it.
+            // `done` can exceed the total, because clients may add data after the total was
+            // measured.
             Some(all) => format!("{} % of {}", done.min(all) * 100 / all.max(1), self.amount(all)),
             None => self.amount(done),
         }];
@@ -114,7 +118,7 @@ impl Unit {
     }
 }
 
-/// A line with the share of some work that is done, its rate and the time that is left.
+/// A progress bar with a percentage, a rate and the remaining time.
 pub(crate) struct Progress {
     line: LiveLine,
     ticking: Once,
@@ -148,8 +152,8 @@ impl Progress {
         });
     }
 
-    /// Runs `request`, whose work a node does. On a terminal, another thread meanwhile asks for the
-    /// amount that is `done`, until that fails.
+    /// Runs a blocking `request` to a node. On a terminal, another thread meanwhile calls `done` to
+    /// get the amount of finished work, until `done` returns `None`.
     pub(crate) fn poll_during<T>(
         self,
         mut done: impl FnMut() -> Option<u64> + Send,

@@ -1,4 +1,5 @@
-//! `tombolo recover`: lets strict tables go on after their majority is lost for good.
+//! `tombolo recover`: restarts the strict tables after a majority of their voters is permanently
+//! lost.
 
 use std::process::ExitCode;
 

@@ -57,7 +57,7 @@ pub(crate) fn post_to_table(api: &Api, path: &str, name: &str) -> anyhow::Result
     }
 }
 
-/// Sends the fields of a declaration, and prints the declaration that the table has then.
+/// Posts the settings in `body`, and prints the table's resulting configuration.
 fn post_config(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;

@@ -1,6 +1,12 @@
-//! The one way to stdout and stderr. Everything that is printed is escaped here, so that no key,
-//! value or name from elsewhere can forge a line or send an escape sequence to the terminal.
-//! Only the module `progress` also writes to stdout, and it escapes by [`printable`].
+//! Prints to stdout and stderr, and escapes everything that it prints.
+//!
+//! Keys, values and node names come from other users and machines. A key that contains a line break
+//! or an escape sequence could forge a line of output, or clear the operator's screen. So all
+//! commands print through this module, which replaces such characters by `?`. Colours are added
+//! only here, from a [`Tone`].
+//!
+//! The progress bars and the log of `tombolo serve` do their own writing, and escape their text
+//! with [`printable`].
 
 use std::fmt::{self, Display, Write as _};
 use std::io::{self, IsTerminal, Write as _};
@@ -103,7 +109,7 @@ impl Tone {
     }
 }
 
-/// Lines for the terminal. Whatever is added is escaped.
+/// A buffer of lines for the terminal. All text is escaped when it is added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     text: String,
@@ -126,12 +132,12 @@ impl Page {
         self
     }
 
-    /// Adds a line, or the end of one, in a tone.
+    /// Appends `text` in a tone, and ends the line.
     pub fn toned(&mut self, tone: Tone, text: impl Display) -> &mut Page {
         self.part(tone, text).gap()
     }
 
-    /// Adds a line, or the end of one.
+    /// Appends `text` without a colour, and ends the line.
     pub fn line(&mut self, text: impl Display) -> &mut Page {
         self.toned(Tone::Plain, text)
     }

@@ -1,4 +1,4 @@
-//! Human-readable output: numbers, times and tables.
+//! Formats numbers, times and tables for people.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
@@ -71,7 +71,7 @@ pub fn bytes(count: u64) -> String {
     format!("{scaled:.1} TiB")
 }
 
-/// Cuts a text to at most `most` characters.
+/// Cuts a text after `limit` characters, and marks the cut with `…`.
 pub fn shortened(text: &str, limit: usize) -> String {
     // Cut at a character boundary, because slicing inside a character would panic.
     match text.char_indices().nth(limit) {

@@ -1,4 +1,6 @@
-//! `tombolo top`: the cluster, its links and its busiest tables, drawn anew every second.
+//! `tombolo top`: shows the links and the busiest tables, and redraws them every second.
+//!
+//! A status has only counters, so each frame computes its rates from the two latest statuses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,8 +21,8 @@ use crate::timeouts::TOP_INTERVAL;
 
 /// Number of tables that are shown when the height of the terminal is not known.
 const DEFAULT_TABLE_ROWS: usize = 20;
-/// Number of lines besides links and tables: the verdict, two headings, two empty lines, and two
-/// for the cursor.
+/// Number of lines besides links and tables: the cluster state, two headings, two empty lines, and
+/// two for the cursor.
 const OTHER_LINES: usize = 7;
 
 /// Runs `tombolo top`. Without a terminal, prints one frame and exits.
@@ -51,7 +53,7 @@ fn height() -> Option<usize> {
     (size.ws_row > 0).then_some(size.ws_row.into())
 }
 
-/// Renders one frame, with the rates since `before` and at most `most` tables.
+/// Renders one frame, with the rates since `before` and at most `limit` tables.
 fn render(before: &Status, now: &Status, limit: usize, colours: bool) -> Page {
     let passed = now.now.duration_since(before.now).unwrap_or_default();
     let seconds = passed.max(Duration::from_millis(1)).as_secs_f64();

@@ -1,7 +1,8 @@
-//! Receiving the RDB file that a server sends after SYNC, for an export or an import.
+//! Saves the RDB file that a server sends after `SYNC`, for an export or an import.
 //!
-//! A server that writes the file while it sends it cannot tell its length. So the progress counts
-//! the keys that pass, beside the number that the server has told before.
+//! A server that generates the file while it sends it cannot state the file's length. To show a
+//! percentage all the same, this module parses the file as it passes, and compares the number of
+//! keys with the total from `INFO keyspace`.
 
 use std::io::{self, BufReader, Read, Write};
 
@@ -19,7 +20,8 @@ pub(crate) enum TransferError {
     Output(io::Error),
 }
 
-/// The keys of all databases, by the reply to INFO. `None` for a refusal.
+/// Returns the total number of keys, from the reply to `INFO keyspace`. Returns `None` for an error
+/// reply.
 pub(crate) fn keys_in(info: &Reply) -> Option<u64> {
     let keys = |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok();
     Some(str::from_utf8(info.bytes()?).ok()?.lines().filter_map(keys).fold(0, u64::saturating_add))
@@ -33,7 +35,8 @@ pub(crate) fn expected_keys(client: &mut Client) -> io::Result<Option<u64>> {
     Ok(keys_in(&client.call(&["INFO", "keyspace"])?))
 }
 
-/// Copies all of `input` to `out`, whatever it holds. `keys` is from [`expected_keys`].
+/// Copies all of `input` to `out`, even if it is not a valid RDB file. `keys` is the result of
+/// [`expected_keys`].
 pub(crate) fn receive(
     input: impl Read,
     out: &mut dyn Write,
@@ -41,7 +44,8 @@ pub(crate) fn receive(
 ) -> Result<(), TransferError> {
     let mut tee = Tee { input, out, failure: None };
     if keys.is_some() {
-        // Damage only ends the counting. The check of the whole file reports it.
+        // A parse error only ends the counting. The caller checks the saved file afterwards, and
+        // reports the damage.
         let _ = count_keys(&mut tee, &Progress::start("receiving", Unit::Keys, keys));
     }
     let mut rest = ProgressReader::start("receiving", &mut tee, None);
@@ -57,7 +61,8 @@ fn count_keys(input: impl Read, progress: &Progress) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes to `out` all that is read. A failure looks like the end of the input, and is kept.
+/// A reader that copies everything that is read to `out`. After an I/O error it reports the end of
+/// the input, and saves the error in `failure`.
 struct Tee<'a, R> {
     input: R,
     out: &'a mut dyn Write,

@@ -1,3 +1,9 @@
+//! A client for the JSON interface of a node, below `/api/v1`.
+//!
+//! [`Api`] divides failures into two kinds, because they lead to different exit statuses. A refused
+//! connection, or a response from some other program, is [`ApiError::NoNode`]. An error from a
+//! node, such as an unknown table, is [`ApiError::Refused`].
+
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
@@ -20,10 +26,10 @@ pub struct Api {
 }
 
 /// Error of a request, worded for the operator.
-// It may contain names from other machines, whose escape sequences could disturb the terminal.
+// The text may contain names from other machines, so it must be escaped before it is printed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// No node answers at the address.
+    /// The address is unreachable, or the server there is not a Tombolo node of this version.
     #[error("{0}")]
     NoNode(String),
     /// The node refused the request.
@@ -32,7 +38,8 @@ pub enum ApiError {
 }
 
 impl Api {
-    /// The interface of the node at `written`, in any notation that [`dial_address`] accepts.
+    /// Creates a client for the address `written`, in any notation that [`dial_address`] accepts.
+    /// It does not connect yet.
     pub fn new(written: &str) -> Api {
         Api { address: dial_address(written) }
     }
@@ -42,7 +49,8 @@ impl Api {
         &self.address
     }
 
-    /// The option that makes a suggested command ask the same node. Empty for the default address.
+    /// Returns ` --http ADDRESS`, to be appended to a command that the output suggests. Returns an
+    /// empty string for the default address.
     pub fn hint(&self) -> String {
         if self.address == DEFAULT_HTTP {
             String::new()
@@ -55,7 +63,7 @@ impl Api {
     ///
     /// # Errors
     ///
-    /// Always [`ApiError::NoNode`]: a node that refuses to tell its status has not answered.
+    /// Always [`ApiError::NoNode`], even if the node has refused the request.
     pub fn status(&self, timeout: Duration) -> Result<Status, ApiError> {
         self.parsed(&self.status_text(timeout)?)
     }
@@ -70,7 +78,7 @@ impl Api {
     ///
     /// # Errors
     ///
-    /// If no node answers, or the node refuses.
+    /// If no node responds, or the node refuses the request.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         self.parsed(&self.get_text(path)?)
     }

@@ -1,4 +1,8 @@
-//! Connections to nodes, with or without TLS.
+//! Opens TCP connections, with or without TLS, and stores the credentials of this process.
+//!
+//! `--tls`, `--ca` and `--user` apply to every connection of a command. For example,
+//! `tombolo verify` also uses them for the nodes that it discovers. They are therefore stored in
+//! statics, which `main` sets once.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -13,8 +17,7 @@ const NO_TLS: &str = "this port has no TLS: connect without it, or give the serv
 const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS with --ca FILE or \
                             --tls";
 
-/// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
-/// including those to nodes that it discovers.
+/// The trusted CAs, if this process uses TLS.
 static TRUST: OnceLock<Trust> = OnceLock::new();
 
 /// Heading in `--help` of the flags that select a node and log in to it.
@@ -23,12 +26,12 @@ pub(crate) const CONNECTION: &str = "Connecting to a node";
 /// User name that this process sends with its requests.
 static USER: OnceLock<String> = OnceLock::new();
 
-/// Uses TLS for all connections of this process. Trusts the authority in the file `ca`, or those
-/// of the system.
+/// Turns on TLS for all connections of this process. Trusts the CA in the file `ca`, or else the
+/// system's CAs.
 ///
 /// # Errors
 ///
-/// If the file of the authority cannot be used.
+/// If the CA's file cannot be read or is invalid.
 pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
     let trust = Trust::open(ca)?;
     TRUST.get_or_init(|| trust);
@@ -44,7 +47,8 @@ impl Socket {
         self.0.tcp().set_read_timeout(Some(timeout))
     }
 
-    /// Gives up what a failed write has left behind, so that a response can still be read.
+    /// Discards the bytes that a failed write has left in the TLS buffer, so that a response can
+    /// still be read.
     pub(super) fn drop_unsent(&mut self) {
         self.0.drop_unsent();
     }
@@ -145,7 +149,7 @@ pub(super) fn connect_with(
     for resolved in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&resolved, timeout) {
             Ok(stream) => {
-                // A program that accepts the connection but never answers must not block the
+                // A program that accepts the connection but never responds must not block the
                 // command for ever.
                 stream.set_read_timeout(Some(timeout))?;
                 stream.set_write_timeout(Some(timeout))?;
@@ -168,8 +172,6 @@ fn wrap_in_tls(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::R
     Ok(Socket(Box::new(stream)))
 }
 
-// MERGED: The user that the requests of this process come from.
-
 /// Chooses the user that all requests of this process come from.
 pub fn log_in_as(user: Option<String>) {
     if let Some(user) = user {
@@ -178,8 +180,8 @@ pub fn log_in_as(user: Option<String>) {
     }
 }
 
-/// The user and its password, if one of them was given. The password comes from the variable
-/// `TOMBOLO_PASSWORD`, because a flag would show it to other users of the machine.
+/// Returns the user and the password, if at least one of them was given. The password comes from
+/// the variable `TOMBOLO_PASSWORD`, because other users of the machine could see a flag.
 pub fn credentials() -> Option<(&'static str, String)> {
     let password = std::env::var("TOMBOLO_PASSWORD").ok().filter(|it| !it.is_empty());
     let user = USER.get().map(String::as_str);

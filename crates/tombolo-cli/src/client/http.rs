@@ -1,4 +1,12 @@
-//! HTTP requests, one for each connection. `ureq` speaks the protocol over a [`Socket`].
+//! HTTP/1.1 requests, each on a new connection.
+//!
+//! `ureq` speaks the protocol, but this crate opens the [`Socket`], so that HTTP and Redis
+//! connections share their TLS settings. [`SocketTransport`] adapts the socket to `ureq`.
+//!
+//! The adapter also handles an early refusal. Suppose that a node rejects a large upload after its
+//! first bytes, and closes the connection. The next write then fails, but the operator needs the
+//! node's response, not "broken pipe". So the adapter saves the write error and discards the rest
+//! of the body. The error is reported only if no response can be read.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -17,7 +25,7 @@ use super::connection::{self, Socket, credentials};
 
 /// Maximum size of a response. No node sends that much, but another program at the address might.
 const MAX_RESPONSE_BYTES: u64 = 16 * 1024 * 1024;
-/// Limit of a response's head.
+/// Maximum size of a response's status line and headers.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Size of a connection's buffer for each direction.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -64,8 +72,8 @@ impl Request<'_> {
         read_response(self.send(body, length, Some(self.timeout))?)
     }
 
-    /// Sends the request, and copies a streamed response to `out`. Returns its length, or any other
-    /// response instead of copying it.
+    /// Sends the request. If the response is a successful stream, copies it to `out`, and returns
+    /// its length. Any other response is returned as the inner `Err`.
     pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, HttpResponse>> {
         let response = self.send(io::empty(), 0, None)?;
         // The length of a backup is not known in advance, so a node uses chunked encoding.
@@ -77,7 +85,8 @@ impl Request<'_> {
         copied.map(Ok).map_err(|error| io_error_of(error.into(), CUT_OFF))
     }
 
-    /// Returns once the head of the response is there. `body_within` limits the time for the rest.
+    /// Sends the request, and returns once the response's headers have arrived. `body_timeout`
+    /// limits the time for reading the response's body.
     fn send(
         &self,
         body: impl Read,
@@ -126,7 +135,8 @@ fn read_response(response: Response<Body>) -> io::Result<HttpResponse> {
     Ok(HttpResponse { code, body: String::from_utf8(bytes).map_err(|_| invalid_data(NOT_HTTP))? })
 }
 
-/// Words an error for the operator. `malformed` stands for input that is invalid or ends early.
+/// Converts an error of `ureq` into one for the operator. If the response was invalid or
+/// incomplete, the message is `malformed`.
 fn io_error_of(error: Error, malformed: &str) -> io::Error {
     match error {
         Error::Io(cause) if cause.kind() != io::ErrorKind::UnexpectedEof => cause,
@@ -142,13 +152,13 @@ fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// A connection as `ureq` uses it.
+/// Adapts a [`Socket`] to the `Transport` trait of `ureq`.
 #[derive(Debug)]
 struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
-    /// The error that has ended the sending. A node that refuses a body responds before it has read
-    /// everything. `ureq` would not read that response after an error, so the error is kept here.
+    /// The first failed write. It is saved here instead of being returned, because `ureq` would not
+    /// read the node's response after an error.
     send_error: Arc<OnceLock<io::Error>>,
 }
 
@@ -176,7 +186,7 @@ impl Transport for SocketTransport {
         }
         let count = loop {
             match self.socket.read(self.buffers.input_append_buf()) {
-                // A read with a time limit ends so when a stopped process is continued.
+                // This happens to a read with a timeout when the process is stopped and continued.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 read => break read?,
             }

@@ -1,4 +1,10 @@
-//! Small blocking clients for the HTTP interface and the Redis protocol of a node.
+//! Small blocking clients for a node, which the subcommands and the tests use.
+//!
+//! - [`Api`] calls the HTTP interface, and turns failures into messages for an operator.
+//! - [`Client`] speaks the Redis protocol, to Tombolo or to another server.
+//!
+//! TLS and the user name apply to the entire process: `main` calls [`use_tls`] and [`log_in_as`]
+//! once, before the first connection.
 
 mod api;
 mod connection;

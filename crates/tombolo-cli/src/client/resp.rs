@@ -1,4 +1,11 @@
-//! A client of the Redis protocol, for nodes and for other servers.
+//! A blocking client for the Redis protocol (RESP2), for Tombolo nodes and for other servers.
+//!
+//! [`Client::call`] sends one command, and returns its [`Reply`]. For a pipeline, collect the
+//! commands in a [`Batch`] and call [`Client::exchange`]. An error reply, such as `-ERR`, is a
+//! [`Reply::Error`]; the methods return `Err` only if the connection fails.
+//!
+//! The client can also act as a replica, which `tombolo import` and `tombolo export` need: after
+//! `SYNC` or `PSYNC`, [`Client::snapshot`] reads the RDB file.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
@@ -11,7 +18,7 @@ use super::connection::{self, Socket};
 use super::{credentials, dial_address};
 use crate::misuse::Misuse;
 
-/// Longest line that is accepted, because any program may answer at an address.
+/// Longest line that is accepted, because any program may listen at an address.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Deepest nesting of arrays that is accepted.
 const MAX_DEPTH: usize = 32;
@@ -47,7 +54,8 @@ impl Reply {
     ///
     /// # Errors
     ///
-    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if it is none.
+    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if the input is
+    /// not a reply.
     pub fn read(input: &mut impl BufRead) -> io::Result<Reply> {
         Reply::read_within(input, MAX_DEPTH)
     }
@@ -98,7 +106,8 @@ fn invalid_reply(line: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("not a Redis reply: {line:.80}"))
 }
 
-/// Reads a line. Skips the empty ones by which a busy primary keeps its replica waiting.
+/// Reads a line. Skips empty lines, which a primary sends as keep-alives while it prepares a
+/// snapshot.
 fn line(input: &mut impl BufRead) -> io::Result<String> {
     let mut line = b"\n".to_vec();
     while line == b"\n" {
@@ -118,16 +127,16 @@ fn bulk(input: &mut impl BufRead, length: i64) -> io::Result<Reply> {
     let Ok(length) = u64::try_from(length) else {
         return Ok(Reply::Bulk(None));
     };
-    // An announced length reserves little memory.
+    // Do not trust the announced length: a faulty server could make us allocate any amount.
     let mut bytes = Vec::with_capacity(length.min(MAX_LINE_BYTES) as usize);
     input.by_ref().take(length).read_to_end(&mut bytes)?;
-    // This fails too if the string was cut short.
+    // Read the final CRLF. This also fails if the input ended inside the string.
     input.read_exact(&mut [0; 2])?;
     let text = String::from_utf8(bytes);
     Ok(text.map_or_else(|error| Reply::Bytes(error.into_bytes()), |text| Reply::Bulk(Some(text))))
 }
 
-/// Commands that are sent together.
+/// Encoded commands that are sent as one pipeline.
 #[derive(Debug, Default)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -189,7 +198,8 @@ impl Batch {
     }
 }
 
-/// A connection to the Redis port of a server. Reading gives the bytes behind the last reply.
+/// A connection to the Redis port of a server. Its `Read` implementation returns the raw bytes
+/// after the last reply, such as a replication stream.
 pub struct Client {
     stream: BufReader<Socket>,
 }
@@ -217,7 +227,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If no node answers there, or it refuses the user.
+    /// If no node replies at `address`, or the node rejects the login.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
         let cannot_reach =
             |error| Misuse(connection::connection_failure(address, "--resp", &error));
@@ -227,7 +237,8 @@ impl Client {
             None => client.call(&["PING"]),
         };
         match reply.map_err(cannot_reach)? {
-            // A user without this right has logged in all the same.
+            // `NOPERM` only means that the user may not run this command, so the connection is
+            // usable.
             Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
                 "{address} replied: {error}\nSet the password in the environment variable \
                  TOMBOLO_PASSWORD, and the user with --user"
@@ -280,8 +291,9 @@ impl Client {
         self.exchange(&batch)
     }
 
-    /// Sends all commands at once and waits for their replies. These are only read after everything
-    /// is sent. So either the commands or the replies must fit into the buffers of the sockets.
+    /// Sends all commands, and then reads all replies. Nothing is read while sending, so either the
+    /// commands or the replies must fit into the socket buffers. Otherwise both sides block until
+    /// the timeout.
     ///
     /// # Errors
     ///
@@ -325,11 +337,12 @@ impl Read for Client {
     }
 }
 
-/// The two ways in which a server sends a file.
+/// An RDB file in a replication stream, in one of the two framings that Redis uses.
 enum RdbStream<R> {
-    /// From its disk, with the length in front.
+    /// `$LENGTH`, followed by that many bytes. Redis uses this for a file on its disk.
     Counted(io::Take<R>),
-    /// From its memory, with a random mark at the end. `held` is read and not yet handed out.
+    /// `$EOF:MARK`, followed by the file and the random mark again (diskless replication).
+    /// `buffered` keeps the last bytes back, because they may turn out to be the mark.
     Delimited { input: R, eof_mark: Vec<u8>, buffered: Vec<u8> },
 }
 
@@ -341,7 +354,8 @@ impl<R: BufRead> Read for RdbStream<R> {
                 count => Ok(count),
             },
             RdbStream::Delimited { input, eof_mark, buffered } => {
-                // The server sends nothing behind the mark until the file is acknowledged.
+                // The server sends nothing after the mark until the replica acknowledges the file.
+                // So the mark, if it has arrived, is at the end of `buffered`.
                 while buffered.len() <= eof_mark.len() && buffered != eof_mark {
                     let more = input.fill_buf()?;
                     let count = more.len();

@@ -1,4 +1,19 @@
-//! Configuration of a node, from flags, environment variables, a file and defaults.
+//! The configuration of a node.
+//!
+//! A setting can come from a flag, an environment variable or a TOML file, in this order of
+//! priority. For example, `--node-timeout 5s` overrides `TOMBOLO_NODE_TIMEOUT=4s`, which overrides
+//! `node-timeout = "3s"`. The configuration is built in three steps:
+//!
+//! 1. [`Sources`] picks the winning text of each setting, and remembers where it came from.
+//! 2. [`Config::new`] parses each text, as the setting's row in `settings.rs` says. An error names
+//!    the flag, variable or file.
+//! 3. This file checks combinations. For example, `--tls-cert` needs `--tls-key`.
+//!
+//! # The setting `tables`
+//!
+//! A table is written as `tombolo status` prints it, and semicolons separate tables:
+//! `rooms kind=bag owner_down=hide index=4; codes ttl=5m`. The sections `[tables.NAME]` of a file
+//! are converted to the same texts, so all sources share one parser.
 
 mod settings;
 mod sources;
@@ -32,7 +47,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// The first value that is invalid.
+    /// Describes the first value or combination of values that is invalid.
     pub fn new(sources: &Sources) -> Result<Self, Misuse> {
         let config = Self::read_each(sources)?;
         config.check_combinations(sources)?;
@@ -71,7 +86,8 @@ impl Config {
         self.data_dir.is_some() || !self.join.is_empty() || !self.discovery.is_empty()
     }
 
-    /// Refuses declared tables that are invalid, or that this node could never serve.
+    /// Refuses entries of the setting `tables` that are invalid, or that this node could never
+    /// serve.
     fn check_tables(&self, sources: &Sources) -> Result<(), Misuse> {
         let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("tables")));
         let specs = self.table_specs().map_err(wrong)?;
@@ -105,7 +121,8 @@ impl Config {
         Ok(())
     }
 
-    /// Refuses a Sentinel that would send the clients of other machines to their own.
+    /// Refuses a Sentinel that other machines can reach, but that would give them a loopback
+    /// address for this node.
     fn check_sentinel(&self) -> Result<(), Misuse> {
         let Some(sentinel) = self.sentinel.filter(|address| !address.ip().is_loopback()) else {
             return Ok(());
@@ -170,7 +187,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// The first mistake, with the name of its table. There is none after [`Config::new`].
+    /// Describes the first mistake, and names its table. A `Config` from [`Config::new`] has no
+    /// such mistake.
     pub fn table_specs(&self) -> Result<Vec<TableSpec>, String> {
         let mut specs: Vec<TableSpec> = Vec::new();
         for text in self.tables.iter().flat_map(|texts| texts.split(';')) {
@@ -213,12 +231,6 @@ impl Config {
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     value::duration(text).ok_or_else(|| format!("expected {}", value::DURATION.accepted))
 }
-
-// MERGED: The setting `tables`: the tables that a node creates at its start.
-//
-// A table is written as `tombolo status` prints it, and semicolons separate tables:
-// `rooms kind=bag owner_down=hide index=4; codes ttl=5m`. The sections `[tables.NAME]` of a file
-// are converted to the same texts, so all sources share one parser.
 
 fn parse_table<'t>(
     name: &str,

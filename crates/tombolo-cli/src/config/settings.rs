@@ -1,7 +1,12 @@
-//! All settings of a node. One row defines a setting: its field of [`Config`], flag, environment
-//! variable, file key, `--help` and validation.
+//! The table of all settings of a node.
 //!
-//! A test compares the rows with the table in `docs/reference/configuration.md`.
+//! One row of the `settings!` macro defines a setting: its field of [`Config`], its flag,
+//! environment variable and file key, its help text, and its parser. For example, the row
+//! `"ack-timeout" ack_timeout: Duration = DURATION, default
+//! "5s";` creates `--ack-timeout` and `TOMBOLO_ACK_TIMEOUT`.
+//!
+//! To add a setting, add its row, list it in [`HELP_GROUPS`], and add it to the table in
+//! `docs/reference/configuration.md`. Tests check that the three agree.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -21,7 +26,8 @@ use super::value::{
 };
 use crate::misuse::Misuse;
 
-/// Makes [`Config`] and [`SETTINGS`] of rows `"key" field: Type = VALUES, default "text";`.
+/// Generates [`Config`] and [`SETTINGS`] from rows of the form `"key" field: Type = VALUE_TYPE,
+/// default "text";`.
 ///
 /// Without a default, the field is `None`, false or empty.
 macro_rules! settings {
@@ -263,8 +269,6 @@ settings! {
     /// Writes each log message as a JSON object.
     "log-json" log_json: bool = BOOLEAN, default "false";
 }
-
-// MERGED: Parts of a row of [`settings`](crate::config::settings).
 
 /// Settings whose values may contain a password, and must not appear in messages.
 pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];

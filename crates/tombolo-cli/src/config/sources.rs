@@ -1,3 +1,12 @@
+//! Collects the unparsed values of the settings from flags, environment variables and the file.
+//!
+//! All three sources are reduced to the same form, a list of texts for each setting. So one parser
+//! serves them all. A source with a higher priority replaces the entire list: `--join a:1` does not
+//! add to the `join` of the file.
+//!
+//! Some values are secrets. No type here prints a value in `Debug`, and error messages omit values
+//! that may be secret.
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt as _;
@@ -17,8 +26,8 @@ use crate::text::suggestion;
 const NUMBERED: [&str; 2] = ["secret", "discovery"];
 const NUMBERS: RangeInclusive<usize> = 2..=8;
 
-/// The texts given for each setting: several for a repeated flag and for a list in the file, else
-/// one.
+/// The unparsed values of each setting. There are several for a repeated flag or a list in the
+/// file.
 type RawValues = BTreeMap<&'static str, Vec<String>>;
 
 /// The flags of all settings. `Debug` prints no values, because some are secret.
@@ -37,9 +46,10 @@ impl Flags {
         self.0.get("http").filter(|_| self.0.len() == 1)?.last().map(String::as_str)
     }
 
-    /// Takes secrets out of the process list: the process executes itself again, with these flags
-    /// as environment variables, which other users cannot read. Returns if there is nothing to
-    /// hide, or if that fails.
+    /// Removes secrets from the command line, which every user of the machine can read with `ps`.
+    ///
+    /// The process replaces itself by `exec`, and passes the secret flags as environment variables
+    /// instead. This function returns only if there is nothing to hide, or if `exec` fails.
     pub fn hide_secrets(&self) {
         // An invalid value stays where it is, so that its error names the flag.
         let is_valid = |name: &str, value: &String| match name {
@@ -118,11 +128,11 @@ impl<const N: usize> From<[(&'static str, &str); N]> for Flags {
     }
 }
 
-/// The texts of each setting, from the source with the highest priority, and the name of that
-/// source for messages. `Debug` prints none, because some are secret.
+/// The unparsed values of each setting, from the source with the highest priority. Each comes with
+/// the name of its source, such as `--resp`, for error messages.
 pub struct Sources {
     given: BTreeMap<&'static str, (Vec<String>, String)>,
-    /// A line for each value that a source of higher priority has replaced with another.
+    /// A warning for each value that a source of higher priority has overridden.
     replaced: Vec<String>,
 }
 
@@ -184,7 +194,8 @@ impl Sources {
         Self::collect(path, flags, |name| env::var(name).ok())
     }
 
-    /// Describes each value that was given and does not apply. `config` is made of these sources.
+    /// Returns a warning for each value that was given but has no effect. `config` must have been
+    /// built from these sources.
     pub fn overruled(&self, config: &Config) -> Vec<String> {
         // A site that restarts from its snapshots waits for `bootstrap-timeout`, also with
         // `expect`.
@@ -211,14 +222,16 @@ impl Sources {
         self.given.is_empty()
     }
 
-    /// Returns the value of `http`, if only the variables of a client of that node are given.
+    /// Returns the value of `TOMBOLO_HTTP` if the only settings are variables that clients use too.
+    /// `tombolo check` then checks the running node, and no configuration.
     pub fn http_of_client(&self) -> Option<&str> {
         let of_client = ["TOMBOLO_HTTP", "TOMBOLO_RESP", "TOMBOLO_PASSWORD"];
         let is_client = self.given.values().all(|(_, origin)| of_client.contains(&origin.as_str()));
         self.given.get("http").filter(|_| is_client)?.0.last().map(String::as_str)
     }
 
-    /// Returns the name of the source that a setting was given by.
+    /// Returns the source of a setting, such as `--resp` or `TOMBOLO_RESP`. It is empty if the
+    /// setting was not given.
     pub(super) fn origin(&self, name: &str) -> &str {
         self.given.get(name).map_or("", |(_, origin)| origin)
     }
@@ -242,7 +255,7 @@ impl Sources {
     }
 }
 
-/// Names the place of a setting in the file, for messages.
+/// Names a key of the file, for error messages.
 fn in_file(name: &str, path: &Path) -> String {
     format!("`{name}` in {}", path.display())
 }

@@ -1,4 +1,7 @@
-//! Kinds of values, each with its parser and the description of what it accepts.
+//! The types of values that settings have, such as a duration or a socket address.
+//!
+//! Each [`ValueType`] has a parser, and a description of what the parser accepts. The description
+//! completes the error message: "`5` is not valid. Expected a positive integer with a unit".
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,9 +10,9 @@ use std::time::Duration;
 use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
-/// Values that a setting accepts.
+/// The syntax of a setting's value.
 pub(super) struct ValueType<T> {
-    /// Word for the value in `--help`.
+    /// Placeholder for the value in `--help`, such as `IP:PORT`.
     pub placeholder: &'static str,
     /// Description of the accepted values, for error messages.
     pub accepted: &'static str,
@@ -17,7 +20,7 @@ pub(super) struct ValueType<T> {
     pub parse: ValueParser<T>,
 }
 
-/// Parser of a setting's values. `None` is an invalid value.
+/// A parser for a setting. Each function returns `None` for an invalid value.
 pub(super) enum ValueParser<T> {
     /// Parses a single value.
     One(fn(&str) -> Option<T>),
@@ -258,7 +261,7 @@ pub(super) const SIZE: ValueType<usize> = ValueType {
 /// Limit of the memory of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MaxMemory {
-    /// Percentage of what the system grants to this process.
+    /// Percentage of the memory that the machine or container allows this process to use.
     Share(u8),
     /// Number of bytes.
     Bytes(u64),

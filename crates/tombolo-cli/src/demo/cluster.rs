@@ -1,3 +1,11 @@
+//! The node processes of the demo: starts them, polls their status, and stops them.
+//!
+//! A [`NodePlan`] has the name and ports of a node, and a [`NodeProcess`] is the running child
+//! process. The [`Cluster`] owns all of them.
+//!
+//! No node outlives the demo. After an error or Ctrl-C, dropping the `Cluster` stops the nodes. If
+//! the demo itself is killed, each node sees its standard input close, and stops by itself.
+
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -73,8 +81,9 @@ impl Cluster {
         })
     }
 
-    /// Waits until `holds` is true for the statuses of all running nodes. Returns the time it took.
-    /// `what` names the condition in the error message.
+    /// Waits until `condition` is true for the statuses of all running nodes, and returns the time
+    /// that took. Fails after `timeout`, on Ctrl-C, or if a node dies. `what` names the condition
+    /// in the error message.
     pub(super) fn wait_until(
         &mut self,
         what: &str,
@@ -87,7 +96,7 @@ impl Cluster {
             if let Some(death) = self.new_deaths().into_iter().next() {
                 bail!(death);
             }
-            // An error is ignored here, because a node that is starting does not answer yet.
+            // An error is ignored here, because a node that is starting does not respond yet.
             let statuses = self.statuses();
             if statuses.as_ref().is_ok_and(|statuses| condition(statuses)) {
                 return Ok(started.elapsed());
@@ -123,8 +132,8 @@ impl Cluster {
         }
     }
 
-    /// An error message for a condition that did not come true: the verdict and the last log lines
-    /// of every node.
+    /// Builds the error message for a timeout, with the status summary and the last log lines of
+    /// every node.
     fn timeout_message(&self, what: &str, timeout: Duration) -> String {
         let mut text = format!("no {what} after {} s:", timeout.as_secs());
         for node in &self.nodes {
@@ -176,7 +185,7 @@ impl Drop for Cluster {
 /// True if the node is ready and sees `count` nodes with links between all of them.
 pub(super) fn is_healthy(status: &Status, count: usize) -> bool {
     let up = status.nodes.iter().filter(|node| node.state == NodeState::Up).count();
-    // The verdict on a cluster of one node is `alone`.
+    // A cluster of one node has the state `alone`.
     let healthy_state = if count == 1 { ClusterState::Alone } else { ClusterState::Healthy };
     status.ready && status.cluster_state == healthy_state && up == count
 }
@@ -196,8 +205,8 @@ fn make_folder() -> io::Result<PathBuf> {
     Err(io::ErrorKind::AlreadyExists.into())
 }
 
-/// The path by which this program was called. A build from source is not on the `PATH`, so that its
-/// bare name would not work in the commands that are suggested.
+/// Returns the path by which this binary was started, for use in suggested commands. The bare name
+/// would not work for a build from source, which is not on the `PATH`.
 pub(super) fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "tombolo".to_owned())
 }
@@ -209,13 +218,13 @@ pub(super) struct NodePlan {
     pub(super) resp: String,
     pub(super) http: String,
     pub(super) cluster: String,
-    /// Addresses under which the other nodes are dialled.
+    /// The addresses at which this node dials the other nodes.
     pub(super) others: Vec<String>,
-    /// Place of the node, in a demo with sites.
+    /// Set only in a demo with sites.
     pub(super) placement: Option<SitePlacement>,
 }
 
-/// Place of a node in a demo with sites.
+/// The zone and the relay of a node, in a demo with sites.
 #[derive(Clone, Debug)]
 pub(super) struct SitePlacement {
     pub(super) zone: String,
@@ -350,7 +359,8 @@ impl NodeProcess {
             .with_context(|| format!("cannot connect to {} at {}", self.plan.name, self.plan.resp))
     }
 
-    /// Starts a drill on this node.
+    /// Posts a fault injection request to this node. `path` is, for example, `cut?peer=n2` or
+    /// `heal`.
     pub(super) fn inject_fault(&self, path: &str) -> Result<()> {
         let done = self.api().upload(&format!("fault-injection/{path}"), io::empty(), 0);
         done.map(drop).with_context(|| format!("fault injection {path} on {}", self.plan.name))

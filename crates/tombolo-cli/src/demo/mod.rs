@@ -1,4 +1,11 @@
-//! `tombolo demo`: a cluster of real node processes on this machine.
+//! `tombolo demo`: a temporary cluster of real node processes on this machine.
+//!
+//! The demo starts `tombolo serve` once for each node, and waits until the cluster is healthy. It
+//! then has three modes:
+//!
+//! - By default, it prints the addresses, and keeps the nodes running until Ctrl-C.
+//! - With `--tour`, it runs a scripted series of partitions and crashes (`tour`).
+//! - With `--zones`, it delays the links between three simulated sites (`sites`).
 
 mod cluster;
 mod sites;
@@ -58,7 +65,7 @@ pub fn run(args: &DemoArgs) -> Exit {
     if args.tour {
         return Ok(tour::play(&mut cluster));
     }
-    // Not before a tour: its nodes end with it.
+    // A tour suggests no commands, because its nodes stop when it ends.
     if args.zones {
         sites::suggest_commands(&cluster);
     } else {

@@ -1,4 +1,11 @@
-//! `tombolo demo --zones`: three sites of two nodes, with a distance between the sites.
+//! `tombolo demo --zones`: three sites of two nodes each, with intercontinental latency.
+//!
+//! All nodes run on this machine, so the latency is simulated. Each node advertises the address of
+//! a TCP [`Relay`] instead of its own. The relay reads the name of the dialling node from the
+//! handshake, and delays all bytes by half of the round trip between the two sites. For example, a
+//! connection from eu1 to us1 is delayed by 40 ms in each direction.
+//!
+//! [`show`] then measures which operations stay within a site, and which wait for other sites.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +31,7 @@ const SITES: [&str; 3] = ["eu", "us", "ap"];
 const ZONES: [&str; 2] = ["a", "b"];
 /// Round trips between the sites, in milliseconds.
 const ROUND_TRIPS: [[u64; 3]; 3] = [[0, 80, 220], [80, 0, 150], [220, 150, 0]];
-/// Distance of a relay's port from the Redis port of its node.
+/// Offset of a relay's port from the Redis port of its node.
 const RELAY_PORT_OFFSET: u16 = 3;
 /// Writes that are timed in each site.
 const TIMED_WRITES: usize = 11;
@@ -39,11 +46,12 @@ const LOCK: &str = "lock:payroll";
 /// Size of one read, in bytes.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Reads that are under way in one direction of a connection. With more, the sender has to wait.
+/// Maximum number of delayed chunks in one direction of a connection. Beyond that, the sender
+/// waits.
 const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 
-/// Bytes at the start of a connection within which the dialler's name is expected. Every Hello is
-/// longer, so that an unknown dialler is not kept waiting.
+/// Number of bytes at the start of a connection in which the relay looks for the dialler's name.
+/// Every `Hello` message is longer, so the relay never waits forever for an unknown dialler.
 const NAME_SEARCH_BYTES: usize = 64;
 
 /// Pause after a failed accept, which may be a lack of file descriptors.
@@ -81,7 +89,8 @@ pub(super) fn relays(plans: &[NodePlan]) -> Vec<Relay> {
     plans.iter().enumerate().filter_map(relay).collect()
 }
 
-/// Measures and prints what is local in a whole cluster, and what has to cross the distance.
+/// Measures and prints the latency of local writes, of replication and of a strict lock. The
+/// cluster must be healthy.
 pub(super) fn show(cluster: &mut Cluster) -> Result<()> {
     let trips = [(0, 1), (1, 2), (0, 2)].map(|(one, other): (usize, usize)| {
         format!("{} to {} {} ms", SITES[one], SITES[other], ROUND_TRIPS[one][other])
@@ -159,7 +168,7 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_until("strict table on every node", DEMO_CONDITION_TIMEOUT, |statuses| {
         statuses.iter().all(|status| status.tables.iter().any(|it| it.name == LOCKS && it.writable))
     })?;
-    // The first request founds the group.
+    // The first request to a strict table bootstraps the Raft group.
     cluster.wait_for_value(&mut first_of(cluster, 0).redis()?, LOCKS, LOCK, None)?;
     cluster.wait_until("voters", DEMO_CONDITION_TIMEOUT, |statuses| {
         let mut groups = statuses.iter().map(|status| status.strict.as_ref());
@@ -181,7 +190,7 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Prints commands to try, among them a drill that cuts the last site off.
+/// Prints commands to try, including a fault injection that cuts the last site off.
 pub(super) fn suggest_commands(cluster: &Cluster) {
     let last = SITES.len() - 1;
     let (rest, remote) = cluster.nodes().split_at(last * ZONES.len());
@@ -211,7 +220,8 @@ fn first_of(cluster: &Cluster, site: usize) -> &NodeProcess {
     &cluster.nodes()[site * ZONES.len()]
 }
 
-/// Runs `act` with a client in each site, in order. Returns its results after the sites' names.
+/// Calls `act` with a client in each site, in order. Returns one line with each site's name and
+/// result.
 fn in_each_site(cluster: &Cluster, act: impl Fn(&mut Client) -> Result<String>) -> Result<String> {
     let mut parts = Vec::new();
     for (site, name) in SITES.iter().enumerate() {
@@ -229,8 +239,6 @@ fn call(redis: &mut Client, command: &[&str]) -> Result<()> {
     Ok(())
 }
 
-// MERGED: TCP relays that delay the links between nodes, as a distance would.
-
 /// A relay in front of the cluster port of one node.
 pub(super) struct Relay {
     /// Address that the other nodes dial.
@@ -242,10 +250,11 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// The delay for the dialler whose connection begins with `first`, if its name is in there.
+    /// Returns the delay for a connection that starts with the bytes `first`, or `None` if they
+    /// contain no known node name.
     fn delay_for(&self, first: &[u8]) -> Option<Duration> {
-        // The Hello is never encrypted, and has the dialler's name after the name's length. Random
-        // bytes follow and may look like another name, so the earliest match counts.
+        // The `Hello` message is never encrypted, and contains the dialler's name after a length
+        // byte. Random bytes follow, which could look like another name, so the first match counts.
         let named_at = |at: usize| {
             let length = usize::from(first[at]);
             let word = first.get(at + 1..at + 1 + length)?;
@@ -284,7 +293,7 @@ async fn forward(mut dialler: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
         if let Some(delay) = relay.delay_for(&first) {
             break delay;
         }
-        // A node that the user has added is at no distance from any site.
+        // An unknown node, which the user may have started, gets no delay.
         if first.len() >= NAME_SEARCH_BYTES || dialler.read_buf(&mut first).await? == 0 {
             break Duration::ZERO;
         }

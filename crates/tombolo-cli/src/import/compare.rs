@@ -1,4 +1,13 @@
-//! Comparing the source with the cluster, key by key.
+//! `tombolo import --compare`: compares the source with the cluster, key by key.
+//!
+//! Equal values can have different dumps, because servers use different encodings. So both dumps
+//! are decoded, and reduced to a [`KeyDigest`]. A first pass reads every key of the source. A
+//! second pass scans the cluster for keys that the source does not have.
+//!
+//! Clients may write to a running source during the comparison. If `cart:1` differs, its last write
+//! may only be on its way through a running import. Such a key is read again several times, after
+//! growing pauses. If it still differs but has changed on the source in the last two attempts, it
+//! is reported as too busy to compare, and not as different.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -29,7 +38,7 @@ fn hash_of(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// The content of a key, in few bytes.
+/// A hash of a key's value, with its expiries in Unix milliseconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct KeyDigest {
     /// The sum of the hashes of the items, so that their order does not count.
@@ -67,7 +76,7 @@ impl KeyDigest {
             .unwrap_or_else(|_| KeyDigest { content: hash_of(&dump.bytes), ..KeyDigest::default() })
     }
 
-    /// Leaves out what has expired at `now`.
+    /// Returns the digest without the key or fields that have expired at `now`.
     fn at(&self, now: u64) -> KeyDigest {
         let fields: Vec<_> = self.fields.iter().copied().filter(|(_, at)| *at > now).collect();
         let is_gone =
@@ -75,7 +84,8 @@ impl KeyDigest {
         if is_gone { KeyDigest::default() } else { KeyDigest { fields, ..*self } }
     }
 
-    /// Describes how the cluster's key differs from this one of the source, if it does.
+    /// Compares this digest from the source with `own`, the digest from the cluster. Returns the
+    /// kind of difference, if there is one.
     fn difference(&self, own: &KeyDigest, now: u64) -> Option<&'static str> {
         let [theirs, own] = [self, own].map(|digest| digest.at(now));
         let is_near = |a: u64, b: u64| a.abs_diff(b) <= EXPIRY_TOLERANCE_MS;
@@ -99,7 +109,8 @@ impl KeyDigest {
     }
 }
 
-/// Leaves out the times and counters of a stream that Redis does not pass to its replicas either.
+/// Hashes one item of a value. For a stream, this omits the times and counters that Redis does not
+/// replicate either.
 fn hash_of_item(item: Item<'_>, position: u64) -> u64 {
     match item {
         Item::String(value) => hash_of(("string", value)),
@@ -130,7 +141,7 @@ pub(super) struct Comparison<'a> {
     /// The hashes of the source's keys.
     seen: HashSet<u64>,
     differences: u64,
-    /// The number of keys that changed on the source between all looks, and were never equal.
+    /// The number of keys that were never equal, but kept changing on the source.
     busy: u64,
 }
 
@@ -202,7 +213,8 @@ impl<'a> Comparison<'a> {
         self.conclude(libraries)
     }
 
-    /// Gives a running import the time to bring the writes that were on their way.
+    /// Compares the differing keys again after pauses, so that a running import can deliver the
+    /// writes in transit. Reports the keys that still differ.
     fn recheck(&mut self, source: &mut Source, mut suspects: Vec<Differing>) -> anyhow::Result<()> {
         let mut changed = HashSet::new();
         for pause in COMPARE_RETRY_DELAYS_MS {
@@ -214,7 +226,7 @@ impl<'a> Comparison<'a> {
                 let keys: Vec<Key> = page.iter().map(|(key, ..)| key.clone()).collect();
                 let theirs: Vec<_> =
                     source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump).collect();
-                // Only a change since the look before the last one excuses a difference.
+                // A key counts as busy only if it has changed during one of the last two pauses.
                 for ((key, before, _), now) in page.iter().zip(&theirs) {
                     if pause >= COMPARE_RETRY_DELAYS_MS[COMPARE_RETRY_DELAYS_MS.len() - 2]
                         && before.difference(now, 0).is_some()
@@ -234,7 +246,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns those of the source's keys that differ in the cluster.
+    /// Reads the keys from the cluster, and returns those that differ from their digests in
+    /// `theirs`.
     fn differing(&mut self, theirs: Vec<(Key, KeyDigest)>) -> anyhow::Result<Vec<Differing>> {
         let mut own = Vec::new();
         for keys in theirs.chunk_by(|(a, _), (b, _)| a.database == b.database) {

@@ -1,8 +1,13 @@
-//! The expiries of the imported keys.
+//! Tracks the expiries of imported keys, to detect keys that expire too early in Tombolo.
 //!
-//! A replica of Redis keeps an expired key until its primary deletes it. A node does not. So if the
-//! import is behind, a key may expire in Tombolo although the source has renewed it in time. A
-//! write to such a key has another result here, and the key must be fetched again.
+//! A Redis replica keeps an expired key until its primary sends `DEL`. A Tombolo node expires the
+//! key by its own clock. Suppose that `cart` expires at 12:00:00, and a client sends `HSET cart`
+//! and `PERSIST cart` to the source at 11:59:59. If the import lags by two seconds, `cart` has
+//! expired in Tombolo before the two writes arrive. `HSET` then creates a new hash without the old
+//! fields.
+//!
+//! The import therefore remembers all expiries in an [`ExpiryIndex`]. If a key expires within the
+//! [`ReplayWindow`] of a write, `replay` marks the key as stale, and fetches it again.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,17 +16,18 @@ use tombolo_redis::protocol::{Args, parse_i64};
 
 use super::key::Key;
 
-/// Error of an expiry that is given as a duration, in milliseconds, up to which it is accepted.
+/// Accepted difference between an expiry on the source and in Tombolo. A relative expiry, such as
+/// `EXPIRE k 60`, starts later in Tombolo by the lag of the import.
 pub(super) const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// Allowance for the clocks of the nodes, in milliseconds.
+/// Assumed maximum difference between the clocks of the nodes.
 const CLOCK_DRIFT_MS: u64 = 250;
 
-/// The time between a write on the source and its repetition here, in Unix milliseconds.
+/// The period from a write on the source to its replay in Tombolo, in Unix milliseconds.
 #[derive(Clone, Copy)]
 pub(super) struct ReplayWindow {
     /// The source's time at some moment before the write.
     pub(super) from: u64,
-    /// The cluster's time at some moment after the repetition.
+    /// The cluster's time at some moment after the replay.
     pub(super) until: u64,
 }
 
@@ -31,7 +37,8 @@ impl ReplayWindow {
     }
 }
 
-/// Expiries by the hash of their key. One that is out of date only costs a needless fetch.
+/// The expiries of keys and of hash fields, in Unix milliseconds, by the hash of the key. An
+/// outdated entry is harmless: it only causes a needless fetch.
 #[derive(Default)]
 pub(super) struct ExpiryIndex {
     hasher: RandomState,
@@ -62,8 +69,9 @@ impl ExpiryIndex {
         both.any(|at| (window.earliest()..=window.until + CLOCK_DRIFT_MS).contains(at))
     }
 
-    /// Notes the expiry that a write gives to its keys. Returns false if that is a duration which
-    /// began too late here.
+    /// Records the expiry that a write gives to its keys. Returns false if the expiry is relative,
+    /// and the write was replayed so late that the expiry is off by more than
+    /// [`EXPIRY_TOLERANCE_MS`].
     pub(super) fn note(
         &mut self,
         name: &str,
@@ -97,7 +105,8 @@ impl ExpiryIndex {
         of_fields.into_iter().for_each(|(_, at)| self.add_field(to, at));
     }
 
-    /// Forgets the expiries before the window, each time that the number of entries has doubled.
+    /// Drops the expiries that lie before the window. To amortise the cost, this happens only when
+    /// the number of entries has doubled.
     pub(super) fn prune(&mut self, window: ReplayWindow) {
         if self.of_keys.len() + self.of_fields.len() > 2 * self.kept {
             self.of_keys.retain(|_, at| *at >= window.earliest());
@@ -107,7 +116,8 @@ impl ExpiryIndex {
     }
 }
 
-/// Finds the expiry in a command. Returns its unit as an option of SET, and its word.
+/// Finds the expiry argument of a command. Returns its unit, named like the option of `SET` (`ex`,
+/// `px`, `exat` or `pxat`), and the argument.
 fn expiry_in<'a>(name: &str, args: Args<'a>) -> Option<(&'static str, &'a [u8])> {
     let unit = match name {
         "expire" | "hexpire" | "setex" => "ex",

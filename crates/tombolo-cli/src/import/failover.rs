@@ -1,7 +1,12 @@
-//! Signs that clients write, or will soon write, to another server than the source.
+//! Detects that clients write, or may soon write, to another server than the source.
 //!
-//! Those writes never reach the import. The source need not know of them: a paused primary answers
-//! no Sentinel, so they promote a replica, and cannot tell the primary.
+//! To finish a migration, the operator pauses the source with `CLIENT PAUSE`, and moves the clients
+//! to Tombolo. If Sentinels watch the source, they take the pause for a failure, and promote a
+//! replica. Clients then write to that replica, and the import never sees those writes. The paused
+//! source does not know about the failover either.
+//!
+//! [`FailoverWatch`] therefore polls the source on a thread, and warns of each [`FailoverRisk`].
+//! The import checks once more before it reports success.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -16,7 +21,7 @@ use crate::timeouts::FAILOVER_CHECK_INTERVAL;
 /// Counts the subscribers of the channel on which each Sentinel listens for the others.
 const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
-/// A reason why the clients must not move now.
+/// A reason why the operator must not move the clients to Tombolo now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(super) enum FailoverRisk {
     #[error(
@@ -45,7 +50,8 @@ pub(super) enum FailoverRisk {
 
 type CheckResult = Result<(), FailoverRisk>;
 
-/// A thread that warns of each new danger, until this is dropped.
+/// The handle of a thread that prints a warning for each new risk. Dropping the handle ends the
+/// thread.
 pub(super) struct FailoverWatch {
     requests: Sender<Sender<CheckResult>>,
     changes: Receiver<CheckResult>,
@@ -53,7 +59,8 @@ pub(super) struct FailoverWatch {
 }
 
 impl FailoverWatch {
-    /// Returns after the first look, so that its warning comes before anything is written.
+    /// Starts the thread, and waits for its first check, so that a warning appears before anything
+    /// is written.
     pub(super) fn start(source: Source) -> FailoverWatch {
         let probe = FailoverProbe { source, replicas: BTreeSet::new() };
         let (requests, received_requests) = channel();
@@ -64,14 +71,14 @@ impl FailoverWatch {
         watch
     }
 
-    /// Looks at the servers now.
+    /// Checks the source and its replicas now, and waits for the result.
     pub(super) fn check(&self) -> CheckResult {
         let (reply_sender, reply) = channel();
         self.requests.send(reply_sender).expect("the thread runs as long as it can be asked");
         reply.recv().expect("each question is answered")
     }
 
-    /// Returns true if the latest look has found no danger.
+    /// Returns true if the latest check has found no risk. Does not block.
     pub(super) fn is_safe(&mut self) -> bool {
         if let Some(result) = self.changes.try_iter().last() {
             self.is_safe = result.is_ok();
@@ -80,7 +87,7 @@ impl FailoverWatch {
     }
 }
 
-/// The source and its replicas.
+/// The state of the thread that checks the source and its replicas.
 struct FailoverProbe {
     source: Source,
     /// Addresses of the servers that are or were replicas of the source, and may still run.
@@ -120,12 +127,13 @@ impl FailoverProbe {
         let unresponsive = |error: anyhow::Error| FailoverRisk::Unresponsive(error.to_string());
         let info = self.source.call(&["INFO", "replication"]).map_err(unresponsive)?;
         if let Some(primary) = replies::primary(&info) {
-            // The address may have passed to the new primary, which only a new connection reaches.
+            // The address may now lead to the new primary, but only for a new connection.
             self.source = self.source.new_connection();
             return Err(FailoverRisk::Replica(primary));
         }
         self.check_replicas(&info)?;
-        // Each Sentinel subscribes. So a source without subscribers need not allow PUBSUB.
+        // Every Sentinel subscribes to a channel. Without any channel, skip `PUBSUB`, so that the
+        // import's user does not need the permission for it.
         let stats = self.source.call(&["INFO", "stats"]).map_err(unresponsive)?;
         if replies::field(&stats, "pubsub_channels") == Some("0") {
             return Ok(());
@@ -142,7 +150,8 @@ impl FailoverProbe {
         let present: BTreeSet<String> = replies::replicas(of_source).collect();
         let gone = &self.replicas - &present;
         self.replicas.extend(present);
-        // A replica that has taken over the address of the source has the source's history.
+        // A promoted replica may have taken over the source's address. Both then report the same
+        // replication id, and are the same server.
         let is_another_primary = |info: &Reply| {
             let [own, other] = [of_source, info].map(|it| replies::field(it, "master_replid"));
             replies::field(info, "role") == Some("master") && own != other

@@ -1,4 +1,15 @@
-//! Following a running server: its snapshot, then its writes, until a signal ends the import.
+//! The main loop of an import from a running server.
+//!
+//! [`run`] loads the source's snapshot, and then replays its writes in batches. If the replication
+//! stream cannot be resumed, the source sends a new snapshot. The import then empties the cluster,
+//! and starts over. With `--merge` it fails instead, because it must not delete other keys.
+//!
+//! Ctrl-C does not stop the import at once. Suppose that the source's replication offset is 5000 at
+//! that moment. The import continues until Tombolo has the effect of every write up to 5000. So an
+//! operator who has paused the source before Ctrl-C loses no write.
+//!
+//! The replication stream has no timestamps. To know its lag, the import polls the source for its
+//! offset and its time ([`PositionTracker`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,9 +39,9 @@ const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the 
 
 type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
-/// The reason why a stream of writes is followed no further.
+/// The reason why the import has stopped following a replication stream.
 enum FollowEnd {
-    /// A signal has asked for the end, and Tombolo has all writes before it.
+    /// The user pressed Ctrl-C, and Tombolo has all earlier writes.
     Finished,
     /// The source has sent another snapshot.
     Replaced(FullSync),
@@ -62,7 +73,7 @@ pub(super) fn run(
         drop(file);
         let signals = match interrupt.take() {
             Some(signals) => signals,
-            // A hangup is left to `nohup`.
+            // Do not handle SIGHUP, so that `nohup` works.
             None => Interrupt::listen(false).context("cannot listen to signals")?,
         };
         say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
@@ -85,7 +96,7 @@ pub(super) fn run(
         let end = follower.run(&syncs, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
-        // This gives up the stream of writes.
+        // This drops `offsets`, which tells the replica thread to abandon the stream.
         drop(follower);
         let Some(next) = next_sync(end, losses, &count, args, &syncs)? else { return Ok(()) };
         sync = next;
@@ -123,7 +134,8 @@ fn next_sync(
         }
         Err(error) => return Err(error),
     };
-    // Clients may have moved by now, and a restarted source may be empty.
+    // Do not flush Tombolo for another server's data. Clients may have moved to Tombolo by now, and
+    // a restarted source may be empty.
     if sync.is_of_other_history {
         bail!("the source was restarted or replaced, and may have lost its data");
     }
@@ -145,16 +157,17 @@ struct SourceFollower<'a> {
     status_line: StatusLine,
 }
 
-/// The state, as the operator has last seen it.
+/// The line that shows the state of the import, such as `in sync: lag 3 ms; 1,200 writes`.
 struct StatusLine {
     line: LiveLine,
     at: Instant,
-    /// The first words of the state, such as `in step`.
+    /// The first words of the state, such as `in sync` or `behind`.
     phase: String,
 }
 
 impl StatusLine {
-    /// Redraws the state on a terminal. A log only gets a new standing, which scripts wait for.
+    /// Redraws the line on a terminal. A log gets a line only when the phase changes; scripts wait
+    /// for those lines.
     fn update(&mut self, state: &str) {
         self.at = Instant::now();
         self.line.show(state);
@@ -174,7 +187,7 @@ impl SourceFollower<'_> {
             }
             self.advance()?;
         }
-        // An old connection may lead to a server that has since passed the address on.
+        // Use a new connection. After a failover, the old one may still lead to the former primary.
         let position = self.replay.source.new_connection().position();
         let goal = position.map_or(self.end(), |position| position.offset.max(self.end()));
         say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
@@ -194,7 +207,8 @@ impl SourceFollower<'_> {
                 );
             }
         }
-        // Two looks, because a Sentinel that hears nothing connects again from time to time.
+        // Check twice, because a Sentinel that gets no reply reconnects from time to time, and one
+        // check could miss it.
         self.failover.check().context(NOT_DONE)?;
         self.warn_of_writers();
         self.failover.check().context(NOT_DONE)?;
@@ -218,7 +232,8 @@ impl SourceFollower<'_> {
         self.offsets.received.load(Relaxed).max(self.positions.end().unwrap_or(0))
     }
 
-    /// Applies a batch of writes, and takes a step in the repair of stale keys.
+    /// Runs one iteration of the main loop: fetches some stale keys, replays a batch of writes, and
+    /// replaces the stale keys whose fetched values are due.
     fn advance(&mut self) -> anyhow::Result<()> {
         self.positions.advance(self.replay.offset);
         self.replay.time = self.positions.time;
@@ -278,16 +293,15 @@ impl SourceFollower<'_> {
     }
 }
 
-// MERGED: The times at which the source was at the offsets of its stream of writes.
-
-/// The answers of the source, which is asked until this is dropped.
+/// Polls the source for its [`StreamPosition`] on a thread, until the tracker is dropped.
 struct PositionTracker {
     replies: Receiver<Option<(StreamPosition, Instant)>>,
-    /// The marks beyond the applied offset, each with the moment of its arrival.
+    /// The positions beyond the applied offset, each with the time of its arrival.
     ahead: VecDeque<(StreamPosition, Instant)>,
-    /// The source's time before all writes that are not yet applied, or 0.
+    /// A time on the source's clock that precedes all writes that are not applied yet, in Unix
+    /// milliseconds. It is 0 while no such time is known.
     time: u64,
-    /// True unless the last question has failed.
+    /// True unless the last poll has failed.
     is_responding: bool,
 }
 
@@ -305,7 +319,7 @@ impl PositionTracker {
         PositionTracker { replies, ahead: VecDeque::new(), time: 0, is_responding: true }
     }
 
-    /// Takes in new answers, and passes the marks up to `applied`.
+    /// Receives the new positions, and drops those up to the offset `applied`.
     fn advance(&mut self, applied: u64) {
         for reply in self.replies.try_iter() {
             self.is_responding = reply.is_some();
@@ -319,12 +333,13 @@ impl PositionTracker {
         }
     }
 
-    /// The greatest offset that the source has named, unless it is applied.
+    /// Returns the highest offset that the source has reported, or `None` if that offset is
+    /// applied.
     fn end(&self) -> Option<u64> {
         self.ahead.back().map(|(position, _)| position.offset)
     }
 
-    /// The least age of the oldest write that is not yet applied.
+    /// Returns a lower bound for the age of the oldest write that is not applied yet.
     fn lag(&self) -> Duration {
         self.ahead.front().map(|(_, at)| at.elapsed()).unwrap_or_default()
     }

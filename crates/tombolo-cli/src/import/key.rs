@@ -1,4 +1,7 @@
-//! Keys and their values, as all parts of an import see them.
+//! Keys and dumped values, and the limits that decide whether Tombolo can store them.
+//!
+//! The RDB reader presents a value as a sequence of *items*: one for a string, one for each field
+//! of a hash, and so on. Tombolo's size limit applies to each item, and not to the entire value.
 
 use std::fmt;
 
@@ -9,7 +12,8 @@ use tombolo_redis::{DATABASES, MAX_RECORD, Subject};
 
 use crate::text::{bytes, shortened};
 
-/// Room in the record of a member for all but its key, its name and its value, in bytes.
+/// Upper bound of the bytes that the record of a collection's element needs beside its key, name
+/// and value.
 const ELEMENT_OVERHEAD: usize = 64;
 
 /// Upper bound of the bytes that the dump of a stream with one item has beside the item's strings.
@@ -49,7 +53,8 @@ impl Key {
         Subject::is_reserved(&self.name)
     }
 
-    /// Returns the reason why a node refuses this key with an item, if it does.
+    /// Returns the reason why a node would refuse to store `item` under this key, or `None` if the
+    /// node accepts it.
     pub(super) fn refusal(&self, item: Item<'_>) -> Option<String> {
         if self.is_reserved() {
             return Some("a key that begins with the bytes FF 54 FF".to_owned());
@@ -87,7 +92,8 @@ pub(super) fn size_of(item: Item<'_>) -> usize {
     }
 }
 
-/// Returns about the bytes of memory that a node needs for an item (`docs/how-to/sizing.md`).
+/// Estimates the bytes of memory that a node needs for an item. The numbers are from
+/// `docs/how-to/sizing.md`.
 pub(super) fn memory_of(item: Item<'_>) -> usize {
     match item {
         Item::String(value) => value.len(),
@@ -116,7 +122,8 @@ impl Dump {
         self.read(visit).map(drop)
     }
 
-    /// Fails if the value cannot be carried. Otherwise returns the part of it that cannot.
+    /// Fails if the value cannot be imported at all. If only a part of the value is unsupported,
+    /// returns a description of that part.
     pub(super) fn check(&self, key: &Key) -> anyhow::Result<Option<String>> {
         self.read(&mut |item| key.refusal(item).map_or(Ok(()), |it| Err(anyhow!(it))))
     }

@@ -1,4 +1,9 @@
-//! Checking an RDB file, and writing its content.
+//! Checks an RDB file, and writes its content to the cluster.
+//!
+//! The file is read twice. [`check`] builds an [`RdbSummary`] with everything that Tombolo does not
+//! support, such as a key in database 20. It fails on such data unless the user gave
+//! `--skip-unsupported`, and also if the data exceeds the memory limit. Only then does [`write()`]
+//! change the cluster.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
@@ -18,10 +23,10 @@ use crate::client::Batch;
 use crate::progress::{ProgressReader, say};
 use crate::text::{bytes, grouped};
 
-/// Number of things that cannot be carried which a real run lists.
+/// Maximum number of unsupported items that are printed. `--dry-run` prints all.
 const MAX_LISTED: usize = 50;
 
-/// Reads the whole file, and lists its content. Fails unless it may be written.
+/// Reads the entire file, and prints a summary. Fails if the file must not be imported.
 pub(super) fn check(
     file: &File,
     args: &ImportArgs,
@@ -40,7 +45,8 @@ pub(super) fn check(
     Ok(summary)
 }
 
-/// Writes a file that was checked, and notes its expiries in `deadlines` if it is given.
+/// Writes a file that [`check`] has accepted. With `flushes`, first deletes all keys and functions.
+/// Records the expiries in `expiries`, if that is given.
 pub(super) fn write(
     file: &File,
     summary: &RdbSummary,
@@ -112,16 +118,15 @@ pub(super) fn put(
     })
 }
 
-// MERGED: The first reading of an RDB file, which checks it and finds what cannot be carried.
-
-/// Begins to read an RDB file. The progress is shown as `doing`, until the reader is dropped.
+/// Starts to read an RDB file from its beginning. A progress bar with the label `doing` is shown
+/// until the reader is dropped.
 pub(super) fn open_rdb<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
     file.rewind()?;
     let input = ProgressReader::start(doing, file, Some(file.metadata()?.len()));
     Ok(Reader::open(BufReader::with_capacity(1 << 18, input))?)
 }
 
-/// The content of a file that is whole.
+/// What the first pass over an intact RDB file has found.
 #[derive(Default)]
 pub(super) struct RdbSummary {
     /// The number of keys of each type, in each database.
@@ -130,21 +135,22 @@ pub(super) struct RdbSummary {
     size: u64,
     /// Estimate of the memory that they take on each node, in bytes.
     memory: u64,
-    /// The sources of the libraries that can be carried.
+    /// The source code of the function libraries that Tombolo can load.
     libraries: Vec<Vec<u8>>,
-    /// The database of the first writes behind the file, if the source is itself a replica.
+    /// The database that is selected at the start of the replication stream. A source that is
+    /// itself a replica states it in the file.
     pub(super) selected: u64,
-    /// The keys of the numbered databases that cannot be carried, wholly or in part.
+    /// The keys of the numbered databases that are unsupported, entirely or in part.
     pub(super) left_out: HashSet<Key>,
-    /// The keys that must not be written.
+    /// Those keys of `left_out` that a node would refuse, and that are skipped.
     refused: HashSet<Key>,
-    /// A line for each thing that cannot be carried.
+    /// A message for each unsupported item.
     findings: Vec<String>,
     has_checksum: bool,
 }
 
 impl RdbSummary {
-    /// Reads the whole file. `now` is the time in milliseconds since the Unix epoch.
+    /// Reads the entire file. `now` is the time in milliseconds since the Unix epoch.
     fn of(file: &File, now: u64) -> anyhow::Result<RdbSummary> {
         let mut reader = open_rdb(file, "checking")?;
         let mut summary = RdbSummary::default();
@@ -220,7 +226,7 @@ impl RdbSummary {
         Ok(())
     }
 
-    /// Prints the content, and up to `most` of the things that cannot be carried.
+    /// Prints the summary, with at most `limit` of the unsupported items.
     fn print(&self, limit: usize) {
         for (database, types) in &self.keys {
             let each = types.iter().map(|(name, count)| format!("{} {name}", grouped(*count)));
@@ -240,7 +246,8 @@ impl RdbSummary {
     }
 }
 
-/// Counts the bytes behind `end`, unless they are the mark that ends a transfer to a replica.
+/// Returns the number of bytes after the offset `end`. The 40-byte mark that ends a diskless
+/// transfer to a replica does not count.
 fn rest_of(file: &File, end: u64) -> std::io::Result<u64> {
     let rest = file.metadata()?.len().saturating_sub(end);
     let mut mark = [0; 40];

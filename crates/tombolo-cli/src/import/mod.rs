@@ -1,8 +1,23 @@
-//! `tombolo import`: moving in from Redis, Valkey or KeyDB.
+//! `tombolo import`: copies data from Redis, Valkey or KeyDB, which is called the *source*.
 //!
-//! The import is a client of the cluster, so tables of every level and the rights of its user apply
-//! as usual. A file is read twice: `survey` checks it, and `load` writes it. A running server sends
-//! such a file, and then its writes: `link` → `spool` → `feed` → `replay`, driven by `follow`.
+//! The import is an ordinary Redis client of the cluster. So it works with every consistency mode,
+//! and the ACL permissions of its user apply.
+//!
+//! An RDB file is read twice: `load` first checks all of it, and then writes it. Unsupported data
+//! is therefore found before anything is written.
+//!
+//! For a running server, the import poses as a replica. It loads the server's RDB snapshot in the
+//! same way, and then repeats the server's writes until the user presses Ctrl-C:
+//!
+//! ```text
+//! source ── PSYNC ──► replica.rs ──► follow.rs ──► replay.rs ──► target.rs ──► Tombolo
+//!    ▲                receives and   the main      repeats the   sends and
+//!    │                parses         loop          writes        retries
+//!    └── source.rs: reads offsets, and values that replay.rs must fetch again
+//! ```
+//!
+//! `failover` warns if clients could be writing to another server than the source. `compare`
+//! implements `--compare`, which writes nothing.
 
 mod compare;
 mod expiries;
@@ -96,12 +111,14 @@ fn from_server(address: &SourceAddress, args: &ImportArgs, has_written: &mut boo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if the cluster has data, and no option says what becomes of it.
+/// Fails if the cluster already has data, and neither `--flush` nor `--merge` says what to do with
+/// that data.
 fn check_is_empty(args: &ImportArgs, target: &mut Target) -> anyhow::Result<()> {
     if args.flush || args.merge || args.dry_run {
         return Ok(());
     }
-    // This read makes a node catch up with a strict database 0.
+    // If database 0 is strict, this request makes the node catch up with it first, so that `INFO`
+    // counts all keys.
     target.now()?;
     let has_keys = replies::databases(&target.call(0, &["INFO", "keyspace"])?).next().is_some();
     if has_keys || !target.libraries()?.is_empty() {

@@ -1,9 +1,17 @@
-//! Repeating the source's writes in Tombolo.
+//! Replays the source's writes in Tombolo, and repairs the keys for which that is not enough.
 //!
-//! A write whose result may differ from that on the source makes its keys *stale*: one that fails,
-//! one that Tombolo does not have, and one on a key that is stale or may have expired too early.
-//! Stale keys are fetched from the source, together with the offset at which they were read. They
-//! are replaced when the import is at exactly that offset, so that each write counts once.
+//! Most writes are simply sent to Tombolo. But a write may have another result there: it fails,
+//! Tombolo lacks the command, or its key has expired too early (see `expiries`). The keys of such a
+//! write become *stale*, and their values are fetched from the source.
+//!
+//! The source is ahead of the import, so a fetched value cannot be written at once. Suppose that
+//! the import is at offset 100, and fetches the counter `c` when the source is at offset 180. The
+//! value already includes an `INCR c` at offset 150, which the import would then replay a second
+//! time. So each value is fetched in one transaction with the source's offset. The import replays
+//! up to exactly that offset, and only then replaces the key.
+//!
+//! Invariant: Tombolo has the effect of every write up to [`Replay::complete`], except for the
+//! unsupported items in `losses`. The import acknowledges only that offset to the source.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Display;
@@ -22,10 +30,11 @@ use crate::progress::say;
 
 /// Number of keys that are fetched in one transaction of the source.
 const KEYS_PER_FETCH: usize = 256;
-/// Bytes of fetched values that wait for their offsets, from which on no more are fetched.
+/// Fetching pauses while this many bytes of fetched values wait for their offsets.
 const MAX_FETCHED_BYTES: usize = 64 << 20;
 
-/// The source has done something that only a new snapshot can repeat.
+/// The source has executed a command, such as `SWAPDB`, whose effect only a new snapshot can
+/// convey.
 #[derive(Debug, thiserror::Error)]
 #[error("the source has executed {0}")]
 pub(super) struct NeedsFullSync(String);
@@ -36,38 +45,42 @@ struct QueuedWrite {
     name: String,
     command: Command,
     keys: Vec<Key>,
-    /// The end of its step, which it shares with the other commands of a transaction.
+    /// The offset after its step. The commands of one transaction have the same value.
     step: u64,
 }
 
-/// The values of consecutive stale keys at an offset.
+/// The values that consecutive keys of `Replay::stale` had on the source at `offset`. `None`
+/// stands for a missing key.
 struct FetchedValues {
     values: Vec<Option<Dump>>,
     size: usize,
     offset: u64,
 }
 
-/// The state of following one stream of writes.
+/// The state of replaying one replication stream.
 pub(super) struct Replay<'a> {
     pub(super) source: &'a mut Source,
     target: &'a mut Target,
-    /// True if Tombolo has keys of other origin, which no flush of the source may delete.
+    /// True with `--merge`. Tombolo then has keys from elsewhere, which a flush on the source must
+    /// not delete.
     merges: bool,
     commands: CommandTable,
     expiries: ExpiryIndex,
     waiting: BTreeMap<u64, Vec<QueuedWrite>>,
-    /// The stale keys, each with an offset up to which it was right. The oldest comes first.
+    /// The stale keys, oldest first, each with an offset up to which the key was correct.
+    ///
+    /// Invariant: `is_stale` contains exactly these keys, and the offsets never decrease.
     stale: VecDeque<(Key, u64)>,
     is_stale: HashSet<Key>,
     /// The values of the first stale keys, in the same order.
     fetched: VecDeque<FetchedValues>,
-    /// The keys that unsupported.
+    /// The keys whose values are unsupported, entirely or in part.
     left_out: HashSet<Key>,
-    /// The things that could not be carried since the snapshot.
+    /// A message for each unsupported item since the snapshot.
     pub(super) losses: HashSet<String>,
-    /// The offset behind the last step that was applied.
+    /// The offset after the last step that was applied.
     pub(super) offset: u64,
-    /// The source's time before the steps that are applied next.
+    /// A time on the source's clock that precedes the next steps, in Unix milliseconds.
     pub(super) time: u64,
 }
 
@@ -107,7 +120,8 @@ impl<'a> Replay<'a> {
         self.stale.len()
     }
 
-    /// The offset that [`Replay::apply`] must stop at.
+    /// Returns the offset of the next fetched values. [`Replay::apply`] must not go beyond that
+    /// offset before [`Replay::repair`] has written them.
     pub(super) fn stop(&self) -> u64 {
         self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
     }
@@ -125,6 +139,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Queues one command of the source. Commands that affect more than their keys, such as
+    /// `FLUSHALL` or `FUNCTION LOAD`, are executed at once instead.
     fn take(&mut self, database: u64, command: Command, step: u64) -> anyhow::Result<()> {
         let args = command.args();
         let name = String::from_utf8_lossy(args.at(0)).to_ascii_lowercase();
@@ -161,7 +177,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Returns the keys of a command that is sent to Tombolo. Those of another are made stale.
+    /// Returns the keys of a command that can be replayed. For any other command, marks the keys as
+    /// stale, and returns `None`.
     fn keys_to_replay(&mut self, database: u64, name: &str, args: Args<'_>) -> Option<Vec<Key>> {
         let spec = self.commands.resolve(args).ok().flatten().filter(|it| it.takes(args.len()));
         let Some(spec) = spec else {
@@ -177,15 +194,18 @@ impl<'a> Replay<'a> {
         let number = |at| str::from_utf8(args.get(at)?).ok()?.parse().ok();
         let other = (3..args.len()).find(|at| args.at(*at).eq_ignore_ascii_case(b"db"));
         let stale = match (name, other) {
-            // Each database has its own order of writes here.
+            // These commands span two databases, but the import keeps the order of writes only
+            // within each database.
             ("move", _) => [keys, vec![Key::new(number(2)?, args.at(1))]].concat(),
             ("copy", Some(at)) => vec![Key::new(number(at + 1)?, args.at(2))],
             // The result depends on the server's locale, on its order of search, or on other keys.
             ("sort" | "georadius" | "georadiusbymember", _) => keys.pop().into_iter().collect(),
             ("geosearchstore", _) => keys.drain(..1).collect(),
-            // Redis sends a named message with its id, and a repeated one although it adds nothing.
+            // With an idempotency option, Redis also replicates a duplicate `XADD` that has added
+            // nothing.
             ("xadd", _) if args.has_option(2, "idmp") || args.has_option(2, "idmpauto") => keys,
-            // These write the count that Redis caches, or expiries that `Deadlines` cannot see.
+            // These commands write the cardinality that Redis caches in a HyperLogLog, or set
+            // expiries that `ExpiryIndex` cannot parse.
             ("pfcount" | "pfmerge" | "restore" | "msetex" | "increx", _) => keys,
             _ if !is_numbered(database) => keys,
             // Redis before 5 sends scripts instead of their writes.
@@ -199,7 +219,7 @@ impl<'a> Replay<'a> {
         None
     }
 
-    /// Repeats FUNCTION or SCRIPT, in a form that may be executed twice.
+    /// Replays `FUNCTION` or `SCRIPT`. The command is made idempotent, because it may be retried.
     fn change_code(&mut self, args: Args<'_>) -> anyhow::Result<()> {
         let arguments: Vec<&[u8]> = args.from(0).collect();
         let name = arguments[..2.min(arguments.len())].join(&b' ').to_ascii_uppercase();
@@ -222,7 +242,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Repeats KeyDB's expiry of a member, which only the fields of a hash have here.
+    /// Replays KeyDB's `EXPIREMEMBER`. Tombolo supports it only for the fields of a hash.
     fn expire_member(&mut self, database: u64, name: &str, args: Args<'_>) -> anyhow::Result<()> {
         if !is_numbered(database) {
             return Ok(());
@@ -242,7 +262,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Sends the writes that wait, and finds the keys that they leave stale.
+    /// Sends the queued writes, and marks the keys that may now differ from the source as stale.
+    /// The writes are not retried, because a command such as `INCR` must not run twice.
     fn send(&mut self) -> anyhow::Result<()> {
         for (database, writes) in std::mem::take(&mut self.waiting) {
             let steps = || writes.chunk_by(|a, b| a.step == b.step);
@@ -270,6 +291,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Marks the keys of a replayed write as stale if its result may differ from that on the
+    /// source. A blind write, such as `SET k v`, has the same result whatever the key contained.
     fn mark_if_diverged(&mut self, write: &QueuedWrite, is_done: bool, window: ReplayWindow) {
         let args = write.command.args();
         let is_blind = match &*write.name {
@@ -298,6 +321,7 @@ impl<'a> Replay<'a> {
         } else if self.is_stale.insert(key.clone()) {
             self.stale.push_back((key, self.offset));
         }
+        debug_assert_eq!(self.stale.len(), self.is_stale.len());
     }
 
     fn report_unsupported(&mut self, what: impl Display) {
@@ -306,7 +330,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Fetches the next stale keys. The error is the source's.
+    /// Fetches the values of the next stale keys. An error means that the request to the source has
+    /// failed.
     pub(super) fn fetch(&mut self) -> anyhow::Result<()> {
         let done: usize = self.fetched.iter().map(|fetched| fetched.values.len()).sum();
         let size: usize = self.fetched.iter().map(|fetched| fetched.size).sum();
@@ -326,7 +351,8 @@ impl<'a> Replay<'a> {
         while self.stop() <= self.offset {
             match self.fetched.pop_front().filter(|fetched| fetched.offset == self.offset) {
                 Some(fetched) => self.replace(&fetched)?,
-                // Values of an earlier offset are from a server that has replaced the source.
+                // An offset that the import has passed means that another server has replaced the
+                // source. Fetch the keys again.
                 None => self.fetched.clear(),
             }
         }
@@ -366,8 +392,9 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Turns an increment of a score into a script. A node keeps the sum of the increments apart from
-/// the score that was set, so its last digit would differ from that of the source.
+/// Rewrites `ZINCRBY` or `ZADD INCR` as a script that sets the new score. A node adds up the
+/// increments separately from the base score, so floating-point rounding would differ from the
+/// source.
 fn exact_increment(name: &str, args: Args<'_>) -> Option<Command> {
     const SCRIPT: &[u8] = b"local score = (redis.call('zscore', KEYS[1], ARGV[2]) or 0) + ARGV[1] \
         redis.call('zadd', KEYS[1], string.format('%.17g', score), ARGV[2])";
@@ -385,7 +412,9 @@ fn is_accepted(replies: &[Reply]) -> bool {
     replies.iter().all(|reply| reply.error().is_none())
 }
 
-/// Drops the LIMIT that a primary leaves behind a threshold which it has made exact.
+/// Removes `LIMIT` from `XADD` or `XTRIM` with an exact threshold. A primary replicates
+/// `MAXLEN ~ 100 LIMIT 10` with `=` instead of `~`, but keeps the `LIMIT`, which is invalid with
+/// `=`.
 fn without_limit(name: &str, args: Args<'_>) -> Option<Command> {
     let is =
         |at, word: &str| args.get(at).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));

@@ -1,4 +1,17 @@
-//! The connection on which the import is a replica of the source.
+//! Receives the source's snapshot and writes, by posing as a Redis replica.
+//!
+//! A primary disconnects a replica whose output buffer grows too large. But the import cannot apply
+//! writes while it loads the snapshot, which may take minutes. So two threads decouple receiving
+//! from applying:
+//!
+//! 1. The replica thread ([`start_replica`]) sends `PSYNC`, and saves the snapshot to a temporary
+//!    file. It appends all later bytes to a *spool*: a pipe through temporary files, whose writer
+//!    never waits for its reader.
+//! 2. The parser thread ([`start_parser`]) reads the spool, and produces a [`StreamStep`] for each
+//!    command or transaction. It stays at most [`MAX_PARSED_AHEAD`] bytes ahead of the main loop.
+//!
+//! After a lost connection, the replica thread resumes at the last offset that it has received. If
+//! the source's backlog no longer has that offset, the source sends a new [`FullSync`].
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -19,19 +32,23 @@ use crate::progress::say;
 use crate::timeouts::{REPLICA_READ_TIMEOUT, REPLICA_RETRY_INTERVAL, SOURCE_REPLY_TIMEOUT};
 use crate::transfer::{self, TransferError};
 
-/// Size from which on a file gets a successor. A file is freed when all of it has been read.
+/// The spool starts a new file once the current one has this size. A file is freed when all of it
+/// has been read.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Bytes of writes that are parsed before they are applied.
+/// Maximum number of bytes that are parsed but not applied yet. It bounds the memory of the parsed
+/// commands.
 const MAX_PARSED_AHEAD: u64 = 8 << 20;
 
 /// All data of the source at one offset, and the writes from there on.
 pub(super) struct FullSync {
     pub(super) file: File,
     pub(super) writes: SpoolReader,
-    /// Dropping these asks for another snapshot.
+    /// The offsets of this stream. Once the receiver drops them, the replica thread requests a new
+    /// snapshot.
     pub(super) offsets: Arc<Offsets>,
-    /// True if it follows a snapshot of another history: the source was restarted or replaced.
+    /// True if the replication id differs from that of the previous snapshot, which means that the
+    /// source was restarted or replaced.
     pub(super) is_of_other_history: bool,
 }
 
@@ -48,8 +65,9 @@ struct ReplicaLink {
     stream: Option<ReplicationStream>,
 }
 
-/// Follows the source on a thread of its own, until the process ends. There is a snapshot at first,
-/// and again whenever the source has lost the writes that were missed. An error comes last.
+/// Starts the replica thread, which runs until the process ends. The channel gets the first
+/// snapshot, and another one whenever the stream cannot be resumed. After an error, the channel
+/// gets nothing more.
 pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<FullSync>> {
     let (full_syncs, receiver) = channel();
     let mut link = ReplicaLink { address: address.clone(), full_syncs, stream: None };
@@ -71,7 +89,7 @@ pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<
 impl ReplicaLink {
     fn run(&mut self) -> anyhow::Result<()> {
         let mut client = self.address.connect()?;
-        // Old servers refuse this, and do without. `activeExpire` is for KeyDB.
+        // Old servers reply with an error, which is harmless. `activeExpire` is for KeyDB.
         client.call(&["REPLCONF", "capa", "eof", "capa", "psync2", "capa", "activeExpire"])?;
         // Otherwise Valkey writes an older format, and fails if a field has an expiry.
         client.call(&["REPLCONF", "version", "9.1.0"])?;
@@ -100,7 +118,7 @@ impl ReplicaLink {
                 self.full_resync(&mut client, id, offset.parse()?, keys)?
             }
             (["CONTINUE", new_id @ ..], Some(stream)) => {
-                // After a failover the same history has another name.
+                // After a failover, the stream continues under a new replication id.
                 stream.id = new_id.first().map_or(id, |id| (*id).to_owned());
                 say("the link to the source is up again, and no write was missed");
                 stream
@@ -110,7 +128,7 @@ impl ReplicaLink {
         stream.receive(&mut client)
     }
 
-    /// Receives a snapshot, and passes it on.
+    /// Downloads the snapshot after `+FULLRESYNC`, and passes it to the main loop.
     fn full_resync(
         &mut self,
         client: &mut Client,
@@ -144,7 +162,8 @@ impl ReplicationStream {
         Arc::strong_count(&self.offsets) > 1
     }
 
-    /// Receives writes, and acknowledges those that Tombolo has, as long as they are wanted.
+    /// Appends the source's writes to the spool, and acknowledges the offset that Tombolo has
+    /// reached. Returns `Ok` once the main loop has abandoned this stream.
     fn receive(&mut self, client: &mut Client) -> anyhow::Result<()> {
         client.set_timeout(REPLICA_READ_TIMEOUT)?;
         let mut buffer = vec![0; 1 << 16];
@@ -152,8 +171,8 @@ impl ReplicationStream {
         let mut last_ack: Option<(u64, Instant)> = None;
         while self.is_wanted() {
             let offset = self.offsets.acknowledged.load(Relaxed);
-            // A source that sends its snapshot from memory may miss the first acknowledgement, and
-            // holds back all writes until the next.
+            // After a diskless sync, the source sends no writes until it gets an acknowledgement,
+            // and it may miss the first one. So repeat that one sooner.
             let pause =
                 if offset == 0 { 10 * REPLICA_READ_TIMEOUT } else { REPLICA_RETRY_INTERVAL };
             if last_ack.is_none_or(|(last, at)| last != offset || at.elapsed() >= pause) {
@@ -179,11 +198,6 @@ impl ReplicationStream {
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::Interrupted)
 }
-
-// MERGED: A pipe through temporary files, whose writer never waits for its reader.
-//
-// A primary drops a replica that falls behind by some hundred megabytes. So the import takes all
-// writes at once, also while it is still busy with the snapshot.
 
 /// A temporary file cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -243,26 +257,26 @@ impl Read for SpoolReader {
     }
 }
 
-// MERGED: The writes that follow a snapshot, as commands in their databases.
-
-/// Offsets in the source's stream of writes.
+/// Replication offsets, in bytes, which the threads of an import share.
 #[derive(Default)]
 pub(super) struct Offsets {
     pub(super) received: AtomicU64,
     pub(super) applied: AtomicU64,
-    /// The offset up to which Tombolo has the effect of every write. The source is told this one.
+    /// The offset up to which Tombolo has the effect of every write, which is sent in
+    /// `REPLCONF ACK`. It trails `applied` while keys are stale.
     pub(super) acknowledged: AtomicU64,
 }
 
 /// One command or one transaction of the source.
 pub(super) struct StreamStep {
-    /// The writes, each with its database. A sign of life has none.
+    /// The writes, each with its database. The list is empty for a `PING` or a `SELECT`.
     pub(super) writes: Vec<(u64, Command)>,
-    /// The offset behind the step.
+    /// The offset after the last byte of the step.
     pub(super) end: u64,
 }
 
-/// Parses `input` on a thread of its own. It begins at the applied offset, in `database`.
+/// Starts the parser thread. `input` must start at the offset `offsets.applied`, with `database`
+/// selected.
 pub(super) fn start_parser(
     input: impl Read + Send + 'static,
     database: u64,
@@ -272,7 +286,7 @@ pub(super) fn start_parser(
     let start = offsets.applied.load(Relaxed);
     let offsets = Arc::downgrade(offsets);
     thread::spawn(move || {
-        // The limit is never reached. Its rest tells the number of bytes that were read.
+        // `take` only counts the bytes: the current offset is `u64::MAX` minus the remaining limit.
         let mut input = BufReader::with_capacity(1 << 16, input).take(u64::MAX - start);
         let mut parser = StepParser { database, writes: Vec::new(), is_in_transaction: false };
         loop {
@@ -324,7 +338,8 @@ impl StepParser {
             b"multi" => self.is_in_transaction = true,
             b"exec" => self.is_in_transaction = false,
             b"ping" | b"replconf" | b"cluster" => {}
-            // An active replica of KeyDB wraps each write, and again if it passes one on.
+            // An active replica of KeyDB wraps each write in `RREPLAY`, and wraps it again when it
+            // forwards the write.
             b"rreplay" => {
                 self.database = number(3).unwrap_or(self.database);
                 let mut inner = args.get(2).ok_or_else(wrong)?;

@@ -1,4 +1,5 @@
-//! The replies that an import reads from both sides.
+//! Parsers for replies to `INFO`, `TIME`, `SCAN` and other commands, from the source or from
+//! Tombolo.
 
 use anyhow::{Context as _, bail};
 
@@ -33,19 +34,20 @@ pub(super) fn number(info: &Reply, name: &str) -> anyhow::Result<u64> {
     field(info, name).and_then(|it| it.parse().ok()).with_context(|| format!("INFO has no {name}"))
 }
 
-/// The databases that have keys, by the reply to INFO.
+/// Returns the numbers of the databases that have keys, from the reply to `INFO keyspace`.
 pub(super) fn databases(info: &Reply) -> impl Iterator<Item = u64> {
     text(info).lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok())
 }
 
-/// The address of the server's primary, by the reply to INFO. `None` unless it is a replica.
+/// Returns the address of the server's primary, from the reply to `INFO replication`. Returns
+/// `None` unless the server is a replica.
 pub(super) fn primary(info: &Reply) -> Option<String> {
     field(info, "role").filter(|role| *role == "slave")?;
     Some(address(field(info, "master_host")?, field(info, "master_port")?))
 }
 
-/// The addresses of the server's replicas, by the reply to INFO. An import has no port, and is not
-/// among them.
+/// Returns the addresses of the server's replicas, from the reply to `INFO replication`. Skips
+/// replicas without a port, such as an import.
 pub(super) fn replicas(info: &Reply) -> impl Iterator<Item = String> {
     text(info).lines().filter_map(|line| {
         let (_, parts) = line.strip_prefix("slave")?.split_once(':')?;
@@ -58,7 +60,8 @@ fn address(host: &str, port: &str) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Makes a value of the replies to DUMP and to a command whose result counts from `base`.
+/// Combines the replies to `DUMP` and to `PEXPIRETIME` or `PTTL`. `base` is added to the expiry:
+/// pass 0 for `PEXPIRETIME`, and the server's time for `PTTL`. Returns `None` for a missing key.
 pub(super) fn dump(value: &Reply, expiry: &Reply, base: u64) -> Option<Dump> {
     let expires = match expiry {
         Reply::Integer(time) => u64::try_from(*time).ok().map(|time| base + time),

@@ -1,4 +1,8 @@
-//! The running server that is imported, as one of its clients sees it.
+//! An ordinary client connection to the server that is imported.
+//!
+//! The snapshot and the writes arrive on another connection: see `replica`. A [`Source`] is for
+//! everything else: it identifies the server, reads its replication offset, and dumps single keys.
+//! All its commands only read, so they can be sent again after a lost connection.
 
 use anyhow::{Context as _, anyhow, bail};
 use tombolo_redis::protocol::Args;
@@ -15,7 +19,7 @@ use crate::timeouts::{SOURCE_CONNECT_TIMEOUT, SOURCE_REPLY_TIMEOUT};
 #[derive(Clone)]
 pub(super) struct SourceAddress {
     pub(super) host_port: String,
-    /// The words behind AUTH.
+    /// The arguments of `AUTH`. Without any, the import does not log in.
     login: Vec<Vec<u8>>,
     trust: Option<Trust>,
 }
@@ -67,7 +71,7 @@ impl SourceAddress {
     }
 }
 
-/// Returns the next step after the first request to the source has failed.
+/// Returns advice for the operator after the first request to the source has failed.
 fn next_step(error: &anyhow::Error, uses_tls: bool) -> &'static str {
     use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
@@ -114,11 +118,12 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// A point in the source's stream of writes.
+/// A replication offset of the source, and the time at which the source was there.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StreamPosition {
     pub(super) offset: u64,
-    /// The source's clock, in milliseconds. No write behind the offset was executed earlier.
+    /// The source's clock, in Unix milliseconds. All writes after `offset` were executed at this
+    /// time or later.
     pub(super) time: u64,
 }
 
@@ -166,7 +171,7 @@ impl Source {
         Ok(source)
     }
 
-    /// Makes a connection for another thread.
+    /// Returns another handle for the same server, which opens its own connection on first use.
     pub(super) fn new_connection(&self) -> Source {
         Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
     }
@@ -194,12 +199,13 @@ impl Source {
         Ok(accepted(self.exchange(&Batch::of(arguments))?)?.remove(0))
     }
 
-    /// Fails unless the user has the rights that following needs, which would show only later.
+    /// Tries the commands that fetch stale keys, and fails if the user lacks an ACL permission for
+    /// them. Otherwise the import would fail only after it has loaded the snapshot.
     pub(super) fn check_permissions(&mut self) -> anyhow::Result<()> {
         let mut batch = self.reads(&[Key::new(0, b"")]);
         batch.push(["COMMAND", "GETKEYS", "GET", "key"]);
         let replies = self.exchange(&batch.into_transaction())?;
-        // A shard need not have the key.
+        // A shard of Redis Cluster may redirect the test key, which says nothing about permissions.
         let is_refusal =
             |it: &&str| !["MOVED", "ASK", "EXECABORT"].iter().any(|w| it.starts_with(w));
         if let Some(error) = replies.iter().filter_map(Reply::error).find(is_refusal) {
@@ -212,13 +218,14 @@ impl Source {
         Ok(())
     }
 
-    /// Asks for the present end of the stream of writes.
+    /// Returns the source's current replication offset and time.
     pub(super) fn position(&mut self) -> anyhow::Result<StreamPosition> {
         let batch = self.reads(&[]);
         position_of(&accepted(self.exchange(&batch)?)?)
     }
 
-    /// Makes three commands for each key, and then two for a [`StreamPosition`].
+    /// Builds three commands for each key, which read its dump and its expiry. Two more follow,
+    /// which read the [`StreamPosition`].
     fn reads(&self, keys: &[Key]) -> Batch {
         let mut batch = Batch::default();
         let expiry: &[u8] = if self.has_pexpiretime { b"PEXPIRETIME" } else { b"PTTL" };
@@ -246,7 +253,8 @@ impl Source {
         Ok(self.dumps_of(&replies)?.0)
     }
 
-    /// Reads the values that keys have at one point of the stream of writes.
+    /// Reads the values of `keys` and the replication offset in one transaction, so that the values
+    /// are those at exactly that offset.
     pub(super) fn dumps_at(
         &mut self,
         keys: &[Key],

@@ -1,4 +1,32 @@
-//! The cluster that is written to, as one of its clients sees it.
+//! Writes to the Tombolo cluster, and survives the failure of a node.
+//!
+//! [`Target`] is the connection to the cluster. After a lost connection or a transient error, such
+//! as `TRYAGAIN`, it moves on to the next node of `--resp`. The failed commands may or may not have
+//! been executed. So the caller chooses: [`Target::exchange_retrying`] resends idempotent commands,
+//! and [`Target::exchange_once`] reports that the outcome is unknown.
+//!
+//! # Writing entire values
+//!
+//! [`KeyWriter`] writes entire values, in idempotent requests of bounded size.
+//!
+//! Strings go in `MSET` commands, and a small collection goes in one `RESTORE`. A *request* is a
+//! pipeline of such commands. While the node executes one request, the import prepares the next.
+//!
+//! A large collection goes in [pieces](Splitter). For example, a list of 20,000 elements takes
+//! `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
+//!
+//! If a node fails, any commands of its request may have been executed, and the entire request is
+//! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
+//! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
+//! A stream refuses entries that it has already, and that error is ignored if the request was
+//! sent again.
+//!
+//! No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
+//! stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
+//! `a`. The import detects both, by the stream's error and by the list's length, and fails.
+//!
+//! Invariant: a request is sent only after the previous one has succeeded, and a piece that is
+//! appended is a request of its own. So a piece never takes effect before an earlier piece.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -24,27 +52,29 @@ const TRANSIENT_ERRORS: [&str; 5] =
 /// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
 pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
-/// Bytes of a request from which on it is sent.
+/// A request is sent before it would exceed this size.
 const MAX_REQUEST_BYTES: usize = 256 << 10;
 
-/// Number of commands from which on a request is sent. Their replies must fit into the buffers of
-/// the sockets.
+/// A request is sent once it has this many commands. Their replies must fit into the socket
+/// buffers.
 const MAX_REQUEST_COMMANDS: usize = 1_024;
 
-/// Number of strings in one `MSET`. So few keep it a short command, which a node runs in place.
+/// Maximum number of keys in one `MSET`. With so few keys, a node runs the command on its fast path
+/// for short commands.
 const MAX_MSET_KEYS: usize = 128;
 
 /// Length of the longest value that joins an `MSET`, in bytes.
 const MAX_MSET_VALUE: usize = 1_024;
 
-/// Connections to one of the nodes.
+/// The connections to the node that the import currently uses.
 pub(super) struct Target {
     /// The addresses of the nodes, first the one in use.
     addresses: Vec<String>,
     /// A connection for each database. With a SELECT in a pipeline, the writes behind it would go
     /// to the wrong database if it failed.
     clients: HashMap<u64, Client>,
-    /// A reading of the cluster's clock, and the moment before it was asked for.
+    /// A reading of the cluster's clock in Unix milliseconds, and the moment just before it was
+    /// requested.
     clock: Option<(u64, Instant)>,
 }
 
@@ -63,7 +93,7 @@ struct FinalReplies {
 }
 
 impl Target {
-    /// Connects to the first of the nodes that answers.
+    /// Connects to the first of the nodes that responds.
     pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
         let mut addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let mut left = addresses.len();
@@ -137,7 +167,8 @@ impl Target {
         self.receive(sent, batch).ok()
     }
 
-    /// Sends commands that may be executed twice, until each has a result or a lasting error.
+    /// Sends idempotent commands, and retries until each has a result or a permanent error reply.
+    /// Fails after [`TARGET_RETRY_TIMEOUT`].
     pub(super) fn exchange_retrying(
         &mut self,
         database: u64,
@@ -147,7 +178,8 @@ impl Target {
         Ok(self.complete(sent, batch)?.replies)
     }
 
-    /// Does the rest of [`Target::exchange_retrying`] for commands that were sent once.
+    /// Waits for the replies to commands from [`Target::send`], and retries as
+    /// [`Target::exchange_retrying`] does.
     fn complete(
         &mut self,
         mut sent: PendingReplies,
@@ -172,7 +204,7 @@ impl Target {
         }
     }
 
-    /// Sends a command that may be executed twice. An error reply is an error.
+    /// Sends one idempotent command, with retries. An error reply becomes an `Err`.
     pub(super) fn call(&mut self, database: u64, arguments: &[&str]) -> anyhow::Result<Reply> {
         let replies = accepted(self.exchange_retrying(database, &Batch::of(arguments))?);
         Ok(replies.with_context(|| format!("Tombolo refuses {}", arguments[0]))?.remove(0))
@@ -191,7 +223,8 @@ impl Target {
         self.call(0, &["FUNCTION", "FLUSH"]).map(drop)
     }
 
-    /// The cluster's time in milliseconds since the Unix epoch, or a moment later.
+    /// Estimates the cluster's time in Unix milliseconds. The estimate may be slightly ahead of the
+    /// cluster's clock, but is not behind.
     pub(super) fn now(&mut self) -> anyhow::Result<u64> {
         let (time, requested_at) = match self
             .clock
@@ -204,7 +237,7 @@ impl Target {
     }
 
     fn read_clock(&mut self) -> anyhow::Result<(u64, Instant)> {
-        // The first call waits until a node answers, so that the second is quick.
+        // The first call may wait for a node to become available. Time only the second call.
         self.call(0, &["TIME"])?;
         let requested_at = Instant::now();
         let time = replies::millis(&self.call(0, &["TIME"])?)?;
@@ -231,28 +264,7 @@ fn explain_disconnection(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-// MERGED: Writes entire values, in requests of bounded size that may be executed twice.
-//
-// Strings go in `MSET` commands, and a small collection goes in one `RESTORE`. A *request* is a
-// pipeline of such commands. While the node executes one request, the import prepares the next.
-//
-// A large collection goes in [pieces](Splitter). For example, a list of 20,000 elements takes
-// `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
-//
-// If a node fails, any commands of its request may have been executed, and the entire request is
-// sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
-// a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
-// A stream refuses entries that it has already, and that error is ignored if the request was
-// sent again.
-//
-// No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
-// stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
-// `a`. The import detects both, by the stream's error and by the list's length, and fails.
-//
-// Invariant: a request is sent only after the previous one has succeeded, and a piece that is
-// appended is a request of its own. So a piece never takes effect before an earlier piece.
-
-/// Writes keys, in their order. The last ones wait for [`KeyWriter::flush`].
+/// Writes keys in the order of the calls. The caller must end with [`KeyWriter::flush`].
 pub(super) struct KeyWriter<'a> {
     target: &'a mut Target,
     /// The database of `request` and of `strings`.
@@ -355,7 +367,9 @@ impl<'a> KeyWriter<'a> {
         let mut next = self.splitter.next_piece();
         while let Some(piece) = next {
             next = self.splitter.next_piece();
-            // Setting the expiry reads the key, so the node could not adopt pages of this piece.
+            // A node can store a large piece quickly, as prebuilt pages, but not if the same
+            // command sets an expiry. So only a small last piece carries the expiry; otherwise
+            // `PEXPIREAT` follows.
             let own_expiry = expires.take_if(|_| piece.is_small && next.is_none());
             self.put_piece(key, &piece, own_expiry.as_deref().unwrap_or("0").as_bytes())?;
         }
@@ -424,7 +438,8 @@ impl<'a> KeyWriter<'a> {
         Ok(())
     }
 
-    /// Prepares the request for a command on `key` that has `size` bytes.
+    /// Sends the current request if a command of `size` bytes on `key` would not fit into it, or is
+    /// for another database.
     fn send_if_full(&mut self, key: &Key, size: usize) -> anyhow::Result<()> {
         self.end_mset();
         let batch = &self.request.batch;
@@ -465,7 +480,7 @@ impl<'a> KeyWriter<'a> {
         request.check(database, &completed)
     }
 
-    /// Writes all that waits.
+    /// Sends all buffered commands, and waits until they have succeeded.
     pub(super) fn flush(&mut self) -> anyhow::Result<()> {
         self.send_request()?;
         self.complete_request()

@@ -1,6 +1,8 @@
-//! The log on stderr. It must never stop or slow down the node. So a separate thread writes it, the
-//! queue in front of it is bounded, and write errors are ignored. A full disk, a closed stderr or a
-//! pipe that nobody reads costs log lines and nothing else.
+//! The log of `tombolo serve`, on stderr.
+//!
+//! Logging must never stop or slow down the node. So a separate thread writes the lines, the queue
+//! in front of that thread is bounded, and write errors are ignored. A full disk, a closed stderr
+//! or a pipe that nobody reads costs log lines and nothing else.
 
 use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal, Write};
@@ -54,8 +56,8 @@ pub(super) fn start(filter: &Targets, json: bool) -> LogQueue {
     queue
 }
 
-/// Silences the Raft library unless its debug messages are asked for. It reports each attempt to
-/// reach an absent peer as an error, while the node itself logs what needs an operator.
+/// Silences `openraft` unless the filter enables its debug messages. `openraft` logs each attempt
+/// to reach a peer that is down as an error, and the node already logs what an operator must know.
 fn without_raft(filter: &Targets) -> Targets {
     if filter.would_enable(RAFT, &Level::DEBUG) {
         return filter.clone();
@@ -63,8 +65,8 @@ fn without_raft(filter: &Targets) -> Targets {
     filter.clone().with_target(RAFT, LevelFilter::OFF)
 }
 
-/// Writes a field of a line. All text passes here, so that none of a client forges a line. JSON has
-/// escapes of its own.
+/// Writes one field of a log line, and escapes control characters, so that text from a client
+/// cannot forge a line. The JSON format does its own escaping.
 fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::Result {
     let value = printable(format_args!("{value:?}"));
     match field.name() {

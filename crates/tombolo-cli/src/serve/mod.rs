@@ -1,4 +1,9 @@
-//! `tombolo serve`: runs one node with its Redis and HTTP servers until a signal.
+//! `tombolo serve`: runs one node with its Redis and HTTP servers, until a signal stops it.
+//!
+//! This file does what depends on the real process: it reads the configuration, starts the log and
+//! the runtime, measures the limits of the machine, and listens for signals. It then calls
+//! [`node()`], which starts the node and its servers. The node simulator calls that function
+//! directly, so the simulated nodes start in the same way as real ones.
 
 mod log;
 mod node;
@@ -55,7 +60,8 @@ pub fn run(args: &ServeArgs) -> Exit {
 }
 
 fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
-    // The other half is for the kernel's work on the sockets, and for long commands.
+    // Use half of the CPUs by default. The other half is for the kernel's work on the sockets, and
+    // for long commands.
     let half = available_parallelism().map_or(1, |processors| processors.get() / 2).min(8);
     let threads = NonZeroUsize::new(config.threads.unwrap_or(half)).unwrap_or(NonZeroUsize::MIN);
     let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;

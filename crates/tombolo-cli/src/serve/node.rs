@@ -1,4 +1,12 @@
-//! The node of `tombolo serve` with its servers, on the current platform.
+//! Starts and stops the node of `tombolo serve` and its servers.
+//!
+//! The order matters. At the start, the client ports are opened first, so that a node whose port is
+//! taken fails before it joins a cluster. Then the node starts, and then the servers accept
+//! clients. At shutdown, the servers stop first, so that the node can still replicate their last
+//! writes before it leaves the cluster.
+//!
+//! The node simulator runs this code too. So it must reach time, sockets and files only through
+//! `tombolo-platform`, which the lints below enforce.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::ffi::OsStr;
@@ -27,21 +35,22 @@ use crate::check;
 use crate::config::Config;
 use crate::timeouts::{NODE_SHUTDOWN_TIMEOUT, SENTINEL_MARGIN};
 
-/// The share of its machine that a node gets.
+/// The resources of the machine that a node may use.
 #[derive(Clone, Debug)]
 pub struct NodeResources {
-    /// Largest numbers of clients.
+    /// Maximum numbers of client connections.
     pub connections: Connections,
     /// Bytes of memory that the system grants to the process.
     pub memory: u64,
-    /// Bytes from which on writes that grow are refused.
+    /// The memory limit in bytes, at which writes that need more memory are refused. `None` means
+    /// no limit.
     pub max_memory: Option<u64>,
     /// Name of the machine.
     pub host_name: String,
 }
 
-/// Runs the node on the current runtime. It leaves its cluster when `signal` first returns, and
-/// stops at once at the second time.
+/// Runs the node on the current runtime. When the future from `signal` first completes, the node
+/// leaves its cluster cleanly. If a second such future completes, the node stops at once.
 ///
 /// # Errors
 ///
@@ -55,8 +64,9 @@ pub async fn node<Signal: Future<Output = ()>>(
     loop {
         let ended = serve(config, resources, &signal, started_after).await;
         match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
-            // An earlier process of this node had a clock that was ahead. Restart with a later
-            // start time.
+            // Peers take the process with the latest start time for the current one. The clock of
+            // an earlier process of this node was ahead, so restart with a start time after that
+            // one.
             Some(StopReason::Outranked { started }) => started_after = *started,
             _ => return ended,
         }
@@ -345,9 +355,8 @@ fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::
     }
 }
 
-// MERGED: The addresses that a node's Sentinel tells to clients.
-
-/// Describes the Sentinel on `listener`. `resp` is the address of the socket for data.
+/// Works out the addresses that the Sentinel on `listener` gives to clients. `resp` is the local
+/// address of the Redis port.
 fn sentinel_port(
     listener: Listener,
     resp: SocketAddr,
@@ -379,12 +388,11 @@ fn split_address(address: &str) -> Address {
     Address { host: host.trim_matches(['[', ']']).to_owned(), port }
 }
 
-// MERGED: Reports to systemd, which names a socket for them in the variable `NOTIFY_SOCKET`.
-
-/// Reports that the ports are open, and later that the node has its data.
+/// Notifies systemd through `NOTIFY_SOCKET`, if that variable is set: at once that the ports are
+/// open, and later that the node is ready.
 ///
-/// The start of the service ends with the first report: a node may wait for others that are started
-/// after it. `ops/debian/postinst` waits for the text of the second.
+/// The first message already says `READY=1`, because the node may wait for peers that are started
+/// only after this service. `ops/debian/postinst` waits for the text of the second message.
 fn report_start_to_systemd(node: Node) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let report = move |text| {

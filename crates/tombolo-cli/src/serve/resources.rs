@@ -1,3 +1,10 @@
+//! Derives a node's limits on connections and memory from the limits of its process.
+//!
+//! Running out of file descriptors would break the links and the snapshots, so clients get only a
+//! share of the descriptors. Running out of memory would get the process killed, so
+//! `--max-memory 70%` refers to the smallest of the machine's memory, the cgroup limits and the
+//! resource limits.
+
 use std::fs;
 use std::path::Path;
 
@@ -72,9 +79,7 @@ fn raise_open_files() -> usize {
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-// MERGED: The memory limit of the node, from what the system grants to this process.
-
-/// Returns the limit in bytes for the node. `None` stands for no limit.
+/// Returns the node's memory limit in bytes, or `None` for no limit, and logs it.
 pub(super) fn memory_limit(setting: MaxMemory) -> Option<u64> {
     let granted = granted_memory();
     let system = bytes(granted);

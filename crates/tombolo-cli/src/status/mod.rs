@@ -6,6 +6,20 @@
 //! fails on n1. A container runtime must not restart n1, so `synced` and `alive` still pass there.
 //!
 //! The output is the same for every check. `--wait` delays the output until the check passes.
+//!
+//! # Progress during `--wait`
+//!
+//! The progress consists of notes that say why the wait goes on, and of one line for each table:
+//!
+//! ```text
+//! joining: n3 has not joined a cluster yet
+//! [######..........] carts    syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2
+//! [################] default  complete
+//! ```
+//!
+//! On a terminal, the lines are redrawn in place and erased when the wait ends. A pipe or a log
+//! file gets no bars, and gets a line only when the line has changed. With `--json`, no progress is
+//! shown, so that the output is a single JSON document.
 
 mod render;
 
@@ -73,7 +87,7 @@ fn fetch_until_passed(api: &Api, args: &StatusArgs) -> Result<(String, Status), 
     }
 }
 
-/// Returns true if a node that replied with `view` passes `check`.
+/// Returns true if a node that replied with `status` passes `check`.
 fn passes(check: StatusCheck, status: &Status) -> bool {
     match check {
         StatusCheck::Alive => true,
@@ -87,20 +101,6 @@ fn passes(check: StatusCheck, status: &Status) -> bool {
         }
     }
 }
-
-// MERGED: The progress that `tombolo status --wait` shows until its check passes.
-//
-// The progress consists of notes that say why the wait goes on, and of one line for each table:
-//
-// ```text
-// joining: n3 has not joined a cluster yet
-// [######..........] carts    syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2
-// [################] default  complete
-// ```
-//
-// On a terminal, the lines are redrawn in place and erased when the wait ends. A pipe or a log
-// file gets no bars, and gets a line only when the line has changed. With `--json`, no progress is
-// shown, so that the output is a single JSON document.
 
 /// The destination of the progress, and the lines that are currently shown there.
 enum WaitDisplay {

@@ -1,3 +1,9 @@
+//! Formats a node's [`Status`] as the text of `tombolo status`.
+//!
+//! The most important information comes first: the cluster state, and then the warnings that need
+//! an operator. Tables of the nodes, sites, links, voters, data tables and last syncs follow. All
+//! times are relative to the node's own clock, `Status::now`.
+
 use std::time::Duration;
 
 use tombolo::Status;
@@ -16,7 +22,7 @@ const MAX_NAMES_WIDTH: usize = 80;
 /// Lag above which a site is marked as behind. No distance on earth explains as much.
 const MAX_SITE_LAG: Duration = Duration::from_secs(5);
 
-/// Renders the status as text, beginning with the verdict.
+/// Renders the status as text, beginning with the cluster state.
 pub fn render(status: &Status, colours: bool) -> Page {
     let mut page = cluster_state_line(status, colours);
     let running = age(status.started, status.now);
@@ -61,7 +67,7 @@ pub fn render(status: &Status, colours: bool) -> Page {
     page
 }
 
-/// The sizes and states of the tables, and their declarations.
+/// Renders the sizes and states of the tables, and their configurations.
 pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
     let mut page = tables(status).render("", colours);
     if status.tables.iter().any(|table| table.hidden > 0) {
@@ -78,7 +84,7 @@ pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
     page
 }
 
-/// True if an operator has to act although the verdict may be good.
+/// Returns true if an operator has to act, which can be so even in the cluster state `healthy`.
 pub(super) fn has_fault(status: &Status) -> bool {
     status.strict.as_ref().is_some_and(StrictStatus::has_fault)
         || status.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
@@ -86,7 +92,7 @@ pub(super) fn has_fault(status: &Status) -> bool {
         || too_few(status).is_some()
 }
 
-/// A warning if fewer nodes are up than the settings name.
+/// Returns a warning if fewer nodes are up than `--expect` or `--join` imply.
 fn too_few(status: &Status) -> Option<String> {
     let up = status.nodes.iter().filter(|node| node.state == NodeState::Up).count();
     let expected = status.discovery.expected;
@@ -142,7 +148,7 @@ fn memory(status: &Status) -> String {
     }
 }
 
-/// The verdict and its reason in one line.
+/// Renders the cluster state and its reason in one line, such as `split: n1 cannot reach n3`.
 pub fn cluster_state_line(status: &Status, colours: bool) -> Page {
     let tone = match status.cluster_state {
         _ if has_fault(status) => Tone::Bad,
@@ -152,7 +158,7 @@ pub fn cluster_state_line(status: &Status, colours: bool) -> Page {
     };
     let state = status.cluster_state.to_string();
     let line = &status.summary;
-    // The reason often begins with the verdict itself, which would be printed twice.
+    // The summary often begins with the cluster state, which must not be printed twice.
     let line = match line.strip_prefix(state.as_str()) {
         Some(rest) => rest.trim_start_matches([':', ',', ' ']),
         None => line,
@@ -277,7 +283,7 @@ fn node_warnings(status: &Status) -> Vec<String> {
             Reach::Nobody(_) if down_nodes(status).any(|node| node.address == found.address) => {}
             Reach::Nobody(why) => lines.push(format!("cannot reach {address}: {why}")),
             Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
-            // All other states already appear in the list of members or in the refusals.
+            // All other states already appear in the list of nodes or in the refusals.
             _ => {}
         }
     }
@@ -440,7 +446,7 @@ fn links(status: &Status) -> Grid<&LinkStatus> {
         .column(">OVERFLOWS", |link| grouped(link.overflows))
 }
 
-/// Members of the Raft group that keeps the strict tables.
+/// Lists the voters and learners of the Raft group that replicates the strict tables.
 fn strict_nodes(group: &StrictStatus) -> Grid<&StrictNode> {
     let role = |node: &StrictNode| match node.votes {
         true if node.up && group.leader.as_ref() == Some(&node.name) => "leader",
@@ -469,7 +475,7 @@ fn tables(status: &Status) -> Grid<&TableStatus> {
         .toned("STATE", state)
 }
 
-/// Declarations of the tables.
+/// Lists the configuration of each table.
 fn table_configs(status: &Status) -> Grid<&TableStatus> {
     Grid::of(in_order(status))
         .column("TABLE", |table| &table.name)
@@ -506,7 +512,7 @@ fn syncs(status: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
     Some(grid)
 }
 
-/// The tables by their names.
+/// Returns the tables, sorted by name.
 pub(super) fn in_order(status: &Status) -> Vec<&TableStatus> {
     let mut tables: Vec<&TableStatus> = status.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
@@ -563,7 +569,7 @@ pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     ("complete".to_owned(), Tone::Good)
 }
 
-/// The records that a first sync has brought, and the time that it still needs.
+/// Describes how many records an initial sync has delivered, and how long it will still take.
 fn describe_progress(progress: &ProgressStatus) -> String {
     let received = grouped(progress.received);
     let expected = grouped(progress.expected);
@@ -575,7 +581,7 @@ fn describe_progress(progress: &ProgressStatus) -> String {
     format!("{rest}{received} of {expected} records from {}", progress.from.join(", "))
 }
 
-/// The peers that a table is kept apart from.
+/// Returns the names of the peers with which the table's merge is pending, separated by commas.
 pub fn blocked_peers(table: &TableStatus) -> String {
     table.pending_merges.iter().map(|merge| merge.peer.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -1,3 +1,9 @@
+//! Compares one table on all nodes, and finds the first key that differs.
+//!
+//! A digest divides the keys of a table into *parts* by their hashes, and has one checksum for each
+//! part. If part 7 differs between n1 and n2, only the checksums of the keys in part 7 are fetched.
+//! So the data itself never crosses the network.
+
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -20,7 +26,7 @@ pub(crate) enum TableResult {
         /// Checksum of the data.
         fingerprint: String,
     },
-    /// The nodes have not seen the same writes, so that a difference would prove nothing.
+    /// No conclusion is possible, for example because the nodes have not applied the same writes.
     NotComparable {
         /// The reasons why the nodes cannot be compared, as text.
         why: Vec<String>,
@@ -55,7 +61,7 @@ pub(super) struct DigestSet<'a> {
     digests: Vec<Result<DigestView, ApiError>>,
 }
 
-/// The writes that a node has taken in, by origin, and the digests of the table's parts.
+/// A node's version vector for the table, and the checksums of the table's parts.
 type Checksums<'a> = (&'a BTreeMap<String, u64>, &'a [String]);
 
 impl<'a> DigestSet<'a> {
@@ -72,7 +78,8 @@ impl<'a> DigestSet<'a> {
         })
     }
 
-    /// Calls `answered` after each node.
+    /// Fetches the digests, without the records that expire before `lasting`. Calls `on_reply`
+    /// after each node.
     fn fetch_with_cutoff(
         nodes: &'a [ComparedNode],
         table: &'a str,
@@ -145,8 +152,8 @@ impl<'a> DigestSet<'a> {
             // Parts divide the keys by their hashes, so the first key can be in any of them.
             first = [first, found].into_iter().flatten().min_by(|one, other| one.0.cmp(&other.0));
         }
-        // A second round of digests shows if the tables were written during the search. The
-        // difference may then be a write in transit.
+        // Fetch the digests again to see if the table was written during the search. If so, the
+        // difference may be a write in transit.
         if DigestSet::fetch_with_cutoff(self.nodes, self.table, self.lasting, |_| {}).checksums()
             != self.checksums()
         {
@@ -157,17 +164,18 @@ impl<'a> DigestSet<'a> {
         TableResult::Different { first: first.map(|(_, key)| FirstKey { certain, ..key }) }
     }
 
-    /// The compared values: the writes that were taken in, and the parts.
+    /// Returns the version vector and the part checksums of each node, or `None` for a node whose
+    /// request failed.
     fn checksums(&self) -> Vec<Option<Checksums<'_>>> {
         let digests = self.digests.iter().map(|digest| digest.as_ref().ok());
         digests.map(|digest| digest.map(|digest| (&digest.seen, &digest.parts[..]))).collect()
     }
 
-    /// The nodes on which the table waits to be merged, which explains a difference.
+    /// Describes the blocked merges of the table, which would explain why nodes are behind.
     fn blocked_merges(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for node in self.nodes {
-            // A node that does not answer is reported as such elsewhere.
+            // A node that does not respond is reported as such elsewhere.
             let Ok(view) = node.api.status(STATUS_TIMEOUT) else { continue };
             let table = view.tables.iter().find(|table| table.name == self.table);
             if let Some(peers) =
@@ -187,7 +195,8 @@ impl<'a> DigestSet<'a> {
 /// Compares digests. Each comes with the name of its node.
 pub(super) fn compare_digests(digests: &[(&str, &DigestView)]) -> TableResult {
     let mut all: BTreeMap<&str, u64> = BTreeMap::new();
-    // The newest write of each origin that any node has taken in.
+    // Compute the union of the version vectors: the newest write of each origin that any node has
+    // applied.
     for (origin, seen) in digests.iter().flat_map(|(_, digest)| &digest.seen) {
         let highest = all.entry(origin).or_default();
         *highest = (*highest).max(*seen);

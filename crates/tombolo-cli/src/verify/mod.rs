@@ -1,7 +1,16 @@
-//! `tombolo verify`: compares every table of every node, and names the first key that differs.
+//! `tombolo verify`: checks that all nodes have the same data, and names the first key that
+//! differs.
 //!
-//! Each node computes the digests of its own tables. This program compares the digests of nodes
-//! that have seen the same writes.
+//! Each node computes a digest of its copy of a table: checksums, and the version vector of the
+//! writes that it has applied. Different checksums alone prove nothing, because n2 may simply not
+//! have received n1's last write yet. So each table has one of three results:
+//!
+//! - *equal*: the version vectors and the checksums agree.
+//! - *different*: the version vectors agree, but the checksums do not.
+//! - *not comparable*: for example, a node is behind or does not respond.
+//!
+//! A table that is not equal is compared again until the time of `--within` is over. `nodes` finds
+//! the nodes to compare, and `compare` compares one table.
 
 mod compare;
 mod nodes;
@@ -29,20 +38,20 @@ const MAX_SHOWN_CHARS: usize = 48;
 pub(crate) struct VerifyReport {
     /// Names of the nodes that were compared.
     pub(crate) nodes: Vec<String>,
-    /// Members that could not be asked, each with the reason.
+    /// The nodes that could not be reached, each with the reason.
     pub(crate) left_out: Vec<(String, String)>,
     /// Result for each table.
     pub(crate) tables: BTreeMap<String, TableResult>,
 }
 
 impl VerifyReport {
-    /// True if every table is known to be equal on every member.
+    /// Returns true if all nodes were compared, and every table is equal on them.
     pub(crate) fn is_equal(&self) -> bool {
         let equal = |result: &TableResult| matches!(result, TableResult::Equal { .. });
         self.left_out.is_empty() && self.tables.values().all(equal)
     }
 
-    /// Renders the report as text, beginning with the verdict.
+    /// Renders the report as text, beginning with the overall result.
     pub(crate) fn render(&self, colours: bool) -> Page {
         render(self, colours)
     }
@@ -59,8 +68,8 @@ pub fn run(args: &VerifyArgs) -> Exit {
     Ok(status_of(report.is_equal()))
 }
 
-/// Compares one table or all, on all members that can be found. Tables that are being written are
-/// compared again until they settle, for at most `within`.
+/// Compares one table or all tables, on all nodes that can be found. A table that is not equal is
+/// compared again, for at most `within`.
 pub(crate) fn verify(
     addresses: &[String],
     table: Option<&str>,
@@ -72,8 +81,8 @@ pub(crate) fn verify(
     let mut open = wanted(tables, table)?;
     let mut results = BTreeMap::new();
     for (name, conflict) in conflicts {
-        // Two nodes that declare the table differently never agree, even while both tables are
-        // empty.
+        // Nodes with incompatible configurations do not replicate the table, so it is not
+        // comparable even while both copies are empty.
         if open.remove(&name) {
             let why = vec![format!("it is {conflict}")];
             results.insert(name, TableResult::NotComparable { why });
@@ -81,7 +90,8 @@ pub(crate) fn verify(
     }
     while !open.is_empty() {
         let started = Instant::now();
-        // The first round after the deadline is the last one, and explains what it finds.
+        // The first attempt after the deadline is the last one, and looks for the cause of each
+        // difference.
         let last = started >= deadline;
         let records = |name: &String| nodes.iter().map(|node| node.records(name)).sum::<u64>();
         let total: u64 = open.iter().map(records).sum();
@@ -93,7 +103,8 @@ pub(crate) fn verify(
             }
         }
         if !open.is_empty() {
-            // The deadline cuts the pause short, but there is always one more round after it.
+            // Pause for at least as long as the digests took, to limit the load on the nodes. The
+            // deadline cuts the pause short, but one more attempt always follows.
             let pause = VERIFY_RETRY_DELAY.max(started.elapsed());
             thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
         }
@@ -130,7 +141,7 @@ fn wanted(tables: BTreeSet<String>, only: Option<&str>) -> Result<BTreeSet<Strin
     Err(ApiError::Refused(format!("no node has a table {only}. The tables are: {known}")))
 }
 
-/// Renders the report as text, beginning with the verdict.
+/// Renders the report as text, beginning with the overall result.
 fn render(report: &VerifyReport, colours: bool) -> Page {
     let mut page = Page::new(colours);
     let (tone, headline) = headline(report);

@@ -1,3 +1,10 @@
+//! Finds the HTTP addresses of all nodes, starting from those that the user gave.
+//!
+//! A status lists the cluster address of every node, but not its HTTP address. In most clusters,
+//! the two ports have the same offset on every node. For example, if n1 uses 7380 for HTTP and 7381
+//! for links, and n2 links on 10.0.0.2:7391, the guess for n2 is 10.0.0.2:7390. A guess counts only
+//! if the node there has the expected name and cluster.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo::Status;
@@ -6,7 +13,7 @@ use tombolo::status::{NodeState, NodeStatus};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT, dial_address};
 use crate::timeouts::GUESSED_NODE_TIMEOUT;
 
-/// A node that can be asked.
+/// A node that has responded, and takes part in the comparison.
 pub(super) struct ComparedNode {
     pub(super) name: String,
     pub(super) api: Api,
@@ -24,19 +31,16 @@ impl ComparedNode {
 /// The nodes of the cluster and their tables.
 pub(super) struct ClusterNodes {
     pub(super) nodes: Vec<ComparedNode>,
-    /// Members that cannot be asked, each with the reason.
+    /// The nodes that could not be reached, each with the reason.
     pub(super) left_out: Vec<(String, String)>,
     /// Names of the tables of all nodes.
     pub(super) tables: BTreeSet<String>,
-    /// For each table that nodes declare differently, a description of both declarations.
+    /// For each table with a configuration mismatch, a description of both configurations.
     pub(super) conflicts: BTreeMap<String, String>,
 }
 
-/// Asks the nodes at `addresses`, and searches for the other members that they know.
-///
-/// Members tell each other their cluster address, but not their HTTP address. In most clusters the
-/// distance between the two ports is the same on every node, so the HTTP port is derived from it.
-/// An answer from there only counts if it comes from that member of that cluster.
+/// Fetches the status of the nodes at `addresses`, and tries to reach the other nodes that those
+/// statuses list.
 pub(super) fn find_nodes(addresses: &[String]) -> Result<ClusterNodes, ApiError> {
     let mut reached: Vec<(String, Status)> = Vec::new();
     for address in addresses.iter().map(|written| dial_address(written)) {
@@ -83,14 +87,15 @@ fn is_of_one_cluster(one: &Status, other: &Status) -> bool {
     one.cluster_names.iter().any(|name| other.cluster_names.contains(name))
 }
 
-/// The members that are known but have not been asked. Those that left the cluster do not count.
+/// Returns the nodes that some status lists, but that have not been reached yet. Nodes that have
+/// left the cluster do not count.
 fn remaining_nodes(reached: &[(String, Status)]) -> Vec<NodeStatus> {
     let mut found: Vec<NodeStatus> = Vec::new();
     for node in reached.iter().flat_map(|(_, status)| &status.nodes) {
         let known = reached.iter().any(|(_, status)| status.name == node.name)
             || found.iter().any(|other| other.name == node.name && other.state == NodeState::Up);
         if !known && node.state != NodeState::Left {
-            // Nodes may disagree on a member. One that any node reports as up is worth asking.
+            // Statuses may disagree about a node. If any of them reports it as up, try to reach it.
             found.retain(|other| other.name != node.name);
             found.push(node.clone());
         }
@@ -124,8 +129,8 @@ fn reach_node(node: &NodeStatus, reached: &[(String, Status)]) -> Result<(String
     }
 }
 
-/// Guesses the HTTP address of a member from its cluster address, by the distance between the two
-/// ports of a known node.
+/// Guesses a node's HTTP address from its cluster address. `first_http` and `first_cluster` are the
+/// addresses of a known node, which give the offset between the two ports.
 pub(super) fn guess(first_http: &str, first_cluster: &str, cluster: &str) -> Option<String> {
     let split = |address: &str| -> Option<(String, i32)> {
         let (host, port) = address.rsplit_once(':')?;

@@ -1,4 +1,11 @@
-//! The story: a record of all changes in the tour, and the expected content of every key.
+//! The writes of the tour, and a small model that predicts the value of every key.
+//!
+//! Outside of the partition, the last change of a key wins. For a key that both sides changed
+//! during the partition, the model applies two merge rules:
+//!
+//! - Of two writes, the later one wins.
+//! - A write beats a concurrent delete, even a later one. For example, n1 renews `session`, and n2
+//!   then deletes it. The delete removes only the old value that n2 had seen, so n1's value stays.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +25,7 @@ pub(super) enum Op {
 }
 
 impl Op {
-    /// The words of the Redis command.
+    /// Returns the Redis command that makes this change to `key`.
     pub(super) fn command(&self, key: &str) -> Vec<String> {
         let words = match self {
             Op::Set(value) => vec!["SET", key, value],
@@ -65,17 +72,17 @@ struct Change {
     op: Op,
 }
 
-/// All changes, in order. The tour makes one change at a time, so that this is also their order in
-/// real time, even across the split.
+/// All changes, in order. The tour makes one change at a time, so this is also their order in real
+/// time, even across the partition.
 #[derive(Debug, Default)]
 pub(super) struct History {
     changes: Vec<Change>,
-    /// Indexes of the events during the split. `right` is the first node of its right side.
+    /// Indexes of the changes during the partition. `right` is the first node of the right side.
     partition: Range<usize>,
     right: usize,
 }
 
-/// Outcome of a key that was changed during the split.
+/// The result of the merge for a key that was changed during the partition.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct KeyOutcome {
     pub(super) key: String,
@@ -91,13 +98,13 @@ impl History {
         self.changes.push(Change { at, node, key: key.to_owned(), op });
     }
 
-    /// Marks the beginning of a split between the nodes before `right` and those from it on.
+    /// Records the start of a partition. The nodes with an index below `right` are its left side.
     pub(super) fn start_partition(&mut self, right: usize) {
         self.right = right;
         self.partition = self.changes.len()..self.changes.len();
     }
 
-    /// Marks the end of the split.
+    /// Records the end of the partition.
     pub(super) fn end_partition(&mut self) {
         self.partition.end = self.changes.len();
     }
@@ -117,7 +124,7 @@ impl History {
         values
     }
 
-    /// The last change of a key on each side of the split.
+    /// Returns the last change of `key` on each side of the partition.
     fn last_of_sides(&self, key: &str) -> [Option<&Change>; 2] {
         let changes =
             self.changes[self.partition.clone()].iter().filter(|change| change.key == key);
@@ -126,8 +133,8 @@ impl History {
         sides
     }
 
-    /// The outcome of each of `keys` that was changed during the split. `name` maps a node's index
-    /// to its name.
+    /// Returns the outcome for each of `keys` that was changed during the partition. `name` maps a
+    /// node's index to its name.
     pub(super) fn outcomes(
         &self,
         keys: &[&str],

@@ -1,4 +1,11 @@
-//! The tour: ten steps, each of which measures and checks what it reports.
+//! `tombolo demo --tour`: a guided tour through partitions, merges and crashes.
+//!
+//! [`play`] runs the ten functions of `steps` in order, and passes each the same [`Tour`]. Later
+//! steps depend on the keys and tables that earlier steps have left.
+//!
+//! Every step checks what it prints, so the tour is also an end-to-end test. [`Tour::execute`]
+//! records each write to the table `default` in a [`History`]. [`Tour::check_equal`] then compares
+//! every key on every node with the value that the history predicts.
 
 mod history;
 mod steps;
@@ -72,8 +79,6 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-// MERGED: The cluster of a tour, and the actions and checks that all steps use.
-
 /// State shared by the steps.
 struct Tour<'a> {
     cluster: &'a mut Cluster,
@@ -94,7 +99,7 @@ impl Tour<'_> {
         nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(" ")
     }
 
-    /// The indexes of the nodes on each side of the split.
+    /// Returns the indexes of the nodes on the left and on the right side of the partition.
     fn sides(&self) -> [std::ops::Range<usize>; 2] {
         // With an odd number the right side is larger, as the case of `larger_side_wins` expects.
         let half = self.count() / 2;
@@ -109,7 +114,7 @@ impl Tour<'_> {
         self.cluster.nodes()[node].api()
     }
 
-    /// Waits until `holds` is true for the statuses of all running nodes.
+    /// Waits until `condition` is true for the statuses of all running nodes.
     fn wait_until(
         &mut self,
         what: &str,
@@ -118,12 +123,12 @@ impl Tour<'_> {
         self.cluster.wait_until(what, DEMO_CONDITION_TIMEOUT, condition)
     }
 
-    /// Ends the cuts of all nodes.
+    /// Restores all links that the tour has cut.
     fn heal(&self) -> Result<()> {
         self.cluster.nodes().iter().try_for_each(|node| node.inject_fault("heal"))
     }
 
-    /// Executes `op` on `key` at `node`, and records it in the story. Returns the time it took.
+    /// Executes `op` on `key` at `node`, and records it in the history. Returns the time it took.
     fn execute(&mut self, node: usize, key: &str, op: Op) -> Result<Duration> {
         self.execute_many(node, &[key.to_owned()], &op)
     }
@@ -180,7 +185,8 @@ impl Tour<'_> {
 
     /// Checks that all nodes have equal tables, and prints a line about it.
     fn check_equal(&mut self) -> Result<()> {
-        // After a merge the leader writes the outcomes of conflicts, which change the fingerprint.
+        // After a merge, the leader writes the resolutions of conflicts. Wait for those writes,
+        // because they change the fingerprint.
         self.wait_until("equal tables", are_equal)?;
         let statuses = self.cluster.statuses()?;
         let table = statuses.first().and_then(default_table).context("there is no table")?;

@@ -1,3 +1,8 @@
+//! The ten steps of the tour, in the order in which they run.
+//!
+//! Each step acts on the cluster, checks the result, and prints what it has measured. A step fails
+//! the tour by returning an error.
+
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,7 +25,8 @@ use crate::verify::verify;
 
 /// Records written in one pipeline.
 const INITIAL_RECORDS: usize = 1_000;
-/// Keys that are written before the split, so that the tour can change them during it.
+/// Keys that are written before the partition, so that the tour can change them during the
+/// partition.
 const INITIAL_KEYS: [&str; 6] = ["motd", "draft", "session", "cart", "lamp", "door"];
 
 /// Key of the record with this index.
@@ -105,7 +111,8 @@ pub(super) fn cut_links(tour: &mut Tour<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the nodes before `right` off from the others. Returns the time until every node noticed.
+/// Cuts the nodes with an index below `right` off from the others. Returns the time until every
+/// node has noticed.
 fn partition_at(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
     for one in 0..right {
         for other in right..tour.count() {
@@ -121,8 +128,8 @@ fn partition_at(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
             let across = if index < right { right..statuses.len() } else { 0..right };
             let linked =
                 |other: usize| status.links.iter().any(|link| link.peer == statuses[other].name);
-            // One missing node already makes the verdict `split`, so also check that all cross
-            // links are down.
+            // One missing node is enough for the cluster state `split`, so also check that all
+            // links between the sides are down.
             status.cluster_state == ClusterState::Split && !across.into_iter().any(linked)
         })
     })
@@ -198,7 +205,7 @@ fn check_sides_differ(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> 
     Ok(())
 }
 
-/// Step 4: the islands merge, and every key has the same outcome on every node.
+/// Step 4: the sides merge, and every key has the same value on every node.
 pub(super) fn heal_partition(tour: &mut Tour<'_>) -> Result<()> {
     let before = bytes_received(tour)?;
     tour.heal()?;
@@ -228,8 +235,8 @@ fn bytes_received(tour: &Tour<'_>) -> Result<u64> {
     Ok(statuses.iter().flat_map(|status| &status.links).map(|link| link.bytes_in).sum())
 }
 
-/// Prints the outcome for the keys of the split. The caller has already checked it against the
-/// nodes.
+/// Prints the outcome for the keys that changed during the partition. The caller has already
+/// checked those outcomes against the nodes.
 fn print_outcomes(tour: &Tour<'_>) {
     let headings = tour.sides().map(|side| tour.names(side));
     let outcomes = tour.history.outcomes(&LISTED_KEYS, |node| tour.name(node).to_owned());
@@ -244,7 +251,8 @@ fn print_outcomes(tour: &Tour<'_>) {
     Page::new(false).gap().add("", &grid.render("   ", wants_colours())).gap().print();
 }
 
-/// Waits until all deletes are stable and their tombstones are dropped.
+/// Waits until every node has freed its tombstones, which it does once it knows that all nodes have
+/// applied the deletes.
 fn wait_for_tombstones(tour: &mut Tour<'_>) -> Result<()> {
     let left = |statuses: &[_]| -> usize {
         statuses.iter().filter_map(default_table).map(|table| table.tombstones).sum()
@@ -260,8 +268,8 @@ fn wait_for_tombstones(tour: &mut Tour<'_>) -> Result<()> {
             "all tombstones (markers of deleted keys) are freed {} later",
             measured(started.elapsed())
         )),
-        // Reports may come late on a slow machine. This breaks no promise, so the step does not
-        // fail.
+        // On a slow machine, the nodes may exchange their version vectors late. That breaks no
+        // guarantee, so the step does not fail.
         Err(_) => print_step(format!(
             "{count} tombstones (markers of deleted keys) are not freed yet, {} s later",
             TOUR_TOMBSTONE_TIMEOUT.as_secs()
@@ -370,7 +378,8 @@ const POLICY_CASES: [PolicyCase; 4] = [
     },
 ];
 
-/// Step 6: the same split under four policies, and a table that hides the records of absent nodes.
+/// Step 6: the same partition under four conflict policies, and a table that hides the records of
+/// nodes that are down.
 pub(super) fn compare_policies(tour: &mut Tour<'_>) -> Result<()> {
     create_policy_tables(tour)?;
     let owner = tour.count() - 1;
@@ -448,7 +457,7 @@ const BY_TIME: &PolicyCase = &POLICY_CASES[0];
 /// The table that waits for an operator's decision.
 const BY_HAND: &PolicyCase = &POLICY_CASES[1];
 
-/// Step 7: the conflict ledger, a resolution, and an undo.
+/// Step 7: shows the conflict log, resolves a conflict, and undoes a merge.
 pub(super) fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("alarm on every node", |statuses| {
         unresolved(statuses).all(|count| count == 1)
@@ -501,7 +510,8 @@ fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
 fn undo(tour: &mut Tour<'_>) -> Result<()> {
     let [lost, _] = BY_TIME.sides;
     let mut found = None;
-    // Each ledger has only what its own node discarded. So the ledgers of all nodes are searched.
+    // A conflict log has only the values that its own node discarded, so search the logs of all
+    // nodes.
     for node in 0..tour.count() {
         let view: ConflictsView = tour.api(node).get("conflicts")?;
         let entry = view.conflicts.into_iter().find(|one| {
@@ -548,7 +558,8 @@ pub(super) fn hide_records(tour: &mut Tour<'_>) -> Result<()> {
     tour.cluster.node_mut(victim).restart()?;
     let count = tour.count();
     tour.wait_until("healthy cluster without the old record", |statuses| {
-        // A new incarnation supersedes the killed one, so the old record is removed (rule 10).
+        // The new incarnation supersedes the killed one, so the old record is removed
+        // (rule "Hidden owners").
         let settled = |status: &Status| is_healthy(status, count) && presence(status) == (1, 0);
         statuses.len() == count && statuses.iter().all(settled)
     })?;
@@ -620,7 +631,7 @@ fn create_strict_table(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("strict table on every node", |statuses| {
         statuses.iter().all(|status| table(status, LOCKS).is_some_and(|table| table.writable))
     })?;
-    // The first request founds the group.
+    // The first request to a strict table bootstraps the Raft group.
     tour.wait_for_value(LOCKS, LOCK, None)?;
     let voters = tour.count().min(3);
     tour.wait_until("voters", |statuses| {
@@ -652,7 +663,8 @@ fn lock(tour: &Tour<'_>, node: usize) -> Result<Reply> {
     tour.redis(node)?.pipeline(&commands)?.pop().context("no reply")
 }
 
-/// True if the node knows the group of the strict tables, and `holds` is true for it.
+/// Returns true if the node knows the Raft group of the strict tables, and `condition` is true for
+/// that group.
 fn strict_group_is(status: &Status, condition: impl FnOnce(&StrictStatus) -> bool) -> bool {
     status.strict.as_ref().is_some_and(condition)
 }
