@@ -1,4 +1,4 @@
-//! `cargo xtask tidy`: checks conventions that no compiler knows.
+//! `cargo xtask tidy`: checks conventions that neither rustc nor Clippy can check.
 //!
 //! Each check is a module below. They work on text rather than on a syntax tree, which keeps them
 //! fast and short. [`source::code_of`] removes comments and literals first.
@@ -73,7 +73,7 @@ pub fn run() -> Result<ExitCode> {
         violations.extend(words::check_text(file));
         if file.path.ends_with(".rs") {
             let code = source::code_of(&file.text);
-            violations.extend(limits::check(file, &code));
+            violations.extend(limits::check(file));
             violations.extend(assignments::check(file, &code));
             violations.extend(words::check_rust(file, &code));
             violations.extend(purity::check(file, &code));

@@ -1,32 +1,15 @@
-//! Limits on the length of functions and the width of lines.
+//! Limits the width of lines, so that a reader never has to scroll sideways.
 //!
-//! A reader should see a whole function at once, without scrolling in either direction. Files have
-//! no limit: `STYLE.md` asks for one file for each topic, however long the topic is.
+//! Clippy limits the length of functions (`too_many_lines`). Files have no limit: `STYLE.md` asks
+//! for one file for each topic, however long the topic is.
 
-use crate::tidy::{File, Violation, source};
+use crate::tidy::{File, Violation};
 
-/// Limit of lines in a function, so that it fits on one screen.
-const FUNCTION: usize = 70;
 /// Limit of characters in a line. rustfmt enforces it for code, but not for comments and strings.
 const LINE: usize = 100;
 
-/// Checks the sizes in a Rust file. `code` is the text without comments and literals.
-pub fn check(file: &File, code: &str) -> Vec<Violation> {
-    let mut violations = function_lengths(&file.path, code);
-    violations.extend(line_widths(file));
-    violations
-}
-
-fn function_lengths(path: &str, code: &str) -> Vec<Violation> {
-    let long = source::functions(code).into_iter().filter(|function| function.lines > FUNCTION);
-    long.map(|source::Function { name, line, lines }| {
-        let message = format!("the function `{name}` has {lines} lines, the limit is {FUNCTION}");
-        Violation::new(path, line, message, "Give its steps names of their own")
-    })
-    .collect()
-}
-
-fn line_widths(file: &File) -> Vec<Violation> {
+/// Checks the lines of a Rust file.
+pub fn check(file: &File) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (index, line) in file.text.lines().enumerate() {
         // Characters, as rustfmt counts them, and not bytes.
@@ -46,19 +29,8 @@ mod tests {
 
     fn check_file(path: &str, text: &str) -> Vec<String> {
         let file = File { path: path.to_owned(), text: text.to_owned() };
-        let violations = check(&file, &source::code_of(text));
+        let violations = check(&file);
         violations.iter().map(Violation::to_string).collect()
-    }
-
-    #[test]
-    fn a_function_has_at_most_70_lines() {
-        let of_lines = |lines: usize| format!("\nfn long() {{{}}}\n", "\n".repeat(lines - 1));
-        assert_eq!(check_file("a.rs", &of_lines(70)), [""; 0]);
-        assert_eq!(
-            check_file("a.rs", &of_lines(71)),
-            ["a.rs:2: the function `long` has 71 lines, the limit is 70. \
-              Give its steps names of their own."]
-        );
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! Files are written through `tombolo-platform`, so that no flush can be forgotten.
+//!
+//! Clippy's `disallowed_methods` cannot do this check. It has one list for all crates, and that
+//! list also forbids clocks, threads and sockets, which the command line needs.
 
 use crate::tidy::{File, Violation};
 

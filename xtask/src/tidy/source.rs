@@ -1,6 +1,4 @@
-//! Rust source text without comments and literals, and the functions and words in it.
-
-use crate::tidy::line_at;
+//! Rust source text without comments and literals, and the words in it.
 
 /// Replaces comments and literals by spaces.
 ///
@@ -133,73 +131,6 @@ pub fn words<'a>(text: &'a str, needle: &'a str) -> impl Iterator<Item = usize> 
         let after = bytes.get(at + needle.len()).copied();
         !(starts && before.is_some_and(is_word) || ends && after.is_some_and(is_word))
     })
-}
-
-/// A function with a body. `line` is its first line, `lines` their number.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Function {
-    pub name: String,
-    pub line: usize,
-    pub lines: usize,
-}
-
-/// All functions with a body, including nested ones. `code` is the result of [`code_of`].
-pub fn functions(code: &str) -> Vec<Function> {
-    words(code, "fn").filter_map(|at| function_at(code, at)).collect()
-}
-
-fn function_at(code: &str, at: usize) -> Option<Function> {
-    let rest = &code[at + "fn".len()..];
-    let head = rest.trim_start();
-    // Without a name, this is a function type such as `fn(u8)`. Macros generate functions called
-    // `$name`.
-    let name: String = head
-        .chars()
-        .take_while(|&letter| letter.is_alphanumeric() || "_$#".contains(letter))
-        .collect();
-    if name.is_empty() {
-        return None;
-    }
-    let open = body_start(rest)?;
-    let end = at + "fn".len() + open + body_length(&rest[open..]);
-    let line = line_at(code, at);
-    Some(Function { name, line, lines: line_at(code, end) - line + 1 })
-}
-
-/// Offset of the opening brace of the body, or `None` for a declaration without a body.
-fn body_start(rest: &str) -> Option<usize> {
-    let mut depth = 0;
-    for (at, byte) in rest.bytes().enumerate() {
-        match byte {
-            b'(' | b'[' => depth += 1,
-            b')' | b']' => depth -= 1,
-            // Semicolons and braces inside brackets belong to types such as `[u8; { N }]`.
-            b';' if depth == 0 => return None,
-            b'{' if depth == 0 => return Some(at),
-            _ => {}
-        }
-        // More closing than opening brackets: the declaration is part of a macro's pattern.
-        if depth < 0 {
-            return None;
-        }
-    }
-    None
-}
-
-/// Distance between the opening brace at the beginning of `body` and the closing one.
-fn body_length(body: &str) -> usize {
-    let mut depth = 0;
-    for (at, byte) in body.bytes().enumerate() {
-        match byte {
-            b'{' => depth += 1,
-            b'}' => depth -= 1,
-            _ => {}
-        }
-        if depth == 0 {
-            return at;
-        }
-    }
-    body.len()
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Text that must not be committed: reminders, unfinished code, and paths of one machine.
+//! Text that must not be committed: reminders, ignored tests, and paths of one machine.
+//!
+//! Clippy finds the unfinished code: `dbg!`, `todo!` and `unimplemented!`.
 
 use crate::tidy::{File, Violation, line_at, source};
 
@@ -6,13 +8,9 @@ use crate::tidy::{File, Violation, line_at, source};
 /// contain them.
 const NOTES: [&str; 2] = [concat!("FIX", "ME"), concat!("XX", "X")];
 
-/// Unfinished code, with advice. Comments and strings may mention it.
-const CODE: [(&str, &str); 4] = [
-    ("dbg!", "Log it or leave it out"),
-    ("todo!", "Write it, or leave out what needs it"),
-    ("unimplemented!", "Write it, or leave out what needs it"),
-    ("#[ignore", "Repair the test or delete it"),
-];
+/// The attribute that disables a test. Comments and strings may mention it. Clippy's lint for it
+/// would accept any ignored test that gives a reason.
+const IGNORE: &str = "#[ignore";
 
 /// Places of private files. Split in two, like [`NOTES`].
 const MACHINE_PATHS: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
@@ -28,11 +26,9 @@ pub fn check_rust(file: &File, code: &str) -> Vec<Violation> {
             violations.push(Violation::new(&file.path, line_at(code, at), message, remedy));
         }
     }
-    for (word, remedy) in CODE {
-        for at in source::words(code, word) {
-            let message = format!("`{word}` is left in the code");
-            violations.push(Violation::new(&file.path, line_at(code, at), message, remedy));
-        }
+    for at in source::words(code, IGNORE) {
+        let remedy = "Repair the test or delete it";
+        violations.push(Violation::new(&file.path, line_at(code, at), "a test is ignored", remedy));
     }
     violations
 }
@@ -84,14 +80,12 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_code_is_found_in_code_only() {
-        for (word, remedy) in CODE {
-            assert_eq!(
-                check_code(&format!("fn a() {{\n{word}\n}}")),
-                [format!("a.rs:2: `{word}` is left in the code. {remedy}.")]
-            );
-            assert_eq!(check_code(&format!("// {word}\nlet a = \"{word}\";")), [""; 0]);
-        }
+    fn an_ignored_test_is_found_in_code_only() {
+        assert_eq!(
+            check_code("#[test]\n#[ignore]\nfn a() {}"),
+            ["a.rs:2: a test is ignored. Repair the test or delete it."]
+        );
+        assert_eq!(check_code("// #[ignore]\nlet a = \"#[ignore]\";"), [""; 0]);
     }
 
     #[test]
