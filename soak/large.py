@@ -2,7 +2,7 @@
 
 import time
 
-from islands import Wrong, connect
+from clients import Wrong, connect
 from nodes import wait_for
 
 MEMBERS = 100_000

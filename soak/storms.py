@@ -10,7 +10,7 @@ import time
 import redis
 from redis.exceptions import BusyLoadingError, TryAgainError
 
-from islands import Wrong, connect
+from clients import Wrong, connect
 from nodes import wait_for
 
 CLIENTS = 24

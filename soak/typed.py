@@ -1,4 +1,8 @@
-"""Runs islands.py, storms.py and large.py in turn, each on nodes of its own."""
+"""Runs storms.py and large.py in turn, each on nodes of its own.
+
+The simulators check the merge rules, but with few elements, and without real threads. These two
+loads add that: readers that race with writers, and collections of 100,000 elements.
+"""
 
 import argparse
 import os
@@ -7,9 +11,9 @@ import sys
 import tempfile
 import time
 
-import islands
 import large
 import storms
+from clients import Wrong
 from nodes import Nodes
 
 BASE = int(os.environ.get("PORTS", "8640"))
@@ -24,7 +28,7 @@ def turn(binary, count, run):
         try:
             nodes.start_all()
             run(nodes)
-        except islands.Wrong as problem:
+        except Wrong as problem:
             print(f"WRONG: {problem}")
             return False
         finally:
@@ -41,8 +45,7 @@ def main():
     print(f"SEED={options.seed}", flush=True)
     chance = random.Random(options.seed)
     end = time.monotonic() + 60 * options.minutes
-    parts = [(4, lambda nodes, until: islands.run(nodes, chance, until)),
-             (3, lambda nodes, until: storms.run(nodes, chance, until)),
+    parts = [(3, lambda nodes, until: storms.run(nodes, chance, until)),
              (3, lambda nodes, _: large.run(nodes))]
     while time.monotonic() < end:
         for count, run in parts:
