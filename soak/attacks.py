@@ -41,6 +41,8 @@ LOOP = b"for i = 1, %d do redis.pcall(unpack(ARGV)) end"
 
 
 def encode(words):
+    """Encodes a command without redis-py, because attacks cut the bytes short, and mix them with
+    inline commands."""
     return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(it), it) for it in words])
 
 

@@ -12,7 +12,10 @@ import sys
 import tempfile
 import time
 
-from attacks import Attacks, encode
+import redis
+
+from attacks import Attacks
+from clients import Connection, ErrorReply
 from nodes import Nodes
 
 USERS = {
@@ -30,45 +33,28 @@ FILL = b"""for i = ARGV[1], ARGV[1] + 999 do local call = redis.call
     redis.call('xreadgroup', 'group', 'all', 'bob', 'streams', 'bigstream', '>')"""
 
 
-class Client:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=120)
-        self.input = self.socket.makefile("rb")
-
-    def ask(self, *words):
-        self.socket.sendall(encode([it if type(it) is bytes else str(it).encode() for it in words]))
-        return self.read()
-
-    def read(self):
-        line = self.input.readline()
-        if not line:
-            raise ConnectionError("the node has closed the connection")
-        if line[:1] in b"*$" and int(line[1:]) < 0:
-            return None
-        if line[:1] == b"*":
-            return [self.read() for _ in range(int(line[1:]))]
-        return self.input.read(int(line[1:]) + 2)[:-2] if line[:1] == b"$" else line[:-2]
-
-
 def fill(admin, members):
     for words in [["flushdb"], ["script", "flush"], ["function", "flush"], ["set", "fixed", 1],
                   ["setrange", "bigstring", 40 * members, "x"], ["pfadd", "log", "a"],
                   ["xgroup", "create", "bigstream", "all", 0, "mkstream"]] + [
                       ["eval", FILL, 0, first] for first in range(0, members, 1_000)]:
-        admin.ask(*words)
+        admin.call(*words)
 
 
 def command_table(admin, user):
     """Returns the name and arity of each command that a user may send."""
-    rows = admin.ask("command")
+    rows = admin.call("command")
     rows += [sub for row in rows for sub in row[9]]
-    table = sorted((row[0], int(row[1][1:])) for row in rows if not row[9])
-    ask = lambda name, arity: admin.ask("acl", "dryrun", user, *(name.split(b"|") + [1] * 9)[:abs(arity)])
-    return [command for command in table if ask(*command) == b"+OK"]
+    table = sorted((row[0], row[1]) for row in rows if not row[9])
+    ask = lambda name, arity: admin.call("acl", "dryrun", user, *(name.split(b"|") + [1] * 9)[:abs(arity)])
+    return [command for command in table if ask(*command) == b"OK"]
 
 
 def send(port, user, sent, connections, reads, seconds):
-    """Sends bytes on several connections, for `seconds` at most."""
+    """Sends bytes on several connections, for `seconds` at most.
+
+    This uses plain sockets, because an attack may end within a command, or leave replies unread.
+    """
     waiting = selectors.DefaultSelector()
     sent = memoryview(b"auth %b secret\r\n" % user + sent)
     sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(connections)]
@@ -107,18 +93,18 @@ def attack(port, user, seed, table, most, reports):
 
 def watch(node, port, what, reports):
     """Repeats a command, and reports the longest wait of each second."""
-    client, longest, reported = Client(port), 0, 0
-    client.ask("select", 1 if what == "write" else 0)
+    client, longest, reported = Connection(port), 0, 0
+    client.call("select", 1 if what == "write" else 0)
     words = {"ping": ["ping"], "read": ["scard", "bigset"], "write": ["set", node, 1]}[what]
     while True:
         began = time.monotonic()
         try:
-            reply = client.ask(*words)
-        except OSError as error:
+            reply = client.call(*words)
+        except redis.RedisError as error:
             return reports.put(("fails", f"{what} on n{node + 1}", str(error)))
         # The writer may have filled the memory with data, or have replaced the set.
-        if reply[:1] == b"-" and not reply.startswith((b"-OOM command", b"-WRONGTYPE")):
-            return reports.put(("fails", f"{what} on n{node + 1}", reply))
+        if isinstance(reply, ErrorReply) and not str(reply).startswith(("OOM command", "WRONGTYPE")):
+            return reports.put(("fails", f"{what} on n{node + 1}", str(reply)))
         longest = max(longest, time.monotonic() - began)
         if began > reported + 1 or longest > 1:
             reports.put(("waits", f"{what} on n{node + 1}", longest))
@@ -147,11 +133,11 @@ def fault_of(nodes, limit, links):
 
 
 def run(nodes, options, reports, helpers):
-    admin = Client(nodes.ports[0])
+    admin = Connection(nodes.ports[0])
     for user, rights in USERS.items():
         rules = b"on >secret ~* &* db=0 " + rights
-        assert admin.ask("acl", "setuser", user, *rules.split()) == b"+OK"
-    assert [admin.ask("select", number) for number in [1, 0]] == [b"+OK"] * 2
+        assert admin.call("acl", "setuser", user, *rules.split()) == b"OK"
+    assert [admin.call("select", number) for number in [1, 0]] == [b"OK"] * 2
     fill(admin, options.members)
     tables, most = {user: command_table(admin, user) for user in USERS}, 160 * options.members
     for node, port in enumerate(nodes.ports):
@@ -184,7 +170,7 @@ def run(nodes, options, reports, helpers):
         if time.monotonic() > filled + 20:
             # The writer deletes and replaces the large keys.
             helpers.append(multiprocessing.Process(
-                target=lambda: fill(Client(nodes.ports[0]), options.members), daemon=True))
+                target=lambda: fill(Connection(nodes.ports[0]), options.members), daemon=True))
             helpers[-1].start()
             filled = time.monotonic()
     waits = ", ".join(f"{what} {seconds * 1e3:.0f} ms" for what, seconds in sorted(longest.items()))

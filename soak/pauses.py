@@ -5,13 +5,14 @@ The second column shows the delays that the machine itself causes for both serve
 
 import argparse
 import os
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 import urllib.request
+
+from clients import Connection
 
 BASE = int(os.environ.get("PORTS", "8460"))
 REDIS = BASE + 9
@@ -23,31 +24,20 @@ def port(node, what):
     return BASE + 3 * node + ["resp", "http", "listen"].index(what)
 
 
-def connect(number):
-    return socket.create_connection(("127.0.0.1", number), timeout=120)
-
-
 def ask(number, *words):
-    """Sends one command and returns the first line of its reply."""
-    with connect(number) as client:
-        client.sendall(command(*words))
-        return client.makefile("rb").readline().strip()
-
-
-def command(*words):
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in words)
+    """Sends one command on a new connection, and returns its reply."""
+    with Connection(number) as client:
+        return client.call(*words)
 
 
 def fill(keys, *options, write=("SET",)):
     """Writes the given number of keys, or fields, to the first node."""
-    with connect(port(0, "resp")) as client:
-        replies = client.makefile("rb")
+    with Connection(port(0, "resp")) as client:
         for start in range(0, keys, 1000):
             some = range(start, min(start + 1000, keys))
-            client.sendall(b"".join(command(*write, f"key:{n}", "value", *options) for n in some))
+            client.send([(*write, f"key:{n}", "value", *options) for n in some])
             for _ in some:
-                replies.readline()
+                client.read()
 
 
 class Pings(threading.Thread):
@@ -55,13 +45,12 @@ class Pings(threading.Thread):
 
     def __init__(self, number):
         super().__init__(daemon=True)
-        self.client, self.worst, self.ended = connect(number), 0.0, False
+        self.client, self.worst, self.ended = Connection(number), 0.0, False
 
     def run(self):
         while not self.ended:
             begun = time.monotonic()
-            self.client.sendall(b"PING\r\n")
-            self.client.recv(100)
+            self.client.call("PING")
             self.worst = max(self.worst, time.monotonic() - begun)
             time.sleep(0.005)
 

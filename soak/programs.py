@@ -29,6 +29,9 @@ import threading
 import time
 import urllib.request
 
+from redis import RedisError
+
+from clients import Connection
 from nodes import wait_for
 
 ROOT = pathlib.Path(__file__).parent.parent
@@ -311,11 +314,10 @@ def check_balancer_in_split(nodes):
     """Checks that HAProxy takes its clients away from a master that is cut off, and back."""
     def reached():
         # HAProxy closes the connections while there is no master.
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            clients = [stack.enter_context(socket.create_connection(BALANCER)) for _ in range(6)]
-            for client in clients:
-                client.sendall(b"INFO server\r\n")
-            return set(re.findall(r"node:(n\d)", str([client.recv(4096) for client in clients])))
+        with contextlib.suppress(RedisError), contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(Connection(BALANCER[1])) for _ in range(6)]
+            replies = [client.call("INFO", "server") for client in clients]
+            return set(re.findall(r"node:(n\d)", str(replies)))
     wait_for(lambda: reached() == {"n1"}, "HAProxy uses only the master")
     nodes.cut_off(0)
     wait_for(lambda: reached() == {"n2"}, "HAProxy uses the master of the majority")
@@ -326,9 +328,8 @@ def check_balancer_in_split(nodes):
 
 def check_balancer_reload(nodes):
     """Checks that no connection stays with the old HAProxy process, which follows no failover."""
-    with socket.create_connection(BALANCER) as client:
-        client.sendall(b"PING\r\n")
-        assert client.recv(4096) == b"+PONG\r\n"
+    with Connection(BALANCER[1]) as client:
+        assert client.call("PING") == b"PONG"
         old = nodes.balancer
         nodes.balancer = subprocess.Popen(["haproxy", "-db", "-f", nodes.configuration(),
                                            "-sf", str(old.pid)])

@@ -43,6 +43,7 @@ MIB = 2**20
 
 
 def encode(*words):
+    """Encodes a command once, to be sent many times: redis-py is too slow for this load."""
     words = [str(word).encode() for word in words]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words)
 

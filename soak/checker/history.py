@@ -3,8 +3,11 @@
 import collections
 import dataclasses
 import math
-import socket
 import time
+
+import redis
+
+from clients import Connection, ErrorReply
 
 OK, REFUSED, UNKNOWN = "ok", "refused", "unknown"
 # The outcome that each error stands for. Any other error is a violation.
@@ -81,36 +84,30 @@ class History:
             file.writelines(line + "\n" for _, line in sorted(events))
 
 
-class ErrorReply(Exception):
-    pass
-
-
 class Client:
     """A connection to one node, which begins with the commands of `greeting`. It never repeats a
     request. Workloads store only numbers."""
 
     def __init__(self, history, node, port, greeting=()):
         self.history, self.node, self.port, self.greeting = history, node, port, greeting
-        self.socket = self.input = None
+        self.connection = None
 
     def ask(self, workload, generation, kind, argument, *commands):
         """Sends the commands at once, and records the reply to the last one."""
         op = Op(kind, argument, None, self.history.now(), 0, REFUSED, self.node, workload, generation)
         try:
-            if not self.socket:
-                self.socket = socket.create_connection(("127.0.0.1", self.port), TIMEOUT)
-                self.input = self.socket.makefile("rb")
+            if not self.connection:
+                self.connection = Connection(self.port, TIMEOUT)
                 for command in self.greeting:
-                    self.socket.sendall(encode(command))
-                    self.reply()
+                    decoded(self.connection.call(*command))
             op.outcome = UNKNOWN
-            self.socket.sendall(b"".join(map(encode, commands)))
-            op.result = [self.reply() for _ in commands][-1]
+            self.connection.send(commands)
+            op.result = [decoded(self.connection.read()) for _ in commands][-1]
             op.outcome = OK
         except ErrorReply as error:
             op.result = str(error)
             op.outcome = ERRORS.get(op.result.split()[0], "unexpected")
-        except OSError as error:
+        except (OSError, redis.RedisError) as error:
             op.result = type(error).__name__
         op.end = self.history.now()
         self.history.add(op)
@@ -119,35 +116,18 @@ class Client:
             time.sleep(0.05)
         return op
 
-    def reply(self):
-        line = self.line()
-        if line[0] == "-":
-            raise ErrorReply(line[1:])
-        if line[0] == "+":
-            return line[1:]
-        number = int(line[1:])
-        if line[0] == ":":
-            return number
-        if number < 0:
-            return None
-        if line[0] == "*":
-            return [self.reply() for _ in range(number)]
-        text = self.line()
-        return text if text[:1].isalpha() else int(text)
-
-    def line(self):
-        line = self.input.readline()
-        if not line.endswith(b"\r\n"):
-            raise ConnectionError
-        return line[:-2].decode()
-
     def close(self):
-        if self.socket:
-            self.input.close()
-            self.socket.close()
-        self.socket = None
+        if self.connection:
+            self.connection.close()
+        self.connection = None
 
 
-def encode(command):
-    words = map(str, command)
-    return (f"*{len(command)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words)).encode()
+def decoded(reply):
+    """Converts the strings in a reply to words or numbers. Raises the first error in the reply."""
+    if isinstance(reply, ErrorReply):
+        raise reply
+    if isinstance(reply, list):
+        return [decoded(element) for element in reply]
+    if isinstance(reply, bytes):
+        return reply.decode() if reply[:1].isalpha() else int(reply)
+    return reply
