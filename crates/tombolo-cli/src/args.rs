@@ -1,4 +1,8 @@
-//! Definition of the command line. Values of `serve` stay text here; [`crate::config`] parses them.
+//! Defines the command line, with `clap`.
+//!
+//! The doc comments on the types in this file are the help texts that users see. The options of
+//! `tombolo serve` stay unparsed text here. [`crate::config`] parses them, so that flags,
+//! environment variables and the configuration file share the same checks.
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -7,11 +11,10 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::{Api, CONNECTION, DEFAULT_HTTP};
+use crate::client::{Api, CONNECTION, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
-use crate::import::ImportArgs;
-use crate::laws::LawsArgs;
+use crate::laws::TryFunctionArgs;
 use crate::leases::{LeasesArgs, RevokeArgs};
 use crate::upgrade::UpgradeArgs;
 
@@ -110,7 +113,7 @@ pub enum Command {
     /// Nodes may merge values in any order, in any grouping, and more than once. This command
     /// checks that the function's result does not depend on any of these. Exit status: 0 if the
     /// function passes, 1 if not.
-    TryFunction(LawsArgs),
+    TryFunction(TryFunctionArgs),
     /// Checks that all nodes have the same data.
     ///
     /// Exit status: 0 if all tables are equal, 1 if a table differs or could not be compared, 2 if
@@ -136,7 +139,7 @@ pub enum Command {
     /// All nodes free what they kept for that node, and the node loses its vote in strict tables.
     /// Writes that only the forgotten node had are lost unless it returns with its data. Do not use
     /// this command in a network partition, where the node may still be running.
-    Forget(AtNode<MemberArgs>),
+    Forget(AtNode<NodeNameArgs>),
     /// Removes a node from the cluster permanently.
     ///
     /// The node loses its vote in strict tables, stops, and is forgotten. It cannot start again
@@ -287,7 +290,7 @@ pub struct AtNode<T: Args> {
 }
 
 impl<T: Args> AtNode<T> {
-    /// Runs `command` with the interface of the node.
+    /// Runs `command` with a client for the node that `--http` names.
     pub fn run<R>(&self, command: fn(&Api, &T) -> R) -> R {
         command(&Api::new(&self.node.http), &self.args)
     }
@@ -496,7 +499,7 @@ pub struct TableArgs {
 
 /// Options of `tombolo forget` and `tombolo remove`.
 #[derive(Args, Clone, Debug)]
-pub struct MemberArgs {
+pub struct NodeNameArgs {
     /// Name of the node, as `tombolo status` shows it.
     #[arg(value_name = "NODE")]
     pub member: String,
@@ -507,7 +510,7 @@ pub struct MemberArgs {
 pub struct RemoveArgs {
     /// The node to remove.
     #[command(flatten)]
-    pub node: MemberArgs,
+    pub node: NodeNameArgs,
     /// Also succeeds if the cluster has no such node, so that a script can repeat the command.
     #[arg(long)]
     pub if_exists: bool,
@@ -527,10 +530,10 @@ pub struct CreateArgs {
     /// Name of the table.
     pub table: String,
     /// set, ordered_set (sorted keys) or bag (several values per key) [default: set].
-    #[arg(long, value_parser = word::<tombolo::Kind>)]
+    #[arg(long, value_parser = validated_word::<tombolo::Kind>)]
     pub kind: Option<String>,
     /// bytes, or typed for a table of Rust values [default: bytes].
-    #[arg(long, value_parser = word::<tombolo::Encoding>)]
+    #[arg(long, value_parser = validated_word::<tombolo::Encoding>)]
     pub encoding: Option<String>,
     /// Database number for SELECT, from 1 to 15.
     ///
@@ -542,7 +545,7 @@ pub struct CreateArgs {
     pub fragments: Option<String>,
     /// The rest of the declaration.
     #[command(flatten)]
-    pub declared: DeclaredArgs,
+    pub config: TableConfigArgs,
 }
 
 /// Options of `tombolo alter`.
@@ -552,7 +555,7 @@ pub struct AlterArgs {
     pub table: String,
     /// The changes.
     #[command(flatten)]
-    pub declared: DeclaredArgs,
+    pub config: TableConfigArgs,
 }
 
 /// Options of `tombolo backup`.
@@ -591,18 +594,18 @@ pub struct RestoreArgs {
 
 /// Fields of a declaration that can be altered later.
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
-pub struct DeclaredArgs {
+pub struct TableConfigArgs {
     /// Conflict policy, which decides between concurrent writes to a key.
     ///
     /// One of last_writer_wins, newest, merge_only, last_version(/FIELD), last_modified, lua(NAME),
     /// resolve(NAME), ignore or larger_side_wins.
-    #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Policy>)]
     pub policy: Option<String>,
     /// Whether to hide a record while its node or lease is down.
-    #[arg(long, value_name = "keep|hide", value_parser = word::<tombolo::OwnerDown>)]
+    #[arg(long, value_name = "keep|hide", value_parser = validated_word::<tombolo::OwnerDown>)]
     pub owner_down: Option<String>,
     /// After a network partition: merge at once, or wait for `tombolo approve`.
-    #[arg(long, value_name = "auto|manual", value_parser = word::<tombolo::Merge>)]
+    #[arg(long, value_name = "auto|manual", value_parser = validated_word::<tombolo::Merge>)]
     pub merge: Option<String>,
     /// Default time to live, for keys written without an expiry.
     ///
@@ -615,7 +618,7 @@ pub struct DeclaredArgs {
     /// In `eventual`, every node executes writes itself. In `ordered`, one leader executes every
     /// write. In `zonal`, each site has a leader. In `strict`, a majority of the voters stores
     /// every write on disk. Only a new table can be strict.
-    #[arg(long, value_name = "MODE", value_parser = word::<tombolo::Consistency>)]
+    #[arg(long, value_name = "MODE", value_parser = validated_word::<tombolo::Consistency>)]
     pub consistency: Option<String>,
     /// Memory limit of the table on each node, such as 100MB or 2GiB.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
@@ -624,12 +627,14 @@ pub struct DeclaredArgs {
     ///
     /// One of noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu,
     /// volatile-random or volatile-ttl.
-    #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Evict>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Evict>)]
     pub evict: Option<String>,
 }
 
-/// Validates a word with the library's parser, and returns it unchanged for the node.
-fn word<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<String, String> {
+/// Checks that `text` parses as a `T`, and returns the text unchanged, to be sent to the node.
+fn validated_word<T: std::str::FromStr<Err: std::fmt::Display>>(
+    text: &str,
+) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
@@ -653,4 +658,46 @@ fn ttl(text: &str) -> Result<u64, String> {
 
 fn refuse_fragments(_: &str) -> Result<String, &'static str> {
     Err(tombolo_server::FRAGMENTS_REMOVED)
+}
+
+/// Options of `tombolo import`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "--resp takes several nodes, separated by commas. If a node fails, the \
+                        import continues with the next.\n\nExit status: 0 imported (or equal, with \
+                        --compare), 1 failed (or different), 2 could not start.")]
+pub struct ImportArgs {
+    /// An RDB file, or a running server as redis://USER:PASSWORD@HOST:PORT.
+    ///
+    /// Only the host is required. For TLS, write rediss://. You can also set the password in the
+    /// environment variable REDISCLI_AUTH.
+    pub source: String,
+    /// The node to write to.
+    #[command(flatten)]
+    pub node: NodeAddress,
+    /// Lists what the source contains and what is unsupported, without writing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Compares all keys and functions of the source and Tombolo, without writing.
+    #[arg(long, conflicts_with_all = ["dry_run", "flush"])]
+    pub compare: bool,
+    /// Deletes all keys of the numbered databases and all functions first.
+    ///
+    /// Nothing is deleted until the data of the source has been checked.
+    #[arg(long, conflicts_with = "merge")]
+    pub flush: bool,
+    /// Keeps the keys that only Tombolo has, and overwrites the others.
+    #[arg(long)]
+    pub merge: bool,
+    /// Skips unsupported data, and imports the rest.
+    #[arg(long)]
+    pub skip_unsupported: bool,
+    /// CA certificate to verify the source with [default: the system's CAs].
+    #[arg(long, value_name = "FILE")]
+    pub source_ca: Option<PathBuf>,
+    /// Client certificate to present to the source.
+    #[arg(long, value_name = "FILE", requires = "source_key")]
+    pub source_cert: Option<PathBuf>,
+    /// Private key for --source-cert.
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    pub source_key: Option<PathBuf>,
 }

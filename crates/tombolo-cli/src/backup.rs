@@ -1,4 +1,11 @@
-//! `tombolo backup` and `tombolo restore`.
+//! `tombolo backup` and `tombolo restore`: move a backup file between this machine and a node.
+//!
+//! The node encodes and decodes the backup. These commands only stream the file over HTTP, and
+//! guard against two accidents:
+//!
+//! - An interrupted download must not replace a good backup. So the file is written under a
+//!   temporary name, and renamed once it is complete.
+//! - A damaged file must not be restored in part. So it is uploaded twice, first as a dry run.
 
 use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
@@ -12,7 +19,7 @@ use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
 use crate::args::{BackupArgs, RestoreArgs};
-use crate::client::{Api, ApiError, STATUS_WITHIN, escaped};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::exit::{Exit, status_of};
 use crate::interrupt::remove_on_signal;
 use crate::progress::{self, Progress, Unit};
@@ -21,14 +28,14 @@ use crate::text::{bytes, grouped};
 
 /// Runs `tombolo backup`.
 pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
-    let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
+    let table = args.table.as_ref().map(|table| format!("?table={}", percent_encoded(table)));
     let path = format!("backup{}", table.unwrap_or_default());
-    let count = write_whole(&args.file, |out| {
+    let count = write_atomically(&args.file, |out| {
         let downloaded = if progress::is_shown() {
             let progress = Progress::start("saving", Unit::Records, records(api, args));
             api.download(
                 &path,
-                &mut Saving { out: &mut *out, tally: Some(Tally::default()), progress },
+                &mut ProgressWriter { out: &mut *out, tally: Some(Tally::default()), progress },
             )
         } else {
             api.download(&path, out)
@@ -52,19 +59,20 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     Ok(status_of(has_all_texts))
 }
 
-/// The tables of the backup, if the node tells its status.
+/// Returns the status of each table in the backup, or `None` if the node's status is unavailable.
 fn saved_tables(api: &Api, args: &BackupArgs) -> Option<Vec<TableStatus>> {
-    let mut tables = api.status(STATUS_WITHIN).ok()?.tables;
+    let mut tables = api.status(STATUS_TIMEOUT).ok()?.tables;
     tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
     Some(tables)
 }
 
-/// The number of records that the backup will have, if the node tells it.
+/// Returns the expected number of records in the backup, for the progress bar.
 fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
     Some(saved_tables(api, args)?.iter().map(|table| table.records as u64).sum())
 }
 
-/// Prints a warning, and returns true, if the node had no text of the table's Lua function to save.
+/// Warns if the node lacks the source of the table's Lua conflict function, so that the backup
+/// lacks it too. Returns true if it has warned.
 fn warn_of_missing_text(table: &TableStatus) -> bool {
     let (Policy::Lua(_), Some(alarm)) = (&table.config.policy, &table.missing_function) else {
         return false;
@@ -80,7 +88,8 @@ fn warn_of_missing_text(table: &TableStatus) -> bool {
 /// Prints a warning if the backup has only one of several concurrent values of some keys.
 fn warn_of_unresolved_keys(table: &TableStatus) {
     let keys = match table.config.policy {
-        // A daemon decides none of these, but counts none as unresolved while a node is down.
+        // With these policies, a server resolves no conflict by itself. Its count of
+        // unresolved keys can be 0 while a node is down, so count all keys with siblings instead.
         Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
         _ => table.conflict_log.unresolved,
     };
@@ -94,16 +103,17 @@ fn warn_of_unresolved_keys(table: &TableStatus) {
     }
 }
 
-/// Passes a backup on, and counts its records. The node compresses it while it sends it, so the
-/// number of its bytes is not known in advance.
-struct Saving<W> {
+/// A writer that passes a backup on to `out`, and shows the progress in records. Bytes would not
+/// do: the node compresses the backup while it sends it, so the total size is unknown.
+struct ProgressWriter<W> {
     out: W,
-    /// `None` after bytes that this release cannot read, which are saved all the same.
+    /// Counts the records. It becomes `None` if this release cannot decode the backup, which is
+    /// still saved.
     tally: Option<Tally>,
     progress: Progress,
 }
 
-impl<W: Write> Write for Saving<W> {
+impl<W: Write> Write for ProgressWriter<W> {
     fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
         let written = self.out.write(piece)?;
         match self.tally.as_mut().map(|tally| tally.feed(&piece[..written])) {
@@ -118,10 +128,12 @@ impl<W: Write> Write for Saving<W> {
     }
 }
 
-/// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
-pub(crate) fn write_whole<T>(
+/// Creates or replaces the file `path` atomically. `write_content` writes to a temporary file,
+/// which is then flushed to disk and renamed. After an error or Ctrl-C, an existing file is
+/// unchanged.
+pub(crate) fn write_atomically<T>(
     path: &Path,
-    fill: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
+    write_content: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
         bail!("{} is a directory. Give the path of a file", path.display());
@@ -136,9 +148,10 @@ pub(crate) fn write_whole<T>(
     let mut new = NewFile::create(path).map_err(failed)?;
     remove_on_signal(new.temporary().to_owned())?;
     let mut out = BufWriter::with_capacity(1 << 20, new.file());
-    let filled = fill(&mut out);
-    // Flush first: a download would report a file error as an error of the node.
-    let result = out.flush().map_err(failed).and(filled)?;
+    let written = write_content(&mut out);
+    // An error of the flush takes precedence, because a download reports a failed write to the file
+    // as if the node had failed.
+    let result = out.flush().map_err(failed).and(written)?;
     drop(out);
     new.keep().map_err(failed)?;
     Ok(result)
@@ -146,9 +159,9 @@ pub(crate) fn write_whole<T>(
 
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
 pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
-    let mut view = send(api, args, true)?;
+    let mut view = upload_backup(api, args, true)?;
     if !args.dry_run {
-        view = send(api, args, false).map_err(|error| match error.downcast_ref() {
+        view = upload_backup(api, args, false).map_err(|error| match error.downcast_ref() {
             Some(ApiError::NoNode(why)) => {
                 anyhow!(
                     "the restore was interrupted, and may have written some keys. Run it again. \
@@ -164,7 +177,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         "done:"
     });
     for table in &view.tables {
-        print_line(line(table, args.exact));
+        print_line(table_summary(table, args.exact));
         remarks(table).iter().for_each(|remark| print_line(format!("    {remark}")));
     }
     if view.tables.is_empty() {
@@ -190,7 +203,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     ))
 }
 
-fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
+fn upload_backup(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
     let failed = || format!("cannot read {}", args.file.display());
     let file = std::fs::File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
@@ -199,22 +212,23 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
         bail!("{} is not a regular file. Name the file of a backup", args.file.display());
     }
     let length = metadata.len();
-    let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
+    let table = args.table.as_ref().map(|table| format!("&table={}", percent_encoded(table)));
     let table = table.unwrap_or_default();
     let adopt = if args.adopt { "&adopt=true" } else { "" };
     let path = format!("restore?dry_run={dry_run}&exact={}{table}{adopt}", args.exact);
     let doing = if dry_run { "checking" } else { "restoring" };
-    // The bytes that were sent say little: the sockets hold megabytes, which are seconds of work.
+    // Ask the node for its progress. The number of bytes sent would mislead, because the socket
+    // buffers contain megabytes that the node has not processed yet.
     let done = || {
         let all = api.get::<Vec<RestoringView>>("restores").ok()?;
         Some(all.iter().rfind(|it| it.size == Some(length)).map_or(0, |own| own.done))
     };
     let progress = Progress::start(doing, Unit::Bytes, Some(length));
-    let answer = progress.poll_during(done, || api.upload(&path, file, length));
-    Ok(api.parsed(&answer?)?)
+    let response = progress.poll_during(done, || api.upload(&path, file, length));
+    Ok(api.parsed(&response?)?)
 }
 
-fn line(table: &RestoredTable, exact: bool) -> String {
+fn table_summary(table: &RestoredTable, exact: bool) -> String {
     let name = &table.name;
     if let Some(refused) = &table.refused {
         return format!("  table {name}: not restored, because {}", refused);

@@ -1,4 +1,4 @@
-//! The end of a command: its error message and its exit status.
+//! The exit statuses of the commands, and the reporting of their errors.
 
 use std::process::ExitCode;
 
@@ -9,8 +9,9 @@ use crate::terminal::print_error;
 /// Result of a command: its exit status, or an error that [`report`] prints.
 pub type Exit = anyhow::Result<ExitCode>;
 
-/// Exit status of a command that could not begin. clap uses the same for unknown flags.
-pub const NOT_BEGUN: u8 = 2;
+/// Exit status of a command that could not start, because of a wrong option or an unreachable node.
+/// clap uses the same status for unknown flags.
+pub const NOT_STARTED: u8 = 2;
 
 /// Exit status of an export that has written its file, but has left data out.
 pub const INCOMPLETE: u8 = 3;
@@ -20,9 +21,10 @@ pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))
 }
 
-/// Prints an error. Returns [`NOT_BEGUN`] for a [`Misuse`] and if no node answers, otherwise 1.
+/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`Misuse`] or an unreachable
+/// node, otherwise 1.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     print_error(format!("{error:#}"));
-    let is_unanswered = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
-    if is_unanswered || error.is::<Misuse>() { NOT_BEGUN.into() } else { ExitCode::FAILURE }
+    let is_unreachable = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
+    if is_unreachable || error.is::<Misuse>() { NOT_STARTED.into() } else { ExitCode::FAILURE }
 }

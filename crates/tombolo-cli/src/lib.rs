@@ -1,7 +1,16 @@
-//! The command line of Tombolo: `tombolo serve`, `tombolo demo`, and the operator's commands.
+//! The `tombolo` binary: the server, the demo, and the commands of an operator.
 //!
-//! Each subject has a module. Only [`serve`] runs a node. The other commands use the public
-//! interfaces of running nodes, over HTTP and the Redis protocol.
+//! [`main`] parses the command line, which [`args`] defines, and calls one function for the
+//! subcommand. That function returns an [`exit::Exit`]. The subcommands are of three kinds:
+//!
+//! - [`serve`] runs a node in this process, with the settings from [`config`]. [`demo`] starts
+//!   several such processes.
+//! - Most others are clients of a running node. For example, `tombolo status` sends
+//!   `GET /api/v1/status`, and formats the response. They use [`client`], and can do nothing that
+//!   another HTTP or Redis client could not.
+//! - A few need no node, such as [`certs`] and [`secret`].
+//!
+//! All output goes through [`terminal`], which escapes keys and names that come from elsewhere.
 
 pub mod args;
 pub mod backup;
@@ -19,21 +28,21 @@ mod fixtures;
 mod help;
 pub mod import;
 mod interrupt;
-pub mod join;
 pub mod laws;
 pub mod leases;
 pub mod manual;
-pub mod members;
+pub mod merge;
 pub mod misuse;
+pub mod nodes;
 mod progress;
 pub mod recover;
-mod removed;
 pub mod secret;
 pub mod serve;
 pub mod status;
 pub mod tables;
 pub mod terminal;
 mod text;
+mod timeouts;
 pub mod top;
 mod transfer;
 pub mod upgrade;
@@ -53,7 +62,9 @@ pub fn main() -> ExitCode {
     let matches = help::command().try_get_matches();
     let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli),
-        Err(error) => Err(removed::explain(&error).unwrap_or_else(|| error.exit()).into()),
+        Err(error) => {
+            Err(help::explain_removed_subcommand(&error).unwrap_or_else(|| error.exit()).into())
+        }
     };
     result.unwrap_or_else(|error| exit::report(&error))
 }
@@ -66,42 +77,42 @@ fn run(cli: Cli) -> Exit {
     client::log_in_as(cli.user);
     match cli.command {
         Command::Serve(args) => serve::run(&args),
-        Command::Status(asked) => asked.run(status::run),
+        Command::Status(command) => command.run(status::run),
         Command::Version => {
             terminal::print_line(Cli::command().render_version().trim_end());
             Ok(ExitCode::SUCCESS)
         }
         Command::Tables(args) => status::tables(&Api::new(&args.http)),
         Command::Top(args) => top::run(&Api::new(&args.http)),
-        Command::Get(asked) => asked.run(data::get),
-        Command::Set(asked) => asked.run(data::set),
-        Command::Del(asked) => asked.run(data::del),
-        Command::Scan(asked) => asked.run(data::scan),
-        Command::Watch(asked) => asked.run(data::watch),
+        Command::Get(command) => command.run(data::get),
+        Command::Set(command) => command.run(data::set),
+        Command::Del(command) => command.run(data::del),
+        Command::Scan(command) => command.run(data::scan),
+        Command::Watch(command) => command.run(data::watch),
         Command::Manual(args) => manual::run(&args),
         Command::Demo(args) => demo::run(&args),
-        Command::Conflicts(asked) => asked.run(conflicts::list),
-        Command::Resolve(asked) => asked.run(conflicts::resolve),
-        Command::Undo(asked) => asked.run(conflicts::undo),
-        Command::Leases(asked) => asked.run(leases::list),
-        Command::Revoke(asked) => asked.run(leases::revoke),
+        Command::Conflicts(command) => command.run(conflicts::list),
+        Command::Resolve(command) => command.run(conflicts::resolve),
+        Command::Undo(command) => command.run(conflicts::undo),
+        Command::Leases(command) => command.run(leases::list),
+        Command::Revoke(command) => command.run(leases::revoke),
         Command::TryFunction(args) => laws::run(&args),
         Command::Verify(args) => verify::run(&args),
-        Command::Preview(asked) => asked.run(join::preview),
-        Command::Approve(asked) => asked.run(join::approve),
-        Command::Choose(asked) => asked.run(join::choose),
-        Command::Forget(asked) => asked.run(members::forget),
-        Command::Remove(asked) => asked.run(members::remove),
-        Command::Recover(asked) => asked.run(recover::run),
+        Command::Preview(command) => command.run(merge::preview),
+        Command::Approve(command) => command.run(merge::approve),
+        Command::Choose(command) => command.run(merge::choose),
+        Command::Forget(command) => command.run(nodes::forget),
+        Command::Remove(command) => command.run(nodes::remove),
+        Command::Recover(command) => command.run(recover::run),
         Command::Upgrade(args) => upgrade::run(&args),
-        Command::Create(asked) => asked.run(tables::create),
-        Command::Alter(asked) => asked.run(tables::alter),
-        Command::Drop(asked) => asked.run(tables::drop),
+        Command::Create(command) => command.run(tables::create),
+        Command::Alter(command) => command.run(tables::alter),
+        Command::Drop(command) => command.run(tables::drop),
         Command::Secret => Ok(secret::run()),
         Command::Certs(args) => certs::run(&args),
         Command::Check(args) => check::run(&args),
-        Command::Backup(asked) => asked.run(backup::backup),
-        Command::Restore(asked) => asked.run(backup::restore),
+        Command::Backup(command) => command.run(backup::backup),
+        Command::Restore(command) => command.run(backup::restore),
         Command::Export(args) => export::run(&args),
         Command::Import(args) => import::run(&args),
     }

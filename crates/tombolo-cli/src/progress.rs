@@ -1,5 +1,7 @@
-//! Lines at the bottom of a terminal that show how far a long command is. `indicatif` draws them.
-//! A pipe or a file gets none of them.
+//! Progress bars at the bottom of a terminal, which `indicatif` draws.
+//!
+//! If stdout is a pipe or a file, nothing is drawn. While a bar is visible, print other lines with
+//! [`say`], so that they do not mix with the bar.
 
 use std::fmt::{self, Display};
 use std::io::{self, Read};
@@ -12,14 +14,12 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, P
 
 use crate::terminal::{print_line, printable};
 use crate::text::{bytes, grouped, span};
-
-/// Interval for redrawing the progress.
-pub(crate) const DRAW_EVERY: Duration = Duration::from_millis(200);
+use crate::timeouts::REDRAW_INTERVAL;
 
 /// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
 const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";
 
-/// The lines of all threads.
+/// All live lines of this process.
 static LINES: LazyLock<MultiProgress> =
     LazyLock::new(|| MultiProgress::with_draw_target(ProgressDrawTarget::stdout()));
 
@@ -28,7 +28,8 @@ pub(crate) fn is_shown() -> bool {
     !LINES.is_hidden()
 }
 
-/// Prints a line that stays, above the progress, unless it repeats the last one.
+/// Prints a permanent line above the progress bars. A line that equals the previous one is skipped,
+/// so that retries do not flood the output.
 pub(crate) fn say(line: impl Display) {
     static LAST: Mutex<String> = Mutex::new(String::new());
     let text = line.to_string();
@@ -46,22 +47,22 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 /// A line that is drawn again in its place. Dropping it clears it.
-pub(crate) struct Line(ProgressBar);
+pub(crate) struct LiveLine(ProgressBar);
 
-impl Line {
-    fn new(style: ProgressStyle, total: Option<u64>) -> Line {
+impl LiveLine {
+    fn new(style: ProgressStyle, total: Option<u64>) -> LiveLine {
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden());
-        Line(LINES.add(bar.with_style(style)))
+        LiveLine(LINES.add(bar.with_style(style)))
     }
 
     /// Creates a line of text.
-    pub(crate) fn plain() -> Line {
-        Line::new(style("{msg}"), None)
+    pub(crate) fn plain() -> LiveLine {
+        LiveLine::new(style("{msg}"), None)
     }
 
     /// Creates a line that has a bar before its text.
-    pub(crate) fn with_bar() -> Line {
-        Line::new(style(BAR_TEMPLATE), Some(100))
+    pub(crate) fn with_bar() -> LiveLine {
+        LiveLine::new(style(BAR_TEMPLATE), Some(100))
     }
 
     /// Replaces the text.
@@ -75,7 +76,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for LiveLine {
     fn drop(&mut self) {
         self.0.finish_and_clear();
         LINES.remove(&self.0);
@@ -87,7 +88,7 @@ impl Drop for Line {
 pub(crate) enum Unit {
     Bytes,
     Keys,
-    /// Strings, and members of collections.
+    /// Strings, and elements of collections.
     Records,
 }
 
@@ -102,7 +103,8 @@ impl Unit {
 
     fn describe(self, done: u64, total: Option<u64>, rate: u64, left: Duration) -> String {
         let mut parts = vec![match total {
-            // A total is taken before the work begins, so writers may have added to it.
+            // `done` can exceed the total, because clients may add data after the total was
+            // measured.
             Some(all) => format!("{} % of {}", done.min(all) * 100 / all.max(1), self.amount(all)),
             None => self.amount(done),
         }];
@@ -116,9 +118,9 @@ impl Unit {
     }
 }
 
-/// A line with the share of some work that is done, its rate and the time that is left.
+/// A progress bar with a percentage, a rate and the remaining time.
 pub(crate) struct Progress {
-    line: Line,
+    line: LiveLine,
     ticking: Once,
 }
 
@@ -131,7 +133,7 @@ impl Progress {
         };
         let template =
             if total.is_some() { "{msg} [{bar:16}] {numbers}" } else { "{msg}: {numbers}" };
-        let line = Line::new(style(template).with_key("numbers", numbers), total);
+        let line = LiveLine::new(style(template).with_key("numbers", numbers), total);
         line.show(doing);
         Progress { line, ticking: Once::new() }
     }
@@ -145,13 +147,13 @@ impl Progress {
         // The first step is drawn at once. Then a thread draws, so that a stall lowers the rate.
         self.ticking.call_once(|| {
             if is_shown() {
-                self.line.0.enable_steady_tick(DRAW_EVERY);
+                self.line.0.enable_steady_tick(REDRAW_INTERVAL);
             }
         });
     }
 
-    /// Runs `request`, whose work a node does. On a terminal, another thread meanwhile asks for the
-    /// amount that is `done`, until that fails.
+    /// Runs a blocking `request` to a node. On a terminal, another thread meanwhile calls `done` to
+    /// get the amount of finished work, until `done` returns `None`.
     pub(crate) fn poll_during<T>(
         self,
         mut done: impl FnMut() -> Option<u64> + Send,
@@ -161,7 +163,7 @@ impl Progress {
             let (_running, ended) = mpsc::channel::<()>();
             if is_shown() {
                 scope.spawn(move || {
-                    while ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout)
+                    while ended.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout)
                         && let Some(done) = done()
                     {
                         self.advance(done.saturating_sub(self.line.0.position()));
@@ -174,19 +176,19 @@ impl Progress {
 }
 
 /// A reader that shows its progress in bytes, until it is dropped.
-pub(crate) struct Reading<R> {
+pub(crate) struct ProgressReader<R> {
     input: R,
     progress: Progress,
 }
 
-impl<R> Reading<R> {
+impl<R> ProgressReader<R> {
     /// Begins to read `input`, whose length is `total`.
-    pub(crate) fn start(doing: &'static str, input: R, total: Option<u64>) -> Reading<R> {
-        Reading { input, progress: Progress::start(doing, Unit::Bytes, total) }
+    pub(crate) fn start(doing: &'static str, input: R, total: Option<u64>) -> ProgressReader<R> {
+        ProgressReader { input, progress: Progress::start(doing, Unit::Bytes, total) }
     }
 }
 
-impl<R: Read> Read for Reading<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
         self.progress.advance(count as u64);

@@ -1,4 +1,4 @@
-//! Human-readable output: numbers, times and tables.
+//! Formats numbers, times and tables for people.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
@@ -71,10 +71,10 @@ pub fn bytes(count: u64) -> String {
     format!("{scaled:.1} TiB")
 }
 
-/// Cuts a text to at most `most` characters.
-pub fn shortened(text: &str, most: usize) -> String {
+/// Cuts a text after `limit` characters, and marks the cut with `…`.
+pub fn shortened(text: &str, limit: usize) -> String {
     // Cut at a character boundary, because slicing inside a character would panic.
-    match text.char_indices().nth(most) {
+    match text.char_indices().nth(limit) {
         Some((end, _)) => text[..end].to_owned() + "…",
         None => text.to_owned(),
     }

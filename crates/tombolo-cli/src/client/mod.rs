@@ -1,14 +1,19 @@
-//! Small blocking clients for the HTTP interface and the Redis protocol of a node.
+//! Small blocking clients for a node, which the subcommands and the tests use.
+//!
+//! - [`Api`] calls the HTTP interface, and turns failures into messages for an operator.
+//! - [`Client`] speaks the Redis protocol, to Tombolo or to another server.
+//!
+//! TLS and the user name apply to the entire process: `main` calls [`use_tls`] and [`log_in_as`]
+//! once, before the first connection.
 
 mod api;
+mod connection;
 mod http;
-mod login;
 mod resp;
-mod socket;
 
-pub use api::{Api, ApiError, DEFAULT_HTTP, STATUS_WITHIN, dialled, escaped};
-pub use http::{Answer, request};
-pub(crate) use login::CONNECTION;
-pub use login::{credentials, log_in_as};
+pub use crate::timeouts::STATUS_TIMEOUT;
+pub use api::{Api, ApiError, DEFAULT_HTTP, dial_address, percent_encoded};
+pub(crate) use connection::CONNECTION;
+pub use connection::{credentials, log_in_as, use_tls};
+pub use http::{HttpResponse, request};
 pub use resp::{Batch, Client, NodeAddress, Reply};
-pub use socket::use_tls;

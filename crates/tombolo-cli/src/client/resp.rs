@@ -1,4 +1,11 @@
-//! A client of the Redis protocol, for nodes and for other servers.
+//! A blocking client for the Redis protocol (RESP2), for Tombolo nodes and for other servers.
+//!
+//! [`Client::call`] sends one command, and returns its [`Reply`]. For a pipeline, collect the
+//! commands in a [`Batch`] and call [`Client::exchange`]. An error reply, such as `-ERR`, is a
+//! [`Reply::Error`]; the methods return `Err` only if the connection fails.
+//!
+//! The client can also act as a replica, which `tombolo import` and `tombolo export` need: after
+//! `SYNC` or `PSYNC`, [`Client::snapshot`] reads the RDB file.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
@@ -7,20 +14,20 @@ use anyhow::bail;
 use clap::Args;
 use tombolo_tls::Trust;
 
-use super::socket::{self, Socket};
-use super::{credentials, dialled};
+use super::connection::{self, Socket};
+use super::{credentials, dial_address};
 use crate::misuse::Misuse;
 
-/// Longest line that is accepted, because any program may answer at an address.
-const LONGEST_LINE: u64 = 1 << 20;
+/// Longest line that is accepted, because any program may listen at an address.
+const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Deepest nesting of arrays that is accepted.
-const DEEPEST: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 /// Option of every subcommand that uses a node as Redis clients do.
 #[derive(Args, Clone, Debug)]
 pub struct NodeAddress {
     /// Redis address of the node.
-    #[arg(help_heading = super::login::CONNECTION)]
+    #[arg(help_heading = crate::client::connection::CONNECTION)]
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
     pub resp: String,
 }
@@ -47,15 +54,16 @@ impl Reply {
     ///
     /// # Errors
     ///
-    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if it is none.
+    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if the input is
+    /// not a reply.
     pub fn read(input: &mut impl BufRead) -> io::Result<Reply> {
-        Reply::read_within(input, DEEPEST)
+        Reply::read_within(input, MAX_DEPTH)
     }
 
     fn read_within(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
         let line = line(input)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| no_reply(&line))?;
-        let number = || rest.parse::<i64>().map_err(|_| no_reply(&line));
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_reply(&line))?;
+        let number = || rest.parse::<i64>().map_err(|_| invalid_reply(&line));
         match kind {
             "+" => Ok(Reply::Simple(rest.to_owned())),
             "-" => Ok(Reply::Error(rest.to_owned())),
@@ -67,7 +75,7 @@ impl Reply {
                 .map(|_| Reply::read_within(input, depth - 1))
                 .collect::<io::Result<_>>()
                 .map(Reply::Array),
-            _ => Err(no_reply(&line)),
+            _ => Err(invalid_reply(&line)),
         }
     }
 
@@ -94,16 +102,17 @@ impl Reply {
     }
 }
 
-fn no_reply(line: &str) -> io::Error {
+fn invalid_reply(line: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("not a Redis reply: {line:.80}"))
 }
 
-/// Reads a line. Skips the empty ones by which a busy primary keeps its replica waiting.
+/// Reads a line. Skips empty lines, which a primary sends as keep-alives while it prepares a
+/// snapshot.
 fn line(input: &mut impl BufRead) -> io::Result<String> {
     let mut line = b"\n".to_vec();
     while line == b"\n" {
         line.clear();
-        input.by_ref().take(LONGEST_LINE).read_until(b'\n', &mut line)?;
+        input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
     }
     let line = line.strip_suffix(b"\r\n").ok_or_else(closed)?;
     Ok(String::from_utf8_lossy(line).into_owned())
@@ -118,16 +127,16 @@ fn bulk(input: &mut impl BufRead, length: i64) -> io::Result<Reply> {
     let Ok(length) = u64::try_from(length) else {
         return Ok(Reply::Bulk(None));
     };
-    // An announced length reserves little memory.
-    let mut bytes = Vec::with_capacity(length.min(LONGEST_LINE) as usize);
+    // Do not trust the announced length: a faulty server could make us allocate any amount.
+    let mut bytes = Vec::with_capacity(length.min(MAX_LINE_BYTES) as usize);
     input.by_ref().take(length).read_to_end(&mut bytes)?;
-    // This fails too if the string was cut short.
+    // Read the final CRLF. This also fails if the input ended inside the string.
     input.read_exact(&mut [0; 2])?;
     let text = String::from_utf8(bytes);
     Ok(text.map_or_else(|error| Reply::Bytes(error.into_bytes()), |text| Reply::Bulk(Some(text))))
 }
 
-/// Commands that are sent together.
+/// Encoded commands that are sent as one pipeline.
 #[derive(Debug, Default)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -136,19 +145,22 @@ pub struct Batch {
 
 impl Batch {
     /// Makes a batch of one command.
-    pub fn of<W: AsRef<[u8]>>(words: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
+    pub fn of<W: AsRef<[u8]>>(arguments: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
         let mut batch = Batch::default();
-        batch.push(words);
+        batch.push(arguments);
         batch
     }
 
     /// Appends a command.
-    pub fn push<W: AsRef<[u8]>>(&mut self, words: impl IntoIterator<Item = W, IntoIter: Clone>) {
-        let words = words.into_iter();
-        self.push_length(b'*', words.clone().count());
-        for word in words {
-            self.push_length(b'$', word.as_ref().len());
-            self.bytes.extend_from_slice(word.as_ref());
+    pub fn push<W: AsRef<[u8]>>(
+        &mut self,
+        arguments: impl IntoIterator<Item = W, IntoIter: Clone>,
+    ) {
+        let arguments = arguments.into_iter();
+        self.push_length(b'*', arguments.clone().count());
+        for argument in arguments {
+            self.push_length(b'$', argument.as_ref().len());
+            self.bytes.extend_from_slice(argument.as_ref());
             self.bytes.extend_from_slice(b"\r\n");
         }
         self.count += 1;
@@ -163,11 +175,11 @@ impl Batch {
 
     /// Puts the commands between MULTI and EXEC.
     pub fn into_transaction(self) -> Batch {
-        let mut whole = Batch::of(["MULTI"]);
-        whole.bytes.extend(self.bytes);
-        whole.count += self.count;
-        whole.push(["EXEC"]);
-        whole
+        let mut transaction = Batch::of(["MULTI"]);
+        transaction.bytes.extend(self.bytes);
+        transaction.count += self.count;
+        transaction.push(["EXEC"]);
+        transaction
     }
 
     /// Number of commands.
@@ -186,7 +198,8 @@ impl Batch {
     }
 }
 
-/// A connection to the Redis port of a server. Reading gives the bytes behind the last reply.
+/// A connection to the Redis port of a server. Its `Read` implementation returns the raw bytes
+/// after the last reply, such as a replication stream.
 pub struct Client {
     stream: BufReader<Socket>,
 }
@@ -198,7 +211,7 @@ impl Client {
     ///
     /// If nobody listens there.
     pub fn connect(address: &str, timeout: Duration) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(socket::connect(address, timeout)?) })
+        Ok(Self { stream: BufReader::new(connection::connect(address, timeout)?) })
     }
 
     /// Connects to a server that the TLS options for nodes do not apply to.
@@ -207,23 +220,25 @@ impl Client {
         timeout: Duration,
         trust: Option<&Trust>,
     ) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(socket::connect_with(address, timeout, trust)?) })
+        Ok(Self { stream: BufReader::new(connection::connect_with(address, timeout, trust)?) })
     }
 
     /// Connects to a node, and logs in as the user of this process.
     ///
     /// # Errors
     ///
-    /// If no node answers there, or it refuses the user.
+    /// If no node replies at `address`, or the node rejects the login.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let unanswered = |error| Misuse(socket::connection_failure(address, "--resp", &error));
-        let mut client = Client::connect(&dialled(address), timeout).map_err(unanswered)?;
+        let cannot_reach =
+            |error| Misuse(connection::connection_failure(address, "--resp", &error));
+        let mut client = Client::connect(&dial_address(address), timeout).map_err(cannot_reach)?;
         let reply = match credentials() {
             Some((user, password)) => client.call(&["AUTH", user, &password]),
             None => client.call(&["PING"]),
         };
-        match reply.map_err(unanswered)? {
-            // A user without this right has logged in all the same.
+        match reply.map_err(cannot_reach)? {
+            // `NOPERM` only means that the user may not run this command, so the connection is
+            // usable.
             Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
                 "{address} replied: {error}\nSet the password in the environment variable \
                  TOMBOLO_PASSWORD, and the user with --user"
@@ -272,12 +287,13 @@ impl Client {
         commands: &[C],
     ) -> io::Result<Vec<Reply>> {
         let mut batch = Batch::default();
-        commands.iter().for_each(|words| batch.push(words.as_ref().iter().map(S::as_ref)));
+        commands.iter().for_each(|arguments| batch.push(arguments.as_ref().iter().map(S::as_ref)));
         self.exchange(&batch)
     }
 
-    /// Sends all commands at once and waits for their replies. These are only read after everything
-    /// is sent. So either the commands or the replies must fit into the buffers of the sockets.
+    /// Sends all commands, and then reads all replies. Nothing is read while sending, so either the
+    /// commands or the replies must fit into the socket buffers. Otherwise both sides block until
+    /// the timeout.
     ///
     /// # Errors
     ///
@@ -303,11 +319,15 @@ impl Client {
             bail!("{error}");
         }
         let input = &mut self.stream;
-        if let Some(mark) = line.strip_prefix("$EOF:") {
-            return Ok(Snapshot::Marked { input, mark: mark.into(), held: Vec::new() });
+        if let Some(eof_mark) = line.strip_prefix("$EOF:") {
+            return Ok(RdbStream::Delimited {
+                input,
+                eof_mark: eof_mark.into(),
+                buffered: Vec::new(),
+            });
         }
         let length = line.strip_prefix('$').and_then(|length| length.parse().ok());
-        Ok(Snapshot::Counted(input.take(length.ok_or_else(|| no_reply(&line))?)))
+        Ok(RdbStream::Counted(input.take(length.ok_or_else(|| invalid_reply(&line))?)))
     }
 }
 
@@ -317,35 +337,37 @@ impl Read for Client {
     }
 }
 
-/// The two ways in which a server sends a file.
-enum Snapshot<R> {
-    /// From its disk, with the length in front.
+/// An RDB file in a replication stream, in one of the two framings that Redis uses.
+enum RdbStream<R> {
+    /// `$LENGTH`, followed by that many bytes. Redis uses this for a file on its disk.
     Counted(io::Take<R>),
-    /// From its memory, with a random mark at the end. `held` is read and not yet handed out.
-    Marked { input: R, mark: Vec<u8>, held: Vec<u8> },
+    /// `$EOF:MARK`, followed by the file and the random mark again (diskless replication).
+    /// `buffered` keeps the last bytes back, because they may turn out to be the mark.
+    Delimited { input: R, eof_mark: Vec<u8>, buffered: Vec<u8> },
 }
 
-impl<R: BufRead> Read for Snapshot<R> {
+impl<R: BufRead> Read for RdbStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Snapshot::Counted(input) => match input.read(buffer)? {
+            RdbStream::Counted(input) => match input.read(buffer)? {
                 0 if input.limit() > 0 && !buffer.is_empty() => Err(closed()),
                 count => Ok(count),
             },
-            Snapshot::Marked { input, mark, held } => {
-                // The server sends nothing behind the mark until the file is acknowledged.
-                while held.len() <= mark.len() && held != mark {
+            RdbStream::Delimited { input, eof_mark, buffered } => {
+                // The server sends nothing after the mark until the replica acknowledges the file.
+                // So the mark, if it has arrived, is at the end of `buffered`.
+                while buffered.len() <= eof_mark.len() && buffered != eof_mark {
                     let more = input.fill_buf()?;
                     let count = more.len();
                     if count == 0 {
                         return Err(closed());
                     }
-                    held.extend_from_slice(more);
+                    buffered.extend_from_slice(more);
                     input.consume(count);
                 }
-                let count = buffer.len().min(held.len() - mark.len());
-                buffer[..count].copy_from_slice(&held[..count]);
-                held.drain(..count);
+                let count = buffer.len().min(buffered.len() - eof_mark.len());
+                buffer[..count].copy_from_slice(&buffered[..count]);
+                buffered.drain(..count);
                 Ok(count)
             }
         }

@@ -1,39 +1,61 @@
-//! Configuration of a node, from flags, environment variables, a file and defaults.
+//! The configuration of a node.
+//!
+//! A setting can come from a flag, an environment variable or a TOML file, in this order of
+//! priority. For example, `--node-timeout 5s` overrides `TOMBOLO_NODE_TIMEOUT=4s`, which overrides
+//! `node-timeout = "3s"`. The configuration is built in three steps:
+//!
+//! 1. [`Sources`] picks the winning text of each setting, and remembers where it came from.
+//! 2. [`Config::new`] parses each text, as the setting's row in `settings.rs` says. An error names
+//!    the flag, variable or file.
+//! 3. This file checks combinations. For example, `--tls-cert` needs `--tls-key`.
+//!
+//! # The setting `tables`
+//!
+//! A table is written as `tombolo status` prints it, and semicolons separate tables:
+//! `rooms kind=bag owner_down=hide index=4; codes ttl=5m`. The sections `[tables.NAME]` of a file
+//! are converted to the same texts, so all sources share one parser.
 
-mod setting;
 mod settings;
 mod sources;
-mod tables;
-#[cfg(test)]
-mod tests;
 mod value;
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
-use tombolo::{Consistency, Evict};
-
-use crate::misuse::Misuse;
-
-pub use setting::Setting;
-pub use settings::{Config, SETTINGS};
+pub use settings::{Config, SETTINGS, Setting};
 pub use sources::{Flags, Sources};
 pub use value::{MaxMemory, byte_count as parse_size};
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::str::FromStr;
+use std::time::Duration;
+
+use tombolo::{Consistency, Evict, TableConfig};
+use tombolo_server::TableSpec;
+
+use crate::misuse::Misuse;
+use value::{DURATION, byte_count, duration};
+
+const TABLE_OPTIONS: &str =
+    "kind, policy, owner_down, merge, ttl, consistency, max_memory, evict, encoding and index";
+
+const TABLE_SYNTAX: &str = "Write the table's name, and then its options as KEY=VALUE with spaces \
+                      between them. Put a `;` between two tables, as in \
+                      'codes ttl=5m index=1; rooms kind=bag'";
 
 impl Config {
     /// Builds the configuration from values as they were given.
     ///
     /// # Errors
     ///
-    /// The first value that is invalid.
+    /// Describes the first value or combination of values that is invalid.
     pub fn new(sources: &Sources) -> Result<Self, Misuse> {
         let config = Self::read_each(sources)?;
-        config.check_together(sources)?;
+        config.check_combinations(sources)?;
         Ok(config)
     }
 
     /// Refuses to serve other machines without credentials, unless the operator asks for it.
-    fn check_doors(&self) -> Result<(), Misuse> {
+    fn check_credentials(&self) -> Result<(), Misuse> {
         let is_open = |address: SocketAddr| !self.insecure && !address.ip().is_loopback();
         let open = |flag, address, effect, credential| {
             Err(Misuse(format!(
@@ -64,7 +86,8 @@ impl Config {
         self.data_dir.is_some() || !self.join.is_empty() || !self.discovery.is_empty()
     }
 
-    /// Refuses declared tables that are invalid, or that this node could never serve.
+    /// Refuses entries of the setting `tables` that are invalid, or that this node could never
+    /// serve.
     fn check_tables(&self, sources: &Sources) -> Result<(), Misuse> {
         let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("tables")));
         let specs = self.table_specs().map_err(wrong)?;
@@ -98,15 +121,16 @@ impl Config {
         Ok(())
     }
 
-    /// Refuses a Sentinel that would send the clients of other machines to their own.
+    /// Refuses a Sentinel that other machines can reach, but that would give them a loopback
+    /// address for this node.
     fn check_sentinel(&self) -> Result<(), Misuse> {
         let Some(sentinel) = self.sentinel.filter(|address| !address.ip().is_loopback()) else {
             return Ok(());
         };
         let resp = self.resp.ip();
-        let tells_loopback = resp.is_loopback()
+        let announces_loopback = resp.is_loopback()
             || resp.is_unspecified() && self.advertise.is_none() && self.listen.ip().is_loopback();
-        if tells_loopback && self.advertise_resp.is_none() {
+        if announces_loopback && self.advertise_resp.is_none() {
             return Err(Misuse(format!(
                 "--sentinel: the clients of {sentinel} would be sent to a loopback address. Give \
                  --resp an address that they can reach, or add --advertise-resp HOST:PORT"
@@ -116,8 +140,8 @@ impl Config {
     }
 
     /// Checks values that are valid alone, but may contradict each other.
-    fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
-        self.check_doors()?;
+    fn check_combinations(&self, sources: &Sources) -> Result<(), Misuse> {
+        self.check_credentials()?;
         self.check_strict(sources)?;
         self.check_tables(sources)?;
         for description in &self.discovery {
@@ -158,6 +182,45 @@ impl Config {
         }
         Ok(())
     }
+
+    /// Parses the setting `tables`.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first mistake, and names its table. A `Config` from [`Config::new`] has no
+    /// such mistake.
+    pub fn table_specs(&self) -> Result<Vec<TableSpec>, String> {
+        let mut specs: Vec<TableSpec> = Vec::new();
+        for text in self.tables.iter().flat_map(|texts| texts.split(';')) {
+            let mut words = text.split_whitespace();
+            let Some(name) = words.next() else { continue };
+            if name.contains('=') {
+                return Err(format!("`{name}` is not a table name. {TABLE_SYNTAX}"));
+            }
+            let spec = parse_table(name, words)
+                .and_then(|it| self.check_against(&it, &specs).map(|()| it));
+            specs.push(spec.map_err(|reason| format!("table {name}: {reason}"))?);
+        }
+        Ok(specs)
+    }
+
+    /// Refuses a table that contradicts an earlier table or another setting.
+    fn check_against(&self, spec: &TableSpec, earlier: &[TableSpec]) -> Result<(), String> {
+        if earlier.iter().any(|other| other.name() == spec.name()) {
+            return Err("the table is configured twice. Keep one".to_owned());
+        }
+        let Some(number) = spec.number() else { return Ok(()) };
+        if let Some(other) = earlier.iter().find(|other| other.number() == Some(number)) {
+            return Err(format!("{} has the index {number} too. Choose another", other.name()));
+        }
+        if self.strict_databases.contains(&number) && !spec.declaration().is_strict() {
+            return Err(format!(
+                "its index {number} is listed in strict-databases. Add consistency=strict, or \
+                 choose another index"
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// Parses a duration, as all options take it.
@@ -168,3 +231,51 @@ impl Config {
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     value::duration(text).ok_or_else(|| format!("expected {}", value::DURATION.accepted))
 }
+
+fn parse_table<'t>(
+    name: &str,
+    options: impl Iterator<Item = &'t str>,
+) -> Result<TableSpec, String> {
+    let is_numbered = (1..16).any(|number| name == format!("db{number}"));
+    if is_numbered || name == "default" || name.starts_with("tombolo:") {
+        return Err("this name is reserved for a built-in table. Choose another name".to_owned());
+    }
+    let mut config = TableConfig::default();
+    let mut number = None;
+    let mut given = BTreeSet::new();
+    for option in options {
+        let malformed = || format!("`{option}` is not an option. {TABLE_SYNTAX}");
+        let (key, value) = option.split_once('=').ok_or_else(malformed)?;
+        let key = key.replace('-', "_");
+        let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");
+        match key.as_str() {
+            "kind" => config.kind = parse_word(value)?,
+            "policy" => config.policy = parse_word(value)?,
+            "owner_down" => config.owner_down = parse_word(value)?,
+            "merge" => config.merge = parse_word(value)?,
+            "consistency" => config.consistency = parse_word(value)?,
+            "evict" => config.evict = parse_word(value)?,
+            "encoding" => config.encoding = parse_word(value)?,
+            "ttl" => config.ttl = Some(duration(value).ok_or_else(|| wrong(DURATION.accepted))?),
+            "max_memory" => {
+                let bytes = byte_count(value).ok_or_else(|| wrong("a size, such as 100MB"))?;
+                config.max_memory = Some(bytes);
+            }
+            "index" => number = Some(value.parse().map_err(|_| wrong("a number from 1 to 15"))?),
+            _ => {
+                return Err(format!("there is no option `{key}`. The options are {TABLE_OPTIONS}"));
+            }
+        }
+        if !given.insert(key.clone()) {
+            return Err(format!("`{key}` is given twice. Keep one"));
+        }
+    }
+    TableSpec::new(name, config, number)
+}
+
+fn parse_word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,26 +1,33 @@
-//! All settings of a node. One row defines a setting: its field of [`Config`], flag, environment
-//! variable, file key, `--help` and validation.
+//! The table of all settings of a node.
 //!
-//! A test compares the rows with the table in `docs/reference/configuration.md`.
+//! One row of the `settings!` macro defines a setting: its field of [`Config`], its flag,
+//! environment variable and file key, its help text, and its parser. For example, the row
+//! `"ack-timeout" ack_timeout: Duration = DURATION, default
+//! "5s";` creates `--ack-timeout` and `TOMBOLO_ACK_TIMEOUT`.
+//!
+//! To add a setting, add its row, list it in [`HELP_GROUPS`], and add it to the table in
+//! `docs/reference/configuration.md`. Tests check that the three agree.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::{Arg, ArgAction};
 use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
+use super::Sources;
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FAILOVER_SCOPE,
-    FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD,
-    PATIENCE, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET, TABLES, THREADS,
-    TRUTH, ZONE,
+    ACK, ACL_FILE, BOOLEAN, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, DURATION_OR_NEVER,
+    EVICTION, FAILOVER_SCOPE, FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory,
+    NAME, NAMES, NODES, PASSWORD, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET,
+    TABLES, THREADS, ValueParser, ValueType, ZONE,
 };
-use super::{Setting, Sources};
 use crate::misuse::Misuse;
 
-/// Makes [`Config`] and [`SETTINGS`] of rows `"key" field: Type = VALUES, default "text";`.
+/// Generates [`Config`] and [`SETTINGS`] from rows of the form `"key" field: Type = VALUE_TYPE,
+/// default "text";`.
 ///
 /// Without a default, the field is `None`, false or empty.
 macro_rules! settings {
@@ -101,7 +108,7 @@ settings! {
 
     /// Disconnects Redis clients while this node has no majority. Use it behind a load balancer
     /// that keeps connections open to a node that fails its health check.
-    "require-majority" require_majority: bool = TRUTH, default "false";
+    "require-majority" require_majority: bool = BOOLEAN, default "false";
 
     /// Address for the dashboard, metrics and admin API.
     "http" http: SocketAddr = HTTP_SOCKET, default "127.0.0.1:7380";
@@ -115,7 +122,7 @@ settings! {
 
     /// Starts a new cluster if no node replies in time. A site that restarts during a network
     /// partition serves the data of its snapshots after this time.
-    "bootstrap-timeout" bootstrap_timeout: Option<Duration> = PATIENCE, default "30s";
+    "bootstrap-timeout" bootstrap_timeout: Option<Duration> = DURATION_OR_NEVER, default "30s";
 
     /// Number of nodes to wait for before starting a new cluster. The number includes this node.
     "expect" expect: Option<usize> = NODES;
@@ -123,7 +130,7 @@ settings! {
     /// Starts a new cluster without waiting. The node still joins an existing cluster if a known
     /// address leads to one. Use it only for the first start, or when you know that no other node
     /// has data.
-    "bootstrap" begin: bool = TRUTH, default "false";
+    "bootstrap" bootstrap: bool = BOOLEAN, default "false";
 
     /// Cluster secret that all nodes share; `tombolo secret` generates one. Prefer the
     /// configuration file or the environment variable, because other users of the machine can read
@@ -145,11 +152,11 @@ settings! {
 
     /// Does not encrypt links, even with a secret. Both ends of a link must set it. Use it only on
     /// a network that nobody else can read or modify.
-    "plain-links" plain_links: bool = TRUTH, default "false";
+    "plain-links" plain_links: bool = BOOLEAN, default "false";
 
     /// Also accepts nodes that have no secret. Use it while you add the first secret to a running
     /// cluster.
-    "accept-no-secret" accept_no_secret: bool = TRUTH, default "false";
+    "accept-no-secret" accept_no_secret: bool = BOOLEAN, default "false";
 
     /// Password of the user `default`. Redis clients must send it with AUTH, and HTTP clients on
     /// other machines must send it too. Prefer the configuration file or the environment variable,
@@ -170,17 +177,17 @@ settings! {
 
     /// Turns off the warning about clients without TLS. Set it if nobody else can read the clients'
     /// network. It affects only `tombolo check` and the log.
-    "private-network" private_network: bool = TRUTH, default "false";
+    "private-network" private_network: bool = BOOLEAN, default "false";
 
     /// Allows other machines without a password or secret. Use it only if no untrusted machine can
     /// reach the node.
-    "insecure" insecure: bool = TRUTH, default "false";
+    "insecure" insecure: bool = BOOLEAN, default "false";
 
     /// Maximum number of Redis clients. The limit of open files may lower it.
     "max-clients" max_clients: usize = COUNT, default "16384";
 
     /// Disconnects a Redis client that is idle this long.
-    "idle-timeout" idle_timeout: Option<Duration> = PATIENCE, default "never";
+    "idle-timeout" idle_timeout: Option<Duration> = DURATION_OR_NEVER, default "never";
 
     /// Worker threads [default: half of the CPUs, from 1 to 8].
     "threads" threads: Option<usize> = THREADS;
@@ -254,11 +261,127 @@ settings! {
 
     /// Allows cutting links on purpose, to test network partitions. It enables POST
     /// /api/v1/fault-injection/... and the dashboard's controls.
-    "fault-injection" drills: bool = TRUTH, default "false";
+    "fault-injection" fault_injection: bool = BOOLEAN, default "false";
 
     /// Log level or filter, such as debug or tombolo=debug. The log goes to stderr.
     "log" log: Targets = FILTER, default "info";
 
     /// Writes each log message as a JSON object.
-    "log-json" log_json: bool = TRUTH, default "false";
+    "log-json" log_json: bool = BOOLEAN, default "false";
+}
+
+/// Settings whose values may contain a password, and must not appear in messages.
+pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
+
+/// Returns the former name of a setting, which still works as a flag, a variable and a key.
+pub(super) fn alias(name: &str) -> Option<&'static str> {
+    match name {
+        "data-dir" => Some("snapshot-dir"),
+        "bootstrap" => Some("begin"),
+        "bootstrap-timeout" => Some("begin-after"),
+        "node-timeout" => Some("silence-timeout"),
+        "conflict-log-bytes" => Some("ledger-bytes"),
+        "fault-injection" => Some("drills"),
+        _ => None,
+    }
+}
+
+/// The headings of `tombolo serve --help`, each with the names of its settings.
+pub(super) const HELP_GROUPS: [(&str, &str); 9] = [
+    ("Addresses", "resp http listen advertise"),
+    (
+        "Forming a cluster",
+        "name cluster-name zone join discovery expect bootstrap bootstrap-timeout",
+    ),
+    (
+        "Tables and consistency",
+        "tables consistency strict-databases ack ack-timeout conflict-log-bytes",
+    ),
+    ("Memory and disk", "max-memory maxmemory-policy data-dir snapshot-every"),
+    ("Security for clients", "password acl-file tls-cert tls-key private-network insecure"),
+    ("Security between nodes", "secret link-cert link-key link-ca plain-links accept-no-secret"),
+    (
+        "Failover and failure detection",
+        "sentinel advertise-resp failover-scope require-majority ping-interval node-timeout \
+         suspicion-timeout forget-after max-drift",
+    ),
+    ("Limits", "max-clients idle-timeout max-reply threads sync-rate"),
+    ("Logging and testing", "log log-json fault-injection"),
+];
+
+/// One setting of a node.
+#[derive(Debug)]
+pub struct Setting {
+    /// Key in the configuration file. With two dashes in front, this is the flag.
+    pub name: &'static str,
+    /// Value that applies if none is given.
+    pub default: Option<&'static str>,
+    /// Description in Markdown. `--help` shows its first sentence, and `tombolo help` all of it.
+    help: &'static str,
+    placeholder: &'static str,
+    is_list: bool,
+    is_switch: bool,
+}
+
+impl Setting {
+    pub(super) const fn new<T>(
+        name: &'static str,
+        help: &'static str,
+        value: &ValueType<T>,
+        default: Option<&'static str>,
+    ) -> Self {
+        Self {
+            name,
+            default,
+            help,
+            placeholder: value.placeholder,
+            is_list: matches!(value.parse, ValueParser::Joined(_) | ValueParser::Each(_)),
+            is_switch: matches!(value.parse, ValueParser::Switch(_)),
+        }
+    }
+
+    /// Returns the position of the setting's heading in [`HELP_GROUPS`].
+    pub(super) fn group(&self) -> Option<usize> {
+        HELP_GROUPS.iter().position(|(_, names)| names.split(' ').any(|name| name == self.name))
+    }
+
+    /// Returns the first sentence of the description, followed by the default value.
+    fn summary(&self) -> String {
+        let first = self.help.split_once(". ").map_or(self.help, |(first, _)| first);
+        let help = first.trim().trim_end_matches('.');
+        match self.default {
+            // A switch is off by default, which the help need not state.
+            Some(default) if !self.is_switch => format!("{help} [default: {default}]"),
+            _ => help.to_owned(),
+        }
+    }
+
+    /// Definition of the flag.
+    pub(super) fn flag(&self) -> Arg {
+        // Repeating a flag is an error unless the setting is a list.
+        let action = if self.is_list { ArgAction::Append } else { ArgAction::Set };
+        let flag = Arg::new(self.name)
+            .long(self.name)
+            .aliases(alias(self.name))
+            .value_name(self.placeholder)
+            .help(self.summary())
+            .long_help(self.help.split_once(". ").map_or_else(
+                || self.summary(),
+                |(_, details)| format!("{}\n\n{details}", self.summary()),
+            ))
+            .help_heading(self.group().map(|group| HELP_GROUPS[group].0))
+            .action(action)
+            // A generated password may begin with a dash.
+            .allow_hyphen_values(CONFIDENTIAL.contains(&self.name));
+        if self.is_switch {
+            // The equals sign keeps a bare flag from taking the next argument as its value.
+            return flag.num_args(0..=1).require_equals(true).default_missing_value("true");
+        }
+        flag
+    }
+}
+
+/// Name of the environment variable of a setting.
+pub(super) fn variable_of(name: &str) -> String {
+    format!("TOMBOLO_{}", name.replace('-', "_").to_uppercase())
 }

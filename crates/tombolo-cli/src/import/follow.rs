@@ -1,47 +1,50 @@
-//! Following a running server: its snapshot, then its writes, until a signal ends the import.
+//! The main loop of an import from a running server.
+//!
+//! [`run`] loads the source's snapshot, and then replays its writes in batches. If the replication
+//! stream cannot be resumed, the source sends a new snapshot. The import then empties the cluster,
+//! and starts over. With `--merge` it fails instead, because it must not delete other keys.
+//!
+//! Ctrl-C does not stop the import at once. Suppose that the source's replication offset is 5000 at
+//! that moment. The import continues until Tombolo has the effect of every write up to 5000. So an
+//! operator who has paused the source before Ctrl-C loses no write.
+//!
+//! The replication stream has no timestamps. To know its lag, the import polls the source for its
+//! offset and its time ([`PositionTracker`]).
 
-use std::io;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::Receiver;
-use std::thread;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use anyhow::{Context as _, bail};
 
-use super::args::ImportArgs;
-use super::deadlines::Deadlines;
+use super::expiries::ExpiryIndex;
 use super::failover::FailoverWatch;
-use super::feed::{self, Offsets, Step};
-use super::link::{self, Snapshot};
 use super::load;
-use super::marks::Marks;
-use super::replay::{NeedsSnapshot, Replay};
-use super::source::Source;
-use super::target::{BATCH, Target};
+use super::replay::{NeedsFullSync, Replay};
+use super::replica::{self, FullSync, Offsets, StreamStep};
+use super::source::{Source, StreamPosition};
+use super::target::{MAX_BATCH_BYTES, Target};
+use crate::args::ImportArgs;
 use crate::interrupt::Interrupt;
-use crate::progress::{self, Line, say};
+use crate::progress::{self, LiveLine, say};
 use crate::text::{bytes, grouped, measured};
-
-/// Longest wait for a write, after which the other duties get their turn.
-const TICK: Duration = Duration::from_millis(20);
-/// Lag up to which the import is shown as being in step.
-const IN_STEP: Duration = Duration::from_millis(250);
-/// Time without progress after which the end waits no longer for a source that does not answer.
-const STALL: Duration = Duration::from_secs(5);
-/// Time between two looks at the state.
-const SHOW_EVERY: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    FINISH_STALL_TIMEOUT, IN_SYNC_LAG, POSITION_POLL_INTERVAL, STATUS_LINE_INTERVAL, STEP_WAIT,
+};
 
 const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
-type Snapshots = Receiver<anyhow::Result<Snapshot>>;
+type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
-/// The reason why a stream of writes is followed no further.
-enum End {
-    /// A signal has asked for the end, and Tombolo has all writes before it.
+/// The reason why the import has stopped following a replication stream.
+enum FollowEnd {
+    /// The user pressed Ctrl-C, and Tombolo has all earlier writes.
     Finished,
     /// The source has sent another snapshot.
-    Replaced(Snapshot),
+    Replaced(FullSync),
 }
 
 /// Imports the source until a signal comes. Sets `has_written` before the first write.
@@ -51,144 +54,171 @@ pub(super) fn run(
     target: &mut Target,
     has_written: &mut bool,
 ) -> anyhow::Result<()> {
-    source.check_rights()?;
-    let failover = &mut FailoverWatch::start(source.another());
-    let snapshots = link::start(&source.address);
-    let mut snapshot = snapshots.recv()??;
+    source.check_permissions()?;
+    let failover = &mut FailoverWatch::start(source.new_connection());
+    let syncs = replica::start_replica(&source.address);
+    let mut sync = syncs.recv()??;
     let mut interrupt = None;
     let mut flushes = args.flush;
     loop {
-        let Snapshot { file, writes, offsets, .. } = snapshot;
-        let marks = Marks::start(source.another());
-        let survey = load::check(&file, args, target)?;
+        let FullSync { file, writes, offsets, .. } = sync;
+        let positions = PositionTracker::start(source.new_connection());
+        let summary = load::check(&file, args, target)?;
         if args.dry_run {
             return Ok(());
         }
         *has_written = true;
-        let mut deadlines = Deadlines::default();
-        load::write(&file, &survey, flushes, target, Some(&mut deadlines))?;
+        let mut expiries = ExpiryIndex::default();
+        load::write(&file, &summary, flushes, target, Some(&mut expiries))?;
         drop(file);
         let signals = match interrupt.take() {
             Some(signals) => signals,
-            // A hangup is left to `nohup`.
+            // Do not handle SIGHUP, so that `nohup` works.
             None => Interrupt::listen(false).context("cannot listen to signals")?,
         };
         say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
              has all earlier writes");
-        let steps = feed::start(writes, survey.selected, &offsets);
+        let steps = replica::start_parser(writes, summary.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
-        let replay = Replay::new(source, target, args.merge, deadlines, survey.left_out, start);
-        let shown = Shown { line: Line::plain(), at: Instant::now(), standing: String::new() };
-        let mut follower =
-            Follower { replay, steps, held: None, offsets, marks, failover, writes: 0, shown };
-        let end = follower.run(&snapshots, interrupt.insert(signals));
+        let replay = Replay::new(source, target, args.merge, expiries, summary.left_out, start);
+        let status_line =
+            StatusLine { line: LiveLine::plain(), at: Instant::now(), phase: String::new() };
+        let mut follower = SourceFollower {
+            replay,
+            steps,
+            deferred: None,
+            offsets,
+            positions,
+            failover,
+            writes: 0,
+            status_line,
+        };
+        let end = follower.run(&syncs, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
-        // This gives up the stream of writes.
+        // This drops `offsets`, which tells the replica thread to abandon the stream.
         drop(follower);
-        snapshot = match end {
-            Ok(End::Finished) if losses == 0 || args.skip_unsupported => {
-                say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
-                return Ok(());
-            }
-            Ok(End::Finished) => {
-                bail!("{losses} unsupported items were not imported, as listed above")
-            }
-            Ok(End::Replaced(_)) if args.merge => {
-                bail!(
-                    "the import missed writes that are no longer in the source's replication \
-                     backlog; raise repl-backlog-size on the source"
-                )
-            }
-            Ok(End::Replaced(next)) => next,
-            Err(error) if error.is::<NeedsSnapshot>() && !args.merge => {
-                say(error);
-                snapshots.recv()??
-            }
-            Err(error) => return Err(error),
-        };
-        // Clients may have moved by now, and a restarted source may be empty.
-        if snapshot.is_of_other_history {
-            bail!("the source was restarted or replaced, and may have lost its data");
-        }
-        say("replication from the source cannot be resumed, so all data is copied again");
+        let Some(next) = next_sync(end, losses, &count, args, &syncs)? else { return Ok(()) };
+        sync = next;
         flushes = true;
     }
 }
 
-struct Follower<'a> {
+/// Decides what follows the end of a replication stream. Returns the full sync to start over with,
+/// or `None` if the import is done. `losses` counts the unsupported items, and `count` the writes.
+fn next_sync(
+    end: anyhow::Result<FollowEnd>,
+    losses: usize,
+    count: &str,
+    args: &ImportArgs,
+    syncs: &FullSyncs,
+) -> anyhow::Result<Option<FullSync>> {
+    let sync = match end {
+        Ok(FollowEnd::Finished) if losses == 0 || args.skip_unsupported => {
+            say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
+            return Ok(None);
+        }
+        Ok(FollowEnd::Finished) => {
+            bail!("{losses} unsupported items were not imported, as listed above")
+        }
+        Ok(FollowEnd::Replaced(_)) if args.merge => {
+            bail!(
+                "the import missed writes that are no longer in the source's replication \
+                 backlog; raise repl-backlog-size on the source"
+            )
+        }
+        Ok(FollowEnd::Replaced(next)) => next,
+        Err(error) if error.is::<NeedsFullSync>() && !args.merge => {
+            say(error);
+            syncs.recv()??
+        }
+        Err(error) => return Err(error),
+    };
+    // Do not flush Tombolo for another server's data. Clients may have moved to Tombolo by now, and
+    // a restarted source may be empty.
+    if sync.is_of_other_history {
+        bail!("the source was restarted or replaced, and may have lost its data");
+    }
+    say("replication from the source cannot be resumed, so all data is copied again");
+    Ok(Some(sync))
+}
+
+/// Applies one replication stream to the cluster, and reports the lag.
+struct SourceFollower<'a> {
     replay: Replay<'a>,
-    steps: Receiver<io::Result<Step>>,
+    steps: Receiver<io::Result<StreamStep>>,
     /// A step that did not fit into the last batch.
-    held: Option<Step>,
+    deferred: Option<StreamStep>,
     offsets: Arc<Offsets>,
-    marks: Marks,
+    positions: PositionTracker,
     failover: &'a mut FailoverWatch,
     /// The number of writes that were applied.
     writes: u64,
-    shown: Shown,
+    status_line: StatusLine,
 }
 
-/// The state, as the operator has last seen it.
-struct Shown {
-    line: Line,
+/// The line that shows the state of the import, such as `in sync: lag 3 ms; 1,200 writes`.
+struct StatusLine {
+    line: LiveLine,
     at: Instant,
-    /// The first words of the state, such as `in step`.
-    standing: String,
+    /// The first words of the state, such as `in sync` or `behind`.
+    phase: String,
 }
 
-impl Shown {
-    /// Redraws the state on a terminal. A log only gets a new standing, which scripts wait for.
+impl StatusLine {
+    /// Redraws the line on a terminal. A log gets a line only when the phase changes; scripts wait
+    /// for those lines.
     fn update(&mut self, state: &str) {
         self.at = Instant::now();
         self.line.show(state);
-        let standing = state.split([':', ';']).next().unwrap_or_default();
-        if standing != self.standing && !progress::is_shown() {
+        let phase = state.split([':', ';']).next().unwrap_or_default();
+        if phase != self.phase && !progress::is_shown() {
             say(state);
         }
-        self.standing = standing.to_owned();
+        self.phase = phase.to_owned();
     }
 }
 
-impl Follower<'_> {
-    fn run(&mut self, snapshots: &Snapshots, interrupt: &Interrupt) -> anyhow::Result<End> {
+impl SourceFollower<'_> {
+    fn run(&mut self, syncs: &FullSyncs, interrupt: &Interrupt) -> anyhow::Result<FollowEnd> {
         while !interrupt.is_set() {
-            if let Ok(next) = snapshots.try_recv() {
-                return next.map(End::Replaced);
+            if let Ok(next) = syncs.try_recv() {
+                return next.map(FollowEnd::Replaced);
             }
-            self.turn()?;
+            self.advance()?;
         }
-        // An old connection may lead to a server that has since passed the address on.
-        let mark = self.replay.source.another().mark();
-        let goal = mark.map_or(self.end(), |mark| mark.offset.max(self.end()));
+        // Use a new connection. After a failover, the old one may still lead to the former primary.
+        let position = self.replay.source.new_connection().position();
+        let goal = position.map_or(self.end(), |position| position.offset.max(self.end()));
         say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
         let mut moved = Instant::now();
         while self.replay.complete() < goal {
-            if let Ok(next) = snapshots.try_recv() {
-                return next.map(End::Replaced);
+            if let Ok(next) = syncs.try_recv() {
+                return next.map(FollowEnd::Replaced);
             }
             let before = self.replay.offset;
-            self.turn()?;
-            if self.replay.offset > before || self.marks.is_answered {
+            self.advance()?;
+            if self.replay.offset > before || self.positions.is_responding {
                 moved = Instant::now();
-            } else if moved.elapsed() > STALL {
+            } else if moved.elapsed() > FINISH_STALL_TIMEOUT {
                 bail!(
                     "the source cannot be reached, and its last writes are missing: {}",
                     self.state()
                 );
             }
         }
-        // Two looks, because a Sentinel that hears nothing connects again from time to time.
+        // Check twice, because a Sentinel that gets no reply reconnects from time to time, and one
+        // check could miss it.
         self.failover.check().context(NOT_DONE)?;
-        self.look_for_writers();
+        self.warn_of_writers();
         self.failover.check().context(NOT_DONE)?;
-        Ok(End::Finished)
+        Ok(FollowEnd::Finished)
     }
 
     /// Warns if clients still write to the source.
-    fn look_for_writers(&mut self) {
-        thread::sleep(10 * TICK);
-        let later = self.held.take().into_iter().chain(self.steps.try_iter().flatten());
+    fn warn_of_writers(&mut self) {
+        thread::sleep(10 * STEP_WAIT);
+        let later = self.deferred.take().into_iter().chain(self.steps.try_iter().flatten());
         let mut writes = later.flat_map(|step| step.writes);
         // The source deletes expired keys by itself.
         let own = ["del", "unlink", "hdel"].map(str::as_bytes);
@@ -199,23 +229,24 @@ impl Follower<'_> {
 
     /// The greatest offset that the source is known to have.
     fn end(&self) -> u64 {
-        self.offsets.received.load(Relaxed).max(self.marks.end().unwrap_or(0))
+        self.offsets.received.load(Relaxed).max(self.positions.end().unwrap_or(0))
     }
 
-    /// Applies a batch of writes, and takes a step in the repair of stale keys.
-    fn turn(&mut self) -> anyhow::Result<()> {
-        self.marks.advance(self.replay.offset);
-        self.replay.time = self.marks.time;
-        let danger = if self.failover.is_safe() { "" } else { "; see the last warning" };
-        if self.shown.at.elapsed() >= SHOW_EVERY {
-            let state = self.state() + danger;
-            self.shown.update(&state);
+    /// Runs one iteration of the main loop: fetches some stale keys, replays a batch of writes, and
+    /// replaces the stale keys whose fetched values are due.
+    fn advance(&mut self) -> anyhow::Result<()> {
+        self.positions.advance(self.replay.offset);
+        self.replay.time = self.positions.time;
+        let warning = if self.failover.is_safe() { "" } else { "; see the last warning" };
+        if self.status_line.at.elapsed() >= STATUS_LINE_INTERVAL {
+            let state = self.state() + warning;
+            self.status_line.update(&state);
         }
-        if self.marks.is_answered
+        if self.positions.is_responding
             && let Err(error) = self.replay.fetch()
         {
             say(format!("cannot fetch keys from the source; retrying: {error}"));
-            self.marks.is_answered = false;
+            self.positions.is_responding = false;
         }
         let steps = self.batch().context("the source's stream of writes cannot be read")?;
         self.writes += steps.iter().map(|step| step.writes.len() as u64).sum::<u64>();
@@ -227,15 +258,15 @@ impl Follower<'_> {
     }
 
     /// Takes the steps that have arrived, as far as they fit into a batch.
-    fn batch(&mut self) -> io::Result<Vec<Step>> {
+    fn batch(&mut self) -> io::Result<Vec<StreamStep>> {
         let mut steps = Vec::new();
         let mut end = self.replay.offset;
         while end < self.replay.stop() {
-            let wait = if steps.is_empty() { TICK } else { Duration::ZERO };
-            let next = self.held.take().map(Ok).or_else(|| self.steps.recv_timeout(wait).ok());
+            let wait = if steps.is_empty() { STEP_WAIT } else { Duration::ZERO };
+            let next = self.deferred.take().map(Ok).or_else(|| self.steps.recv_timeout(wait).ok());
             let Some(step) = next.transpose()? else { break };
-            if step.end - self.replay.offset > BATCH as u64 && !steps.is_empty() {
-                self.held = Some(step);
+            if step.end - self.replay.offset > MAX_BATCH_BYTES as u64 && !steps.is_empty() {
+                self.deferred = Some(step);
                 break;
             }
             end = step.end;
@@ -250,14 +281,66 @@ impl Follower<'_> {
             0 => String::new(),
             count => format!(", {} keys to fetch again", grouped(count as u64)),
         };
-        let lag = self.marks.lag();
-        if !self.marks.is_answered {
+        let lag = self.positions.lag();
+        if !self.positions.is_responding {
             format!("no reply from the source; {writes} writes{stale}")
-        } else if lag <= IN_STEP {
+        } else if lag <= IN_SYNC_LAG {
             format!("in sync: lag {} ms; {writes} writes{stale}", lag.as_millis())
         } else {
             let missing = bytes(self.end().saturating_sub(self.replay.offset));
             format!("behind: lag {}, {missing}; {writes} writes{stale}", measured(lag))
         }
+    }
+}
+
+/// Polls the source for its [`StreamPosition`] on a thread, until the tracker is dropped.
+struct PositionTracker {
+    replies: Receiver<Option<(StreamPosition, Instant)>>,
+    /// The positions beyond the applied offset, each with the time of its arrival.
+    ahead: VecDeque<(StreamPosition, Instant)>,
+    /// A time on the source's clock that precedes all writes that are not applied yet, in Unix
+    /// milliseconds. It is 0 while no such time is known.
+    time: u64,
+    /// True unless the last poll has failed.
+    is_responding: bool,
+}
+
+impl PositionTracker {
+    fn start(mut source: Source) -> PositionTracker {
+        let (sender, replies) = channel();
+        thread::spawn(move || {
+            while sender
+                .send(source.position().ok().map(|position| (position, Instant::now())))
+                .is_ok()
+            {
+                thread::sleep(POSITION_POLL_INTERVAL);
+            }
+        });
+        PositionTracker { replies, ahead: VecDeque::new(), time: 0, is_responding: true }
+    }
+
+    /// Receives the new positions, and drops those up to the offset `applied`.
+    fn advance(&mut self, applied: u64) {
+        for reply in self.replies.try_iter() {
+            self.is_responding = reply.is_some();
+            self.ahead.extend(reply);
+        }
+        while let Some((position, _)) =
+            self.ahead.front().filter(|(position, _)| position.offset <= applied)
+        {
+            self.time = position.time;
+            self.ahead.pop_front();
+        }
+    }
+
+    /// Returns the highest offset that the source has reported, or `None` if that offset is
+    /// applied.
+    fn end(&self) -> Option<u64> {
+        self.ahead.back().map(|(position, _)| position.offset)
+    }
+
+    /// Returns a lower bound for the age of the oldest write that is not applied yet.
+    fn lag(&self) -> Duration {
+        self.ahead.front().map(|(_, at)| at.elapsed()).unwrap_or_default()
     }
 }

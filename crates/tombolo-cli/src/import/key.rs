@@ -1,4 +1,7 @@
-//! Keys and their values, as all parts of an import see them.
+//! Keys and dumped values, and the limits that decide whether Tombolo can store them.
+//!
+//! The RDB reader presents a value as a sequence of *items*: one for a string, one for each field
+//! of a hash, and so on. Tombolo's size limit applies to each item, and not to the entire value.
 
 use std::fmt;
 
@@ -9,8 +12,9 @@ use tombolo_redis::{DATABASES, MAX_RECORD, Subject};
 
 use crate::text::{bytes, shortened};
 
-/// Room in the record of a member for all but its key, its name and its value, in bytes.
-const OVERHEAD: usize = 64;
+/// Upper bound of the bytes that the record of a collection's element needs beside its key, name
+/// and value.
+const ELEMENT_OVERHEAD: usize = 64;
 
 /// Upper bound of the bytes that the dump of a stream with one item has beside the item's strings.
 /// A dump is one argument of `RESTORE`, so it has the same limit as a record.
@@ -49,7 +53,8 @@ impl Key {
         Subject::is_reserved(&self.name)
     }
 
-    /// Returns the reason why a node refuses this key with an item, if it does.
+    /// Returns the reason why a node would refuse to store `item` under this key, or `None` if the
+    /// node accepts it.
     pub(super) fn refusal(&self, item: Item<'_>) -> Option<String> {
         if self.is_reserved() {
             return Some("a key that begins with the bytes FF 54 FF".to_owned());
@@ -63,7 +68,7 @@ impl Key {
                 STREAM_OVERHEAD + STREAM_STRING_OVERHEAD * fields.len()
             }
             Item::Stream(_) => STREAM_OVERHEAD,
-            _ => OVERHEAD,
+            _ => ELEMENT_OVERHEAD,
         };
         let size = self.name.len() + size_of(item) + overhead;
         let limit = || bytes(MAX_RECORD as u64);
@@ -87,7 +92,8 @@ pub(super) fn size_of(item: Item<'_>) -> usize {
     }
 }
 
-/// Returns about the bytes of memory that a node needs for an item (`docs/how-to/sizing.md`).
+/// Estimates the bytes of memory that a node needs for an item. The numbers are from
+/// `docs/how-to/sizing.md`.
 pub(super) fn memory_of(item: Item<'_>) -> usize {
     match item {
         Item::String(value) => value.len(),
@@ -101,7 +107,7 @@ pub(super) fn memory_of(item: Item<'_>) -> usize {
 }
 
 /// A function that gets each item of a value.
-pub(super) type Visit<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
+pub(super) type ItemVisitor<'a> = &'a mut dyn FnMut(Item<'_>) -> anyhow::Result<()>;
 
 /// A value as DUMP returns it, with its expiry in milliseconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
@@ -112,16 +118,17 @@ pub(super) struct Dump {
 
 impl Dump {
     /// Visits the items. Fails if `visit` does, or if the value is of an unknown type.
-    pub(super) fn items(&self, visit: Visit<'_>) -> anyhow::Result<()> {
+    pub(super) fn items(&self, visit: ItemVisitor<'_>) -> anyhow::Result<()> {
         self.read(visit).map(drop)
     }
 
-    /// Fails if the value cannot be carried. Otherwise returns the part of it that cannot.
+    /// Fails if the value cannot be imported at all. If only a part of the value is unsupported,
+    /// returns a description of that part.
     pub(super) fn check(&self, key: &Key) -> anyhow::Result<Option<String>> {
         self.read(&mut |item| key.refusal(item).map_or(Ok(()), |it| Err(anyhow!(it))))
     }
 
-    fn read(&self, visit: Visit<'_>) -> anyhow::Result<Option<String>> {
+    fn read(&self, visit: ItemVisitor<'_>) -> anyhow::Result<Option<String>> {
         let mut last = None;
         let decoded = rdb::decode(&self.bytes, None, |item| match last.insert(visit(item)) {
             Ok(()) => Ok(()),
@@ -131,7 +138,7 @@ impl Dump {
         let Err(failure) = decoded.map_err(|it| it.to_string()) else { return Ok(None) };
         match failure.split_once("cannot read ") {
             Some((_, part)) if has_items => Ok(Some(part.to_owned())),
-            Some((_, whole)) => bail!("{whole}"),
+            Some((_, reason)) => bail!("{reason}"),
             None => bail!("{failure}"),
         }
     }

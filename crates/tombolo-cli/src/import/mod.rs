@@ -1,26 +1,37 @@
-//! `tombolo import`: moving in from Redis, Valkey or KeyDB.
+//! `tombolo import`: copies data from Redis, Valkey or KeyDB, which is called the *source*.
 //!
-//! The import is a client of the cluster, so tables of every level and the rights of its user apply
-//! as usual. A file is read twice: `survey` checks it, and `load` writes it. A running server sends
-//! such a file, and then its writes: `link` → `spool` → `feed` → `replay`, driven by `follow`.
+//! The import is an ordinary Redis client of the cluster. So it works with every consistency mode,
+//! and the ACL permissions of its user apply.
+//!
+//! An RDB file is read twice: `load` first checks all of it, and then writes it. Unsupported data
+//! is therefore found before anything is written.
+//!
+//! For a running server, the import poses as a replica. It loads the server's RDB snapshot in the
+//! same way, and then repeats the server's writes until the user presses Ctrl-C:
+//!
+//! ```text
+//! source ── PSYNC ──► replica.rs ──► follow.rs ──► replay.rs ──► target.rs ──► Tombolo
+//!    ▲                receives and   the main      repeats the   sends and
+//!    │                parses         loop          writes        retries
+//!    └── source.rs: reads offsets, and values that replay.rs must fetch again
+//! ```
+//!
+//! `failover` warns if clients could be writing to another server than the source. `compare`
+//! implements `--compare`, which writes nothing.
 
-mod args;
 mod compare;
-mod deadlines;
+mod expiries;
 mod failover;
-mod feed;
 mod follow;
 mod key;
-mod link;
 mod load;
-mod marks;
 mod replay;
+mod replica;
 mod replies;
 mod source;
-mod spool;
-mod survey;
 mod target;
-mod writer;
+
+pub use crate::args::ImportArgs;
 
 use std::fs::File;
 use std::io;
@@ -28,20 +39,18 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
 
-pub use args::ImportArgs;
-
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
 use crate::progress::say;
 use compare::Comparison;
-use source::{Address, Source};
-use spool::NoRoom;
+use replica::TempFileError;
+use source::{Source, SourceAddress};
 use target::Target;
 
 /// Runs `tombolo import`.
 pub fn run(args: &ImportArgs) -> Exit {
     let mut has_written = false;
-    let done = match Address::of(args)? {
+    let done = match SourceAddress::of(args)? {
         Some(address) => from_server(&address, args, &mut has_written),
         None => from_file(args, &mut has_written),
     };
@@ -63,10 +72,10 @@ fn from_file(args: &ImportArgs, has_written: &mut bool) -> Exit {
         return Comparison::new(&mut target, args.merge).with_file(&file).map(status_of);
     }
     check_is_empty(args, &mut target)?;
-    let survey = load::check(&file, args, &mut target)?;
+    let summary = load::check(&file, args, &mut target)?;
     if !args.dry_run {
         *has_written = true;
-        load::write(&file, &survey, args.flush, &mut target, None)?;
+        load::write(&file, &summary, args.flush, &mut target, None)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -80,12 +89,12 @@ fn open(path: &str) -> anyhow::Result<File> {
     if file.metadata().map_err(unreadable)?.is_file() {
         return Ok(file);
     }
-    let mut copy = tempfile::tempfile().map_err(NoRoom)?;
+    let mut copy = tempfile::tempfile().map_err(TempFileError)?;
     io::copy(&mut file, &mut copy).map_err(unreadable)?;
     Ok(copy)
 }
 
-fn from_server(address: &Address, args: &ImportArgs, has_written: &mut bool) -> Exit {
+fn from_server(address: &SourceAddress, args: &ImportArgs, has_written: &mut bool) -> Exit {
     let mut target = Target::open(&args.node.resp)?;
     let mut source = Source::open(address)?;
     say(format!("source: {} at {}", source.name, address.host_port));
@@ -102,12 +111,14 @@ fn from_server(address: &Address, args: &ImportArgs, has_written: &mut bool) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if the cluster has data, and no option says what becomes of it.
+/// Fails if the cluster already has data, and neither `--flush` nor `--merge` says what to do with
+/// that data.
 fn check_is_empty(args: &ImportArgs, target: &mut Target) -> anyhow::Result<()> {
     if args.flush || args.merge || args.dry_run {
         return Ok(());
     }
-    // This read makes a node catch up with a strict database 0.
+    // If database 0 is strict, this request makes the node catch up with it first, so that `INFO`
+    // counts all keys.
     target.now()?;
     let has_keys = replies::databases(&target.call(0, &["INFO", "keyspace"])?).next().is_some();
     if has_keys || !target.libraries()?.is_empty() {

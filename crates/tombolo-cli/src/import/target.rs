@@ -1,61 +1,103 @@
-//! The cluster that is written to, as one of its clients sees it.
+//! Writes to the Tombolo cluster, and survives the failure of a node.
+//!
+//! [`Target`] is the connection to the cluster. After a lost connection or a transient error, such
+//! as `TRYAGAIN`, it moves on to the next node of `--resp`. The failed commands may or may not have
+//! been executed. So the caller chooses: [`Target::exchange_retrying`] resends idempotent commands,
+//! and [`Target::exchange_once`] reports that the outcome is unknown.
+//!
+//! # Writing entire values
+//!
+//! [`KeyWriter`] writes entire values, in idempotent requests of bounded size.
+//!
+//! Strings go in `MSET` commands, and a small collection goes in one `RESTORE`. A *request* is a
+//! pipeline of such commands. While the node executes one request, the import prepares the next.
+//!
+//! A large collection goes in [pieces](Splitter). For example, a list of 20,000 elements takes
+//! `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
+//!
+//! If a node fails, any commands of its request may have been executed, and the entire request is
+//! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
+//! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
+//! A stream refuses entries that it has already, and that error is ignored if the request was
+//! sent again.
+//!
+//! No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
+//! stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
+//! `a`. The import detects both, by the stream's error and by the list's length, and fails.
+//!
+//! Invariant: a request is sent only after the previous one has succeeded, and a piece that is
+//! appended is a request of its own. So a piece never takes effect before an earlier piece.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
+use std::mem::take;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use tombolo_redis::protocol::Command;
+use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 
+use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
 use crate::progress::{Progress, Unit, say};
+use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
 use crate::transfer::keys_in;
 
-/// Longest wait for an answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
-/// Time for which a request is repeated while the cluster fails.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Age at which the cluster's clock is read again.
-const CLOCK_LASTS: Duration = Duration::from_secs(10);
 /// Errors that go away when the cluster has a leader and a majority again.
-const PASSING: [&str; 5] =
+const TRANSIENT_ERRORS: [&str; 5] =
     ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
 
 /// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
-pub(super) const BATCH: usize = 64 << 10;
+pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
-/// Connections to one of the nodes.
+/// A request is sent before it would exceed this size.
+const MAX_REQUEST_BYTES: usize = 256 << 10;
+
+/// A request is sent once it has this many commands. Their replies must fit into the socket
+/// buffers.
+const MAX_REQUEST_COMMANDS: usize = 1_024;
+
+/// Maximum number of keys in one `MSET`. With so few keys, a node runs the command on its fast path
+/// for short commands.
+const MAX_MSET_KEYS: usize = 128;
+
+/// Length of the longest value that joins an `MSET`, in bytes.
+const MAX_MSET_VALUE: usize = 1_024;
+
+/// The connections to the node that the import currently uses.
 pub(super) struct Target {
     /// The addresses of the nodes, first the one in use.
     addresses: Vec<String>,
     /// A connection for each database. With a SELECT in a pipeline, the writes behind it would go
     /// to the wrong database if it failed.
     clients: HashMap<u64, Client>,
-    /// A reading of the cluster's clock, and the moment before it was asked for.
+    /// A reading of the cluster's clock in Unix milliseconds, and the moment just before it was
+    /// requested.
     clock: Option<(u64, Instant)>,
 }
 
 /// Commands whose replies were not read yet.
-pub(super) struct Sent {
-    pub(super) database: u64,
+struct PendingReplies {
+    database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
     outcome: anyhow::Result<Result<Client, Reply>>,
 }
 
 /// The replies to commands that were sent until they got a result or a lasting error.
-pub(super) struct Completed {
-    pub(super) replies: Vec<Reply>,
+struct FinalReplies {
+    replies: Vec<Reply>,
     /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
-    pub(super) was_resent: bool,
+    was_resent: bool,
 }
 
 impl Target {
-    /// Connects to the first of the nodes that answers.
+    /// Connects to the first of the nodes that responds.
     pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
         let mut addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let mut left = addresses.len();
-        while let Err(error) = Client::to_node(&addresses[0], ANSWERS_WITHIN) {
+        while let Err(error) = Client::to_node(&addresses[0], TARGET_REPLY_TIMEOUT) {
             left -= 1;
             if left == 0 {
                 return Err(error);
@@ -67,12 +109,12 @@ impl Target {
 
     /// Sends commands once, and does not wait. The caller must pass the result to
     /// [`Target::complete`] before it sends anything else.
-    pub(super) fn send(&mut self, database: u64, batch: &Batch) -> Sent {
+    fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
         let outcome = self.connection(database).and_then(|connection| match connection {
             Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
             refusal => Ok(refusal),
         });
-        Sent { database, outcome }
+        PendingReplies { database, outcome }
     }
 
     /// Returns the connection to a database, or else the reply that refuses the database.
@@ -80,7 +122,7 @@ impl Target {
         if let Some(client) = self.clients.remove(&database) {
             return Ok(Ok(client));
         }
-        let mut client = Client::to_node(&self.addresses[0], ANSWERS_WITHIN)?;
+        let mut client = Client::to_node(&self.addresses[0], TARGET_REPLY_TIMEOUT)?;
         // Each connection begins in database 0.
         if database != 0
             && let refusal @ Reply::Error(_) = client.call(&["SELECT", &database.to_string()])?
@@ -92,7 +134,7 @@ impl Target {
 
     /// Waits for the replies to `batch`. After an error, any of its commands may have been
     /// executed, and the next request goes to the next node.
-    fn receive(&mut self, sent: Sent, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+    fn receive(&mut self, sent: PendingReplies, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
         let replies = sent.outcome.and_then(|connection| {
             let replies = match connection {
                 Err(refusal) => vec![refusal; batch.count()],
@@ -102,8 +144,9 @@ impl Target {
                     replies
                 }
             };
-            let is_passing = |error: &&str| PASSING.iter().any(|it| error.starts_with(it));
-            if let Some(error) = replies.iter().filter_map(Reply::error).find(is_passing) {
+            let is_transient =
+                |error: &&str| TRANSIENT_ERRORS.iter().any(|it| error.starts_with(it));
+            if let Some(error) = replies.iter().filter_map(Reply::error).find(is_transient) {
                 bail!("{error}");
             }
             Ok(replies)
@@ -119,26 +162,38 @@ impl Target {
     }
 
     /// Sends commands that must not be executed twice. Returns `None` if their outcome is unknown.
-    pub(super) fn once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
+    pub(super) fn exchange_once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
         let sent = self.send(database, batch);
         self.receive(sent, batch).ok()
     }
 
-    /// Sends commands that may be executed twice, until each has a result or a lasting error.
-    pub(super) fn insist(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+    /// Sends idempotent commands, and retries until each has a result or a permanent error reply.
+    /// Fails after [`TARGET_RETRY_TIMEOUT`].
+    pub(super) fn exchange_retrying(
+        &mut self,
+        database: u64,
+        batch: &Batch,
+    ) -> anyhow::Result<Vec<Reply>> {
         let sent = self.send(database, batch);
         Ok(self.complete(sent, batch)?.replies)
     }
 
-    /// Does the rest of [`Target::insist`] for commands that were sent once.
-    pub(super) fn complete(&mut self, mut sent: Sent, batch: &Batch) -> anyhow::Result<Completed> {
-        let began = Instant::now();
+    /// Waits for the replies to commands from [`Target::send`], and retries as
+    /// [`Target::exchange_retrying`] does.
+    fn complete(
+        &mut self,
+        mut sent: PendingReplies,
+        batch: &Batch,
+    ) -> anyhow::Result<FinalReplies> {
+        let started = Instant::now();
         let database = sent.database;
         let mut was_resent = false;
         loop {
             match self.receive(sent, batch) {
-                Ok(replies) => return Ok(Completed { replies, was_resent }),
-                Err(_) if began.elapsed() < PATIENCE => sent = self.send(database, batch),
+                Ok(replies) => return Ok(FinalReplies { replies, was_resent }),
+                Err(_) if started.elapsed() < TARGET_RETRY_TIMEOUT => {
+                    sent = self.send(database, batch)
+                }
                 Err(error) => {
                     return Err(
                         error.context("requests to the cluster have failed for five minutes")
@@ -149,16 +204,16 @@ impl Target {
         }
     }
 
-    /// Sends a command that may be executed twice. An error reply is an error.
-    pub(super) fn call(&mut self, database: u64, words: &[&str]) -> anyhow::Result<Reply> {
-        let replies = accepted(self.insist(database, &Batch::of(words))?);
-        Ok(replies.with_context(|| format!("Tombolo refuses {}", words[0]))?.remove(0))
+    /// Sends one idempotent command, with retries. An error reply becomes an `Err`.
+    pub(super) fn call(&mut self, database: u64, arguments: &[&str]) -> anyhow::Result<Reply> {
+        let replies = accepted(self.exchange_retrying(database, &Batch::of(arguments))?);
+        Ok(replies.with_context(|| format!("Tombolo refuses {}", arguments[0]))?.remove(0))
     }
 
     /// Deletes all keys and all libraries of functions.
     pub(super) fn flush_all(&mut self) -> anyhow::Result<()> {
         let total = keys_in(&self.call(0, &["INFO", "keyspace"])?);
-        let mut observer = Client::to_node(&self.addresses[0], ANSWERS_WITHIN).ok();
+        let mut observer = Client::to_node(&self.addresses[0], TARGET_REPLY_TIMEOUT).ok();
         let deleted = || {
             let left = keys_in(&observer.as_mut()?.call(&["INFO", "keyspace"]).ok()?)?;
             Some(total?.saturating_sub(left))
@@ -168,21 +223,25 @@ impl Target {
         self.call(0, &["FUNCTION", "FLUSH"]).map(drop)
     }
 
-    /// The cluster's time in milliseconds since the Unix epoch, or a moment later.
+    /// Estimates the cluster's time in Unix milliseconds. The estimate may be slightly ahead of the
+    /// cluster's clock, but is not behind.
     pub(super) fn now(&mut self) -> anyhow::Result<u64> {
-        let (time, asked) = match self.clock.filter(|(_, asked)| asked.elapsed() < CLOCK_LASTS) {
+        let (time, requested_at) = match self
+            .clock
+            .filter(|(_, requested_at)| requested_at.elapsed() < TARGET_CLOCK_MAX_AGE)
+        {
             Some(clock) => clock,
             None => self.read_clock()?,
         };
-        Ok(time + asked.elapsed().as_millis() as u64)
+        Ok(time + requested_at.elapsed().as_millis() as u64)
     }
 
     fn read_clock(&mut self) -> anyhow::Result<(u64, Instant)> {
-        // The first call waits until a node answers, so that the second is quick.
+        // The first call may wait for a node to become available. Time only the second call.
         self.call(0, &["TIME"])?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let time = replies::millis(&self.call(0, &["TIME"])?)?;
-        Ok(*self.clock.insert((time, asked)))
+        Ok(*self.clock.insert((time, requested_at)))
     }
 
     /// The sources of the cluster's libraries of functions.
@@ -202,5 +261,228 @@ fn explain_disconnection(error: anyhow::Error) -> anyhow::Error {
             )
         }
         _ => error,
+    }
+}
+
+/// Writes keys in the order of the calls. The caller must end with [`KeyWriter::flush`].
+pub(super) struct KeyWriter<'a> {
+    target: &'a mut Target,
+    /// The database of `request` and of `strings`.
+    database: u64,
+    request: Request,
+    /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
+    strings: Command,
+    /// The request that the node is executing.
+    in_flight: Option<(PendingReplies, Request)>,
+    splitter: Splitter,
+}
+
+/// Commands that are sent together.
+#[derive(Default)]
+struct Request {
+    batch: Batch,
+    /// The key of each command, or its first key.
+    names: Command,
+    /// If the request appends a piece to a list: the length that the list must have before.
+    list_length: Option<usize>,
+}
+
+impl Request {
+    fn push<'w>(
+        &mut self,
+        name: &[u8],
+        arguments: impl IntoIterator<Item = &'w [u8], IntoIter: Clone>,
+    ) {
+        self.batch.push(arguments);
+        self.names.push(name);
+    }
+
+    /// Fails if a command was refused, or if another client has changed a key between its pieces.
+    fn check(&self, database: u64, completed: &FinalReplies) -> anyhow::Result<()> {
+        let FinalReplies { replies, was_resent } = completed;
+        for (reply, name) in replies.iter().zip(self.names.args().from(0)) {
+            match reply.error() {
+                None => {}
+                Some(error) if !error.starts_with(APPENDED_BEFORE) => {
+                    bail!("Tombolo refuses {}: {error}", Key::new(database, name));
+                }
+                Some(_) if *was_resent => {}
+                Some(_) => return Err(concurrent_write(&Key::new(database, name))),
+            }
+        }
+        let Some(expected) = self.list_length.map(|length| length as i64) else { return Ok(()) };
+        // The last reply is that of `EXEC`, and begins with the reply to `LLEN`.
+        match replies.last().and_then(|exec| exec.elements().first()) {
+            Some(&Reply::Integer(length)) if length == expected => Ok(()),
+            Some(&Reply::Integer(length)) if length > expected && *was_resent => Ok(()),
+            _ => Err(concurrent_write(&Key::new(database, self.names.args().at(0)))),
+        }
+    }
+}
+
+fn concurrent_write(key: &Key) -> anyhow::Error {
+    anyhow!(
+        "{key} has changed in Tombolo while it was being imported, and may be incomplete. Probably \
+         another client writes to it. Stop all clients that write to Tombolo"
+    )
+}
+
+impl<'a> KeyWriter<'a> {
+    pub(super) fn new(target: &'a mut Target) -> KeyWriter<'a> {
+        KeyWriter {
+            target,
+            database: 0,
+            request: Request::default(),
+            strings: Command::default(),
+            in_flight: None,
+            splitter: Splitter::default(),
+        }
+    }
+
+    /// Replaces a key by the items that `items` visits. Without any, the key is deleted.
+    pub(super) fn put(
+        &mut self,
+        key: &Key,
+        expires: Option<u64>,
+        items: impl FnOnce(ItemVisitor<'_>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut expires = expires.map(|at| at.max(1).to_string());
+        let mut has_items = false;
+        self.splitter.begin(&key.name);
+        items(&mut |item| {
+            has_items = true;
+            if let Item::String(value) = item {
+                return self.put_string(key, value, expires.take());
+            }
+            self.splitter.add(item);
+            while let Some(piece) = self.splitter.next_piece() {
+                self.put_piece(key, &piece, b"0")?;
+            }
+            Ok(())
+        })?;
+        if !has_items {
+            return self.delete(key);
+        }
+        self.splitter.finish();
+        let mut next = self.splitter.next_piece();
+        while let Some(piece) = next {
+            next = self.splitter.next_piece();
+            // A node can store a large piece quickly, as prebuilt pages, but not if the same
+            // command sets an expiry. So only a small last piece carries the expiry; otherwise
+            // `PEXPIREAT` follows.
+            let own_expiry = expires.take_if(|_| piece.is_small && next.is_none());
+            self.put_piece(key, &piece, own_expiry.as_deref().unwrap_or("0").as_bytes())?;
+        }
+        expires.map_or(Ok(()), |at| self.send(key, &[b"PEXPIREAT", &key.name, at.as_bytes()]))
+    }
+
+    pub(super) fn delete(&mut self, key: &Key) -> anyhow::Result<()> {
+        if key.is_reserved() { Ok(()) } else { self.send(key, &[b"DEL", &key.name]) }
+    }
+
+    fn put_string(
+        &mut self,
+        key: &Key,
+        value: &[u8],
+        expires: Option<String>,
+    ) -> anyhow::Result<()> {
+        if let Some(at) = expires {
+            return self.send(key, &[b"SET", &key.name, value, b"PXAT", at.as_bytes()]);
+        }
+        if value.len() > MAX_MSET_VALUE {
+            return self.send(key, &[b"SET", &key.name, value]);
+        }
+        let size = key.name.len() + value.len();
+        if key.database != self.database
+            || self.strings.args().len() > 2 * MAX_MSET_KEYS
+            || self.strings.size() + size > MAX_REQUEST_BYTES
+        {
+            self.send_if_full(key, size)?;
+        }
+        if self.strings.size() == 0 {
+            self.strings.push(b"MSET");
+        }
+        self.strings.push(&key.name);
+        self.strings.push(value);
+        Ok(())
+    }
+
+    /// Restores a piece. `expires` is a time in milliseconds since the Unix epoch, or 0.
+    fn put_piece(&mut self, key: &Key, piece: &Piece, expires: &[u8]) -> anyhow::Result<()> {
+        let mode = if piece.is_first { "REPLACE" } else { "APPEND" };
+        let restore = [b"RESTORE", &*key.name, expires, &piece.dump, mode.as_bytes(), b"ABSTTL"];
+        if piece.is_first {
+            return self.send(key, &restore);
+        }
+        self.send_request()?;
+        match piece.earlier_elements {
+            None => self.request.push(&key.name, restore),
+            Some(count) => {
+                let last = (count - 1).to_string();
+                self.request.list_length = Some(count);
+                self.request.push(&key.name, [&b"MULTI"[..]]);
+                self.request.push(&key.name, [b"LLEN", &*key.name]);
+                // The first attempt needs the `LTRIM` too: it may take effect after the second one.
+                self.request.push(&key.name, [b"LTRIM", &*key.name, b"0", last.as_bytes()]);
+                self.request.push(&key.name, restore);
+                self.request.push(&key.name, [&b"EXEC"[..]]);
+            }
+        }
+        self.send_request()
+    }
+
+    /// Sends a command on a key.
+    pub(super) fn send(&mut self, key: &Key, arguments: &[&[u8]]) -> anyhow::Result<()> {
+        self.send_if_full(key, arguments.iter().map(|word| word.len()).sum())?;
+        self.request.push(&key.name, arguments.iter().copied());
+        Ok(())
+    }
+
+    /// Sends the current request if a command of `size` bytes on `key` would not fit into it, or is
+    /// for another database.
+    fn send_if_full(&mut self, key: &Key, size: usize) -> anyhow::Result<()> {
+        self.end_mset();
+        let batch = &self.request.batch;
+        if batch.size() + size > MAX_REQUEST_BYTES
+            || batch.count() >= MAX_REQUEST_COMMANDS
+            || key.database != self.database
+        {
+            self.send_request()?;
+        }
+        self.database = key.database;
+        Ok(())
+    }
+
+    fn end_mset(&mut self) {
+        if self.strings.size() > 0 {
+            self.request.push(self.strings.args().at(1), self.strings.args().from(0));
+            self.strings.clear();
+        }
+    }
+
+    /// Sends the commands that wait, once the previous request has succeeded.
+    fn send_request(&mut self) -> anyhow::Result<()> {
+        self.end_mset();
+        if self.request.batch.count() == 0 {
+            return Ok(());
+        }
+        self.complete_request()?;
+        let request = take(&mut self.request);
+        self.in_flight = Some((self.target.send(self.database, &request.batch), request));
+        Ok(())
+    }
+
+    /// Waits until the request in flight has succeeded, if there is one.
+    fn complete_request(&mut self) -> anyhow::Result<()> {
+        let Some((sent, request)) = self.in_flight.take() else { return Ok(()) };
+        let database = sent.database;
+        let completed = self.target.complete(sent, &request.batch)?;
+        request.check(database, &completed)
+    }
+
+    /// Sends all buffered commands, and waits until they have succeeded.
+    pub(super) fn flush(&mut self) -> anyhow::Result<()> {
+        self.send_request()?;
+        self.complete_request()
     }
 }

@@ -1,6 +1,20 @@
-//! The node of `tombolo serve` with its servers, on the current platform.
+//! Starts and stops the node of `tombolo serve` and its servers.
+//!
+//! The order matters. At the start, the client ports are opened first, so that a node whose port is
+//! taken fails before it joins a cluster. Then the node starts, and then the servers accept
+//! clients. At shutdown, the servers stop first, so that the node can still replicate their last
+//! writes before it leaves the cluster.
+//!
+//! The node simulator runs this code too. So it must reach time, sockets and files only through
+//! `tombolo-platform`, which the lints below enforce.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::ffi::OsStr;
+use std::io;
+use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,52 +22,51 @@ use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tombolo::{Consistency, Node, StartError, StopReason};
+use tombolo_platform::net::Listener;
 use tombolo_platform::task::{self, TaskSet};
+use tombolo_server::http;
 use tombolo_server::resp::acl::AclFile;
-use tombolo_server::{http, resp};
+use tombolo_server::resp::{self, Address, SentinelPort};
 use tombolo_tls::Tls;
 use tracing::{info, warn};
 
-use super::limits::Connections;
-use super::listen::{self, Listeners};
-use super::{sentinel, systemd};
+use super::resources::Connections;
 use crate::check;
 use crate::config::Config;
+use crate::timeouts::{NODE_SHUTDOWN_TIMEOUT, SENTINEL_MARGIN};
 
-/// Time limit for an orderly shutdown. It includes the last snapshots, and is shorter than the 30
-/// seconds that supervisors usually wait before they kill a process.
-const LEAVE_WITHIN: Duration = Duration::from_secs(25);
-
-/// The share of its machine that a node gets.
+/// The resources of the machine that a node may use.
 #[derive(Clone, Debug)]
-pub struct Grant {
-    /// Largest numbers of clients.
+pub struct NodeResources {
+    /// Maximum numbers of client connections.
     pub connections: Connections,
     /// Bytes of memory that the system grants to the process.
     pub memory: u64,
-    /// Bytes from which on writes that grow are refused.
+    /// The memory limit in bytes, at which writes that need more memory are refused. `None` means
+    /// no limit.
     pub max_memory: Option<u64>,
     /// Name of the machine.
     pub host_name: String,
 }
 
-/// Runs the node on the current runtime. It leaves its cluster when `signal` first returns, and
-/// stops at once at the second time.
+/// Runs the node on the current runtime. When the future from `signal` first completes, the node
+/// leaves its cluster cleanly. If a second such future completes, the node stops at once.
 ///
 /// # Errors
 ///
 /// If the node cannot start, has to stop, or cannot write its last snapshot.
 pub async fn node<Signal: Future<Output = ()>>(
     config: &Config,
-    grant: &Grant,
+    resources: &NodeResources,
     signal: impl Fn() -> Signal,
 ) -> anyhow::Result<()> {
     let mut started_after = UNIX_EPOCH;
     loop {
-        let ended = serve(config, grant, &signal, started_after).await;
+        let ended = serve(config, resources, &signal, started_after).await;
         match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
-            // An earlier process of this node had a clock that was ahead. Restart with a later
-            // start time.
+            // Peers take the process with the latest start time for the current one. The clock of
+            // an earlier process of this node was ahead, so restart with a start time after that
+            // one.
             Some(StopReason::Outranked { started }) => started_after = *started,
             _ => return ended,
         }
@@ -62,12 +75,12 @@ pub async fn node<Signal: Future<Output = ()>>(
 
 async fn serve<Signal: Future<Output = ()>>(
     config: &Config,
-    grant: &Grant,
+    resources: &NodeResources,
     signal: &impl Fn() -> Signal,
     started_after: SystemTime,
 ) -> anyhow::Result<()> {
-    let listeners = listen::open(config)?;
-    check::doors(config).iter().for_each(|door| info!("{door}"));
+    let listeners = open_listeners(config)?;
+    check::port_access(config).iter().for_each(|line| info!("{line}"));
     check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
     let tls = match (&config.tls_cert, &config.tls_key) {
         (Some(certificate), Some(key)) => Some(Tls::open(certificate, key)?),
@@ -76,11 +89,11 @@ async fn serve<Signal: Future<Output = ()>>(
     let users = check::users(config)?;
     users.iter().flat_map(AclFile::summary).for_each(|user| info!("{user}"));
     let node = tokio::select! {
-        node = start(config, grant, started_after) => node?,
+        node = start(config, resources, started_after) => node?,
         // The start waits for the addresses to join. A signal must be able to interrupt that.
         () = signal() => return Ok(()),
     };
-    node.admin().set_granted_memory(grant.memory);
+    node.admin().set_granted_memory(resources.memory);
     info!(
         "{} of cluster {} serves RESP on {}, HTTP on {}, other nodes on {}",
         node.name(),
@@ -90,8 +103,8 @@ async fn serve<Signal: Future<Output = ()>>(
         node.status().address,
     );
     let shutdown = CancellationToken::new();
-    let mut servers = spawn_servers(listeners, &node, config, (tls, users), grant, &shutdown)?;
-    systemd::report_start(node.clone());
+    let mut servers = spawn_servers(listeners, &node, config, (tls, users), resources, &shutdown)?;
+    report_start_to_systemd(node.clone());
     let ended = tokio::select! {
         () = signal() => Ok(()),
         reason = node.stopped() => match reason {
@@ -107,7 +120,7 @@ async fn serve<Signal: Future<Output = ()>>(
         node.leave().await;
     };
     tokio::select! {
-        left = tokio::time::timeout(LEAVE_WITHIN, leave) => match left {
+        left = tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, leave) => match left {
             Ok(()) => info!("{} left the cluster", node.name()),
             // A hanging disk reports no error, and the last snapshot is missing all the same.
             Err(_) if config.data_dir.is_some() => {
@@ -141,7 +154,11 @@ fn strict_numbers(config: &Config) -> Vec<u8> {
     }
 }
 
-async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> anyhow::Result<Node> {
+async fn start(
+    config: &Config,
+    resources: &NodeResources,
+    started_after: SystemTime,
+) -> anyhow::Result<Node> {
     let mut builder = Node::builder()
         .strict_numbers(strict_numbers(config))
         .cluster_name(&config.cluster_names[0])
@@ -163,10 +180,10 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some(nodes) = config.expect {
         builder = builder.expect(nodes);
     }
-    if config.begin {
+    if config.bootstrap {
         builder = builder.bootstrap();
     }
-    if let Some(bytes) = grant.max_memory {
+    if let Some(bytes) = resources.max_memory {
         builder = builder.max_memory(bytes);
     }
     if let Some(rate) = config.sync_rate {
@@ -175,7 +192,7 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some(dir) = &config.data_dir {
         builder = builder.data_dir(dir).snapshot_every(config.snapshot_every);
     }
-    if let Some(name) = config.name.clone().or_else(|| default_name(config, &grant.host_name)) {
+    if let Some(name) = config.name.clone().or_else(|| default_name(config, &resources.host_name)) {
         builder = builder.name(&name);
     }
     if let Some(address) = &config.advertise {
@@ -187,10 +204,10 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     if let Some((preferred, others)) = config.secrets.split_first() {
         builder = others.iter().fold(builder.secret(preferred), |it, one| it.accept_secret(one));
     }
-    if let (Some(certificate), Some(key), Some(authority)) =
+    if let (Some(certificate), Some(key), Some(ca)) =
         (&config.link_cert, &config.link_key, &config.link_ca)
     {
-        builder = builder.certificate(certificate, key, authority);
+        builder = builder.certificate(certificate, key, ca);
     }
     if config.insecure {
         builder = builder.insecure();
@@ -205,11 +222,15 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
     for spec in &config.discovery {
         builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
     }
-    builder.start().await.map_err(|error| match error {
-        StartError::Listen { address, error } => listen::cannot_listen("listen", address, &error),
+    builder.start().await.map_err(explain_start_error)
+}
+
+fn explain_start_error(error: StartError) -> anyhow::Error {
+    match error {
+        StartError::Listen { address, error } => cannot_listen("listen", address, &error),
         StartError::Stopped(reason) => anyhow::Error::new(reason).context("the node cannot start"),
         other => anyhow::Error::new(other).context("the node cannot start"),
-    })
+    }
 }
 
 /// Starts the Redis server and the HTTP server.
@@ -218,11 +239,11 @@ fn spawn_servers(
     node: &Node,
     config: &Config,
     (tls, acl_file): (Option<Tls>, Option<AclFile>),
-    grant: &Grant,
+    resources: &NodeResources,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
     let data = listeners.resp.local_addr()?;
-    let sentinel = listeners.sentinel.map(|listener| sentinel::port(listener, data, node, config));
+    let sentinel = listeners.sentinel.map(|listener| sentinel_port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
         task::spawn(async move { tls.follow(shutdown, || {}).await });
@@ -238,7 +259,7 @@ fn spawn_servers(
         maxmemory_policy: config.maxmemory_policy,
         ack: config.ack,
         ack_timeout: config.ack_timeout,
-        max_connections: grant.connections.redis,
+        max_connections: resources.connections.redis,
         idle_timeout: config.idle_timeout,
         require_majority: config.require_majority,
         max_reply: config.max_reply,
@@ -249,12 +270,12 @@ fn spawn_servers(
             password: resp.password.clone(),
             acl_file: resp.acl_file.clone(),
             open: resp.open,
-            hosts: names_of(node, &grant.host_name),
+            hosts: names_of(node, &resources.host_name),
             refusals: Arc::clone(&resp.refusals),
         },
         tls: resp.tls.clone(),
-        drills: config.drills,
-        max_connections: grant.connections.http,
+        drills: config.fault_injection,
+        max_connections: resources.connections.http,
         activity: Arc::clone(&resp.activity),
     };
     let resp =
@@ -288,4 +309,109 @@ fn default_name(config: &Config, host_name: &str) -> Option<String> {
     let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
     let (_, port) = address.rsplit_once(':')?;
     (port != "0").then(|| format!("{host_name}-{port}"))
+}
+
+/// The sockets for clients.
+struct Listeners {
+    resp: Listener,
+    sentinel: Option<Listener>,
+    http: Listener,
+}
+
+/// Opens the sockets for clients. Called before the node starts, because a node that clients cannot
+/// reach should not join a cluster.
+fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
+    let open = |flag, address| {
+        tombolo_platform::current()
+            .listen(address)
+            .map_err(|error| cannot_listen(flag, address, &error))
+    };
+    Ok(Listeners {
+        resp: open("resp", config.resp)?,
+        sentinel: config.sentinel.map(|address| open("sentinel", address)).transpose()?,
+        http: open("http", config.http)?,
+    })
+}
+
+/// Explains why the address given with `--flag` cannot be used, and what to do.
+fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
+    let port = address.port();
+    match error.kind() {
+        io::ErrorKind::AddrInUse => anyhow::anyhow!(
+            "--{flag}: port {port} on {} is in use, perhaps by another node. Stop what uses it \
+             (`ss -ltnp 'sport = :{port}'` shows it), or choose another with --{flag} IP:PORT",
+            address.ip()
+        ),
+        io::ErrorKind::AddrNotAvailable => anyhow::anyhow!(
+            "--{flag}: {} is not an address of this machine. Choose a local address with --{flag} \
+             IP:PORT",
+            address.ip()
+        ),
+        io::ErrorKind::PermissionDenied => anyhow::anyhow!(
+            "--{flag}: port {port} needs privileges that this user does not have. Choose one above \
+             1023 with --{flag} IP:PORT"
+        ),
+        _ => anyhow::anyhow!("--{flag}: cannot listen on {address}: {error}"),
+    }
+}
+
+/// Works out the addresses that the Sentinel on `listener` gives to clients. `resp` is the local
+/// address of the Redis port.
+fn sentinel_port(
+    listener: Listener,
+    resp: SocketAddr,
+    node: &Node,
+    config: &Config,
+) -> io::Result<SentinelPort> {
+    let advertised = config.advertise_resp.as_deref().map(split_address);
+    let address_of = |bound: SocketAddr| {
+        let host = match &advertised {
+            Some(advertised) => advertised.host.clone(),
+            None if bound.ip().is_unspecified() => split_address(&node.status().address).host,
+            None => bound.ip().to_string(),
+        };
+        Address { host, port: bound.port() }
+    };
+    Ok(SentinelPort {
+        names: config.cluster_names.clone(),
+        data: advertised.clone().unwrap_or_else(|| address_of(resp)),
+        address: address_of(listener.local_addr()?),
+        named_after_loss: config.node_timeout + SENTINEL_MARGIN,
+        listener,
+    })
+}
+
+/// Splits a `HOST:PORT` that was checked before.
+fn split_address(address: &str) -> Address {
+    let (host, port) = address.rsplit_once(':').expect("the address has a port");
+    let port = port.parse().expect("the port is a number");
+    Address { host: host.trim_matches(['[', ']']).to_owned(), port }
+}
+
+/// Notifies systemd through `NOTIFY_SOCKET`, if that variable is set: at once that the ports are
+/// open, and later that the node is ready.
+///
+/// The first message already says `READY=1`, because the node may wait for peers that are started
+/// only after this service. `ops/debian/postinst` waits for the text of the second message.
+fn report_start_to_systemd(node: Node) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let report = move |text| {
+        if let Err(error) = notify_systemd(&socket, text) {
+            warn!("cannot report to systemd at {}: {error}", socket.display());
+        }
+    };
+    report("READY=1\nSTATUS=Waiting for other nodes or their data: see `tombolo status`");
+    tombolo_platform::task::spawn(async move {
+        if node.wait_for_ready(Duration::MAX).await.is_ok() {
+            report("STATUS=Serving");
+        }
+    });
+}
+
+fn notify_systemd(socket: &OsStr, text: &str) -> io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => UnixAddr::from_abstract_name(name)?,
+        None => UnixAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(text.as_bytes(), &address).map(drop)
 }

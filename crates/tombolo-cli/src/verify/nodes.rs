@@ -1,23 +1,27 @@
+//! Finds the HTTP addresses of all nodes, starting from those that the user gave.
+//!
+//! A status lists the cluster address of every node, but not its HTTP address. In most clusters,
+//! the two ports have the same offset on every node. For example, if n1 uses 7380 for HTTP and 7381
+//! for links, and n2 links on 10.0.0.2:7391, the guess for n2 is 10.0.0.2:7390. A guess counts only
+//! if the node there has the expected name and cluster.
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{NodeState, NodeStatus};
 
-use crate::client::{Api, ApiError, STATUS_WITHIN, dialled};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT, dial_address};
+use crate::timeouts::GUESSED_NODE_TIMEOUT;
 
-/// Time limit for a node whose address was only guessed.
-const GUESS_PATIENCE: Duration = Duration::from_secs(2);
-
-/// A node that can be asked.
-pub(super) struct Peer {
+/// A node that has responded, and takes part in the comparison.
+pub(super) struct ComparedNode {
     pub(super) name: String,
     pub(super) api: Api,
     /// The number of records in each table, when the node was found.
     sizes: BTreeMap<String, u64>,
 }
 
-impl Peer {
+impl ComparedNode {
     /// The number of records that a digest of `table` reads.
     pub(super) fn records(&self, table: &str) -> u64 {
         self.sizes.get(table).copied().unwrap_or(0)
@@ -25,60 +29,57 @@ impl Peer {
 }
 
 /// The nodes of the cluster and their tables.
-pub(super) struct Found {
-    pub(super) nodes: Vec<Peer>,
-    /// Members that cannot be asked, each with the reason.
+pub(super) struct ClusterNodes {
+    pub(super) nodes: Vec<ComparedNode>,
+    /// The nodes that could not be reached, each with the reason.
     pub(super) left_out: Vec<(String, String)>,
     /// Names of the tables of all nodes.
     pub(super) tables: BTreeSet<String>,
-    /// For each table that nodes declare differently, a description of both declarations.
+    /// For each table with a configuration mismatch, a description of both configurations.
     pub(super) conflicts: BTreeMap<String, String>,
 }
 
-/// Asks the nodes at `addresses`, and searches for the other members that they know.
-///
-/// Members tell each other their cluster address, but not their HTTP address. In most clusters the
-/// distance between the two ports is the same on every node, so the HTTP port is derived from it.
-/// An answer from there only counts if it comes from that member of that cluster.
-pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
-    let mut asked: Vec<(String, Status)> = Vec::new();
-    for address in addresses.iter().map(|written| dialled(written)) {
-        let view = Api::new(&address).status(STATUS_WITHIN)?;
-        if let Some((_, first)) = asked.first()
-            && !is_of_one_cluster(first, &view)
+/// Fetches the status of the nodes at `addresses`, and tries to reach the other nodes that those
+/// statuses list.
+pub(super) fn find_nodes(addresses: &[String]) -> Result<ClusterNodes, ApiError> {
+    let mut reached: Vec<(String, Status)> = Vec::new();
+    for address in addresses.iter().map(|written| dial_address(written)) {
+        let status = Api::new(&address).status(STATUS_TIMEOUT)?;
+        if let Some((_, first)) = reached.first()
+            && !is_of_one_cluster(first, &status)
         {
             return Err(ApiError::Refused(format!(
                 "{} belongs to cluster {}, but {} belongs to cluster {}: give only nodes of one \
                  cluster",
-                first.name, first.cluster, view.name, view.cluster
+                first.name, first.cluster, status.name, status.cluster
             )));
         }
         // Two of the addresses may lead to the same node.
-        if asked.iter().all(|(_, other)| other.name != view.name) {
-            asked.push((address, view));
+        if reached.iter().all(|(_, other)| other.name != status.name) {
+            reached.push((address, status));
         }
     }
     let mut left_out = Vec::new();
-    for member in members(&asked) {
-        match look_for(&member, &asked) {
-            Ok(found) => asked.push(found),
-            Err(why) => left_out.push((member.name, why)),
+    for node in remaining_nodes(&reached) {
+        match reach_node(&node, &reached) {
+            Ok(found) => reached.push(found),
+            Err(why) => left_out.push((node.name, why)),
         }
     }
-    let tables = asked.iter().flat_map(|(_, view)| &view.tables);
+    let tables = reached.iter().flat_map(|(_, status)| &status.tables);
     let tables = tables.map(|table| table.name.clone()).collect();
-    let all = asked.iter().flat_map(|(_, view)| &view.tables);
+    let all = reached.iter().flat_map(|(_, status)| &status.tables);
     let conflicts =
         all.filter_map(|table| Some((table.name.clone(), table.config_mismatch.clone()?)));
     let conflicts = conflicts.collect();
-    let peer = |(address, view): &(String, Status)| Peer {
-        name: view.name.clone(),
+    let peer = |(address, status): &(String, Status)| ComparedNode {
+        name: status.name.clone(),
         api: Api::new(address),
-        sizes: view.tables.iter().map(|it| (it.name.clone(), it.records as u64)).collect(),
+        sizes: status.tables.iter().map(|it| (it.name.clone(), it.records as u64)).collect(),
     };
-    let mut nodes: Vec<Peer> = asked.iter().map(peer).collect();
+    let mut nodes: Vec<ComparedNode> = reached.iter().map(peer).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Found { nodes, left_out, tables, conflicts })
+    Ok(ClusterNodes { nodes, left_out, tables, conflicts })
 }
 
 /// Returns true if two nodes accept a cluster name in common, as linked nodes do.
@@ -86,37 +87,38 @@ fn is_of_one_cluster(one: &Status, other: &Status) -> bool {
     one.cluster_names.iter().any(|name| other.cluster_names.contains(name))
 }
 
-/// The members that are known but have not been asked. Those that left the cluster do not count.
-fn members(asked: &[(String, Status)]) -> Vec<NodeStatus> {
+/// Returns the nodes that some status lists, but that have not been reached yet. Nodes that have
+/// left the cluster do not count.
+fn remaining_nodes(reached: &[(String, Status)]) -> Vec<NodeStatus> {
     let mut found: Vec<NodeStatus> = Vec::new();
-    for member in asked.iter().flat_map(|(_, view)| &view.nodes) {
-        let known = asked.iter().any(|(_, view)| view.name == member.name)
-            || found.iter().any(|other| other.name == member.name && other.state == NodeState::Up);
-        if !known && member.state != NodeState::Left {
-            // Nodes may disagree on a member. One that any node reports as up is worth asking.
-            found.retain(|other| other.name != member.name);
-            found.push(member.clone());
+    for node in reached.iter().flat_map(|(_, status)| &status.nodes) {
+        let known = reached.iter().any(|(_, status)| status.name == node.name)
+            || found.iter().any(|other| other.name == node.name && other.state == NodeState::Up);
+        if !known && node.state != NodeState::Left {
+            // Statuses may disagree about a node. If any of them reports it as up, try to reach it.
+            found.retain(|other| other.name != node.name);
+            found.push(node.clone());
         }
     }
     found
 }
 
-fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
-    if member.state != NodeState::Up {
+fn reach_node(node: &NodeStatus, reached: &[(String, Status)]) -> Result<(String, Status), String> {
+    if node.state != NodeState::Up {
         return Err("it is down".to_owned());
     }
-    let Some((first, view)) = asked.first() else {
+    let Some((first, status)) = reached.first() else {
         return Err("no node knows its address".to_owned());
     };
     let name_it = "add its HTTP address to --http";
     // Any known node can serve as the reference, because the port offset is assumed to be the same
     // on all.
-    let Some(address) = guess(first, &view.address, &member.address) else {
+    let Some(address) = guess(first, &status.address, &node.address) else {
         return Err(name_it.to_owned());
     };
-    match Api::new(&address).status(GUESS_PATIENCE) {
+    match Api::new(&address).status(GUESSED_NODE_TIMEOUT) {
         // Another program or another cluster may be using the guessed port.
-        Ok(found) if found.name == member.name && is_of_one_cluster(&found, view) => {
+        Ok(found) if found.name == node.name && is_of_one_cluster(&found, status) => {
             Ok((address, found))
         }
         Ok(found) => Err(format!("the node at {address} is {}; {name_it}", found.name)),
@@ -127,8 +129,8 @@ fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, 
     }
 }
 
-/// Guesses the HTTP address of a member from its cluster address, by the distance between the two
-/// ports of a known node.
+/// Guesses a node's HTTP address from its cluster address. `first_http` and `first_cluster` are the
+/// addresses of a known node, which give the offset between the two ports.
 pub(super) fn guess(first_http: &str, first_cluster: &str, cluster: &str) -> Option<String> {
     let split = |address: &str| -> Option<(String, i32)> {
         let (host, port) = address.rsplit_once(':')?;

@@ -1,4 +1,8 @@
-//! Connections to nodes, with or without TLS.
+//! Opens TCP connections, with or without TLS, and stores the credentials of this process.
+//!
+//! `--tls`, `--ca` and `--user` apply to every connection of a command. For example,
+//! `tombolo verify` also uses them for the nodes that it discovers. They are therefore stored in
+//! statics, which `main` sets once.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -13,16 +17,21 @@ const NO_TLS: &str = "this port has no TLS: connect without it, or give the serv
 const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS with --ca FILE or \
                             --tls";
 
-/// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
-/// including those to nodes that it discovers.
+/// The trusted CAs, if this process uses TLS.
 static TRUST: OnceLock<Trust> = OnceLock::new();
 
-/// Uses TLS for all connections of this process. Trusts the authority in the file `ca`, or those
-/// of the system.
+/// Heading in `--help` of the flags that select a node and log in to it.
+pub(crate) const CONNECTION: &str = "Connecting to a node";
+
+/// User name that this process sends with its requests.
+static USER: OnceLock<String> = OnceLock::new();
+
+/// Turns on TLS for all connections of this process. Trusts the CA in the file `ca`, or else the
+/// system's CAs.
 ///
 /// # Errors
 ///
-/// If the file of the authority cannot be used.
+/// If the CA's file cannot be read or is invalid.
 pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
     let trust = Trust::open(ca)?;
     TRUST.get_or_init(|| trust);
@@ -38,7 +47,8 @@ impl Socket {
         self.0.tcp().set_read_timeout(Some(timeout))
     }
 
-    /// Gives up what a failed write has left behind, so that a response can still be read.
+    /// Discards the bytes that a failed write has left in the TLS buffer, so that a response can
+    /// still be read.
     pub(super) fn drop_unsent(&mut self) {
         self.0.drop_unsent();
     }
@@ -69,13 +79,13 @@ impl Stream for Secured {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(clear)
+        self.0.read(buffer).map_err(clarify)
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).map_err(clear)
+        self.0.write(bytes).map_err(clarify)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -85,7 +95,7 @@ impl Write for Socket {
 
 /// Replaces two misleading messages: the `corrupt message` of `rustls` for a port without TLS, and
 /// Linux's `Resource temporarily unavailable` for a timeout.
-fn clear(error: io::Error) -> io::Error {
+fn clarify(error: io::Error) -> io::Error {
     if tombolo_tls::is_plain_answer(&error) {
         return io::Error::new(error.kind(), NO_TLS);
     }
@@ -106,7 +116,7 @@ pub(super) fn connection_failure(address: &str, flag: &str, error: &io::Error) -
         "Use a host name that the certificate lists".to_owned()
     } else if cause.contains("invalid peer certificate") {
         "Replace the node's certificate".to_owned()
-    } else if cause == super::http::NOT_HTTP {
+    } else if cause == crate::client::http::NOT_HTTP {
         format!("Give {flag} the node's HTTP port (7380 by default), not its Redis or node port")
     } else if cause.contains("invalid socket address") {
         format!("Give the address with its port, as {flag} HOST:PORT")
@@ -139,13 +149,13 @@ pub(super) fn connect_with(
     for resolved in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&resolved, timeout) {
             Ok(stream) => {
-                // A program that accepts the connection but never answers must not block the
+                // A program that accepts the connection but never responds must not block the
                 // command for ever.
                 stream.set_read_timeout(Some(timeout))?;
                 stream.set_write_timeout(Some(timeout))?;
                 // Otherwise Nagle's algorithm may hold back the end of a request for some 40 ms.
                 stream.set_nodelay(true)?;
-                return secured(address, stream, trust);
+                return wrap_in_tls(address, stream, trust);
             }
             Err(error) => last = Some(error),
         }
@@ -153,11 +163,30 @@ pub(super) fn connect_with(
     Err(last.unwrap_or_else(|| io::Error::other("the host name resolves to no address")))
 }
 
-fn secured(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
+fn wrap_in_tls(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
     let Some(trust) = trust else { return Ok(Socket(Box::new(stream))) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     // A certificate names an IPv6 address without the brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let stream = trust.connect(host, stream).map_err(io::Error::other)?;
     Ok(Socket(Box::new(stream)))
+}
+
+/// Chooses the user that all requests of this process come from.
+pub fn log_in_as(user: Option<String>) {
+    if let Some(user) = user {
+        // Ignore the result: the command line is parsed once, so the user cannot be set already.
+        let _ = USER.set(user);
+    }
+}
+
+/// Returns the user and the password, if at least one of them was given. The password comes from
+/// the variable `TOMBOLO_PASSWORD`, because other users of the machine could see a flag.
+pub fn credentials() -> Option<(&'static str, String)> {
+    let password = std::env::var("TOMBOLO_PASSWORD").ok().filter(|it| !it.is_empty());
+    let user = USER.get().map(String::as_str);
+    // A request without credentials runs as `default`. So a given user is sent even without a
+    // password, and the node refuses it if one is required.
+    let is_given = user.is_some() || password.is_some();
+    is_given.then(|| (user.unwrap_or("default"), password.unwrap_or_default()))
 }
