@@ -4,10 +4,10 @@
 use crate::load::{key, value};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Arrival, Change, EntryRef, Epochs, Incarnation, Limits, Message, Millis, OpRef, Table,
+    OpArrival, Change, EntryRef, ConfigHistory, Incarnation, TableLimits, Message, Millis, OpRef, Table,
     TableConfig, TableId,
 };
-use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 use tombolo_wire::{Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD};
 
 /// Largest number of ops that a link applies while it holds a table's lock.
@@ -25,10 +25,10 @@ pub struct TableCopy {
 impl TableCopy {
     /// Creates the empty copy of the process `me`.
     pub fn new(me: Incarnation) -> TableCopy {
-        let (store, reader) = Records::open(Order::Hashed, 1);
+        let (store, reader) = TableMemory::open(KeyOrder::Hashed, 1);
         let declared = TableConfig::last_writer_wins();
-        let limits = Limits::default();
-        let table = Table::new(me, store, limits, &declared, Epochs::default());
+        let limits = TableLimits::default();
+        let table = Table::new(me, store, limits, &declared, ConfigHistory::default());
         TableCopy { table, reader, encoder: OpsEncoder::new(TABLE) }
     }
 
@@ -71,7 +71,7 @@ impl TableCopy {
             self.table.set_wall(now());
             for record in records {
                 // Links in memory lose nothing, so there is never a gap.
-                assert_eq!(self.table.take_in(from, record), Arrival::InOrder);
+                assert_eq!(self.table.take_in(from, record), OpArrival::InOrder);
             }
         });
         // One acknowledgement for the whole batch.
@@ -104,7 +104,7 @@ fn now() -> Millis {
 fn frames(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
-        let (frame, length) = tombolo_wire::split(rest, MAX_FRAME).ok()??;
+        let (frame, length) = tombolo_wire::split_frame(rest, MAX_FRAME).ok()??;
         rest = &rest[length..];
         Some(frame)
     })

@@ -8,8 +8,8 @@ mod memory;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, NOW, me, peer};
 use tombolo_core::{
-    Answer, Change, Effect, Epochs, Event, JoinState, Message, Millis, Node, Policy, Request,
-    Settings, TableConfig, TableId, Tables,
+    ResponseProgress, Change, Effect, ConfigHistory, Event, JoinState, Message, Millis, Node, Policy, Request,
+    Settings, TableConfig, TableId, TableHost,
 };
 use tombolo_wire::{Frame, OpsBuffer, decode_frame, decode_ops};
 
@@ -55,7 +55,7 @@ impl Victim {
         victim.write(b"a");
         victim.write(b"b");
         victim.handle(Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
-        let epochs = Epochs::default();
+        let epochs = ConfigHistory::default();
         victim.hear(Message::Declare { name: TABLE.into(), declaration, epochs });
         victim.hear(Message::Join(JoinState::Joined));
         victim.hear(Message::Attach { table: victim.table, seq: 0 });
@@ -92,7 +92,7 @@ impl Victim {
                 for records in decoded.transactions() {
                     tables.with(ops.table(), |table| match records {
                         [record] => table.take_in(from, record),
-                        _ => table.take_in_batch(from, records),
+                        _ => table.apply_batch(from, records),
                     });
                 }
             }
@@ -105,8 +105,8 @@ impl Victim {
     fn go_on(&mut self) {
         self.now = self.now.plus(100);
         self.handle(Event::Tick { wall: self.now });
-        while self.node.answer_some(peer().incarnation()) != Answer::Idle {}
-        while let Some(effects) = self.node.finish_some(self.now) {
+        while self.node.respond_step(peer().incarnation()) != ResponseProgress::Idle {}
+        while let Some(effects) = self.node.finish_sync_step(self.now) {
             self.carry_out(effects);
         }
         let may_sweep = self.node.may_sweep(self.now);

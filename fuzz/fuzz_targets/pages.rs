@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use tombolo_core::{ChunkPage, Entry, KeyCursor, Millis, PageRecords, Store};
-use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 const KEY: &[u8] = b"key";
 
@@ -18,8 +18,8 @@ fn content((store, reader): &(ConcurrentStore, Reader)) -> (Vec<(Vec<u8>, Entry)
 }
 
 fuzz_target!(|pages: Vec<(u8, bool, Vec<u8>)>| {
-    let mut adopting = Records::open(Order::Hashed, 0);
-    let mut merging = Records::open(Order::Hashed, 0);
+    let mut adopting = TableMemory::open(KeyOrder::Hashed, 0);
+    let mut merging = TableMemory::open(KeyOrder::Hashed, 0);
     let mut records = PageRecords::default();
     for (count, is_entire_key, bytes) in pages {
         let page = ChunkPage {

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use tombolo_redis::protocol::{Limits, Outcome, Parser, ProtocolError};
+use tombolo_redis::protocol::{Limits, ParseOutcome, Parser, ProtocolError};
 
 fuzz_target!(|input: (usize, Vec<u8>)| {
     let (piece, bytes) = input;
@@ -32,14 +32,14 @@ fn parse(
         };
         assert!(advance.used <= input.len());
         match advance.outcome {
-            Outcome::Incomplete if end == bytes.len() => return (commands, None),
+            ParseOutcome::Incomplete if end == bytes.len() => return (commands, None),
             // Simulate the arrival of the next piece.
-            Outcome::Incomplete => end = bytes.len().min(end + piece),
-            Outcome::Command => {
+            ParseOutcome::Incomplete => end = bytes.len().min(end + piece),
+            ParseOutcome::Command => {
                 commands.push(parser.args(input).from(0).map(<[u8]>::to_vec).collect());
             }
-            Outcome::Oversize { .. } => commands.push(Vec::new()),
-            Outcome::Empty => {}
+            ParseOutcome::Oversize { .. } => commands.push(Vec::new()),
+            ParseOutcome::Empty => {}
         }
         start += advance.used;
     }

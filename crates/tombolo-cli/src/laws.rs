@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use tombolo_platform::disk;
-use tombolo_redis::lua::{Library, decide};
+use tombolo_redis::lua::{Library, resolve_conflict};
 
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
@@ -63,7 +63,7 @@ pub fn run(args: &TryFunctionArgs) -> Exit {
         let values: Vec<_> = terms.iter().filter_map(|term| term.value.as_deref()).collect();
         let value = match values.iter().all(|value| *value == values[0]) {
             true => Ok(values.first().map(|value| value.to_vec())),
-            false => decide(source.as_bytes(), function, key.as_bytes(), &values),
+            false => resolve_conflict(source.as_bytes(), function, key.as_bytes(), &values),
         };
         value.map_err(|cause| format!("{text} {cause}")).map(|value| Term { value, text })
     };

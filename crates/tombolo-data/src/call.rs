@@ -29,7 +29,7 @@ use crate::transaction::{ReadWriteSet, Transaction};
 use serde::{Deserialize, Serialize};
 use std::iter::successors;
 use std::sync::Arc;
-use tombolo_core::{Incarnation, LeaseId, Millis, Refused, TOLD_BYTES};
+use tombolo_core::{Incarnation, LeaseId, Millis, Refused, MAX_REMEMBERED_PAYLOAD};
 
 /// Name of the procedure that executes operations.
 const OPERATIONS_PROCEDURE: &str = "tombolo.operations";
@@ -302,7 +302,7 @@ const MAX_PART_BYTES: usize = 2_048;
 const MAX_PART_OPERATIONS: usize = 4;
 
 /// Maximum size of the results of one part in the reply, in bytes.
-const MAX_RESULT_BYTES: usize = TOLD_BYTES / SharedCall::MAX_PARTS;
+const MAX_RESULT_BYTES: usize = MAX_REMEMBERED_PAYLOAD / SharedCall::MAX_PARTS;
 
 /// The usual size of a part, in bytes. A new call allocates this much for each possible part.
 const USUAL_PART_BYTES: usize = 160;
@@ -338,7 +338,7 @@ const REFUSAL: [u8; 3] = [REFUSED, 0, 0];
 /// - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
 ///   is full, only the parts that need memory are refused.
 /// - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
-/// - The reply has at most [`TOLD_BYTES`] bytes, so it is replicated with the writes, and a later
+/// - The reply has at most [`MAX_REMEMBERED_PAYLOAD`] bytes, so it is replicated with the writes, and a later
 ///   leader can repeat it. Therefore only operations with small results [may be a
 ///   part](SharedCall::accepts).
 ///

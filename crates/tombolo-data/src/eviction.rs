@@ -429,7 +429,7 @@ impl<S: Store> ReplicationState for Table<S> {
     }
 
     fn is_partitioned(&self) -> bool {
-        self.lacks_members() || self.is_catching_up()
+        self.lacks_nodes() || self.is_catching_up()
     }
 
     fn is_cut_by_sync(&self, key: &[u8]) -> bool {

@@ -26,7 +26,7 @@ use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::time::SystemTime;
-use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, Store, VisibleOwners};
+use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, WriteMeta, Millis, Store, VisibleOwners};
 
 /// Number of elements up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
@@ -65,7 +65,7 @@ pub struct NewRows<'r, 'm> {
     /// The process that will make the writes.
     pub origin: Incarnation,
     /// The metadata of each write, such as its owner and configuration version.
-    pub mark: Mark,
+    pub mark: WriteMeta,
     /// The name and the stored value of each element, ascending by [`CollectionType::page_order`]
     /// and then by name. No name is repeated.
     pub elements: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,

@@ -13,14 +13,14 @@
 //!
 //! The times of eviction are independent of these.
 
-use tombolo_core::Limits;
+use tombolo_core::TableLimits;
 
 /// The longest time between two rounds of garbage collection, in milliseconds.
 const MAX_GC_ROUND_MS: u64 = 1_000;
 
 /// Returns the time between two rounds, in milliseconds. It is at most `max_drift`, the tolerated
 /// difference between clocks.
-pub(crate) fn round_interval(limits: Limits) -> u64 {
+pub(crate) fn round_interval(limits: TableLimits) -> u64 {
     MAX_GC_ROUND_MS.min(limits.max_drift).max(1)
 }
 

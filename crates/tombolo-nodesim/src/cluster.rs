@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tombolo_cli::args::{Cli, Command};
 use tombolo_cli::config::{Config, Sources};
-use tombolo_cli::serve::{self, Connections, Grant};
+use tombolo_cli::serve::{self, Connections, NodeResources};
 use tombolo_world::chance;
 use tombolo_world::machine::Machine;
 use tombolo_world::now;
@@ -231,7 +231,7 @@ impl Cluster {
         }
         node.started.set(now());
         let config = self.config(node);
-        let grant = Grant {
+        let grant = NodeResources {
             connections: Connections { redis: 1_000, http: 100 },
             memory: 4 << 30,
             max_memory: None,

@@ -9,7 +9,7 @@ use tombolo::conflict::ResolveError;
 use tombolo::raw::{Choice, RawTable};
 use tombolo::status::{Conflict, ConflictLogStatus, Unresolved};
 use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};
-use tombolo_redis::acl::OWN_TABLES;
+use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 
 use crate::databases::{self, DEFAULT_TABLE, USERS};
 use crate::permissions::RecordPermissions;
@@ -192,7 +192,7 @@ pub(crate) fn tables_in_conflict(
     is_unrestricted: bool,
 ) -> Result<Vec<RawTable>, AdminFailure> {
     let mut tables = local_tables(node, name)?;
-    tables.retain(|table| is_unrestricted || !table.name().starts_with(OWN_TABLES));
+    tables.retain(|table| is_unrestricted || !table.name().starts_with(INTERNAL_TABLE_PREFIX));
     Ok(tables)
 }
 
@@ -232,7 +232,7 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), AdminFailure> {
                     delete users, use ACL DELUSER";
         return Err(AdminFailure::Conflict(text.to_owned()));
     }
-    if name.starts_with(OWN_TABLES) {
+    if name.starts_with(INTERNAL_TABLE_PREFIX) {
         // Without the database numbers, for example, clients would silently get other tables.
         let text = format!(
             "the table {name} cannot be dropped, because it is an internal table of the server"

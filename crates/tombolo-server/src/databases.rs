@@ -16,7 +16,7 @@ use tombolo::raw::RawTable;
 use tombolo::status::Risk;
 use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
 use tombolo_redis::DATABASES;
-use tombolo_redis::acl::OWN_TABLES;
+use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 
 use crate::table_spec::declare;
 use crate::timeouts::{ADMIN_TIMEOUT, TABLE_POLL_INTERVAL};
@@ -130,7 +130,7 @@ pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
     // Rights in a numbered database must never reach the users, however the record got there.
-    given.filter(|name| !name.starts_with(OWN_TABLES))
+    given.filter(|name| !name.starts_with(INTERNAL_TABLE_PREFIX))
 }
 
 /// Returns a risk for each default table that has keys, although another table has its number.

@@ -99,8 +99,8 @@ pub(crate) fn subject_of<'k>(table: &RawTable, record: &'k [u8]) -> Subject<'k> 
 /// Returns the type of the collection of which a record holds a member.
 pub(crate) fn type_of(subject: Subject<'_>) -> Option<CollectionType> {
     match subject.aspect {
-        Aspect::Member(of, _) | Aspect::Increments(of, _) => Some(of),
-        Aspect::String | Aspect::Lifetime | Aspect::Cleared => None,
+        Aspect::Element(of, _) | Aspect::Increments(of, _) => Some(of),
+        Aspect::String | Aspect::Ttl | Aspect::RangeTombstone => None,
     }
 }
 

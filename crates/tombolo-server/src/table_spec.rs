@@ -10,7 +10,7 @@ use tombolo::{
     UnknownWord,
 };
 use tombolo_redis::DATABASES;
-use tombolo_redis::acl::OWN_TABLES;
+use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 
 use crate::time::unix_millis;
 use crate::timeouts::STRICT_CREATE_POLL_INTERVAL;
@@ -47,7 +47,7 @@ impl TableSpec {
                 DATABASES - 1
             ));
         }
-        if name.starts_with(OWN_TABLES) && number.is_some() {
+        if name.starts_with(INTERNAL_TABLE_PREFIX) && number.is_some() {
             return Err(
                 "the server's internal tables cannot have a database number; SELECT them by name"
                     .to_owned(),

@@ -7,8 +7,8 @@ use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Asking, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Reply, Request, RequestId,
-    Served, TableId,
+    NewRequest, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Reply, Request, RequestId,
+    ServeResult, TableId,
 };
 use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
 
@@ -67,7 +67,7 @@ impl World {
         }
         let now = self.steady();
         let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
-        let asking = Asking { call: call.encode(), copies: None, timeout: u32::MAX, after };
+        let asking = NewRequest { call: call.encode(), copies: None, timeout: u32::MAX, after };
         let (id, effects) = self.procs[process].node.request(now, table, asking);
         self.sight(Sight::Request);
         let mut asked = RequestState {
@@ -118,15 +118,15 @@ impl World {
     }
 
     /// Replies to a request, or queues the reply until the peers have the write.
-    fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: Served) {
+    fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: ServeResult) {
         let ReceivedRequest { table, asker, request: Request { id, attempt, .. }, .. } = *received;
         self.trace.say(self.now, &[self.procs[process].slot], || format!("serves {served:?}"));
         match served {
-            Served::Done { dot, told, lost } => {
+            ServeResult::Executed { dot, told, lost } => {
                 let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
                 self.procs[process].serving.push(serving);
             }
-            Served::Reply(reply) => self.reply(process, table, asker, (id, attempt), reply),
+            ServeResult::Reply(reply) => self.reply(process, table, asker, (id, attempt), reply),
             _ => {}
         }
     }
@@ -154,8 +154,8 @@ impl World {
         for one in serving {
             let me = &self.procs[process];
             let there = me.look(one.table, |t| {
-                let is_here = t.has_taken_in(one.dot);
-                let mut near = t.contacts().filter(|(peer, _)| !t.is_far(*peer));
+                let is_here = t.has_applied(one.dot);
+                let mut near = t.contacts().filter(|(peer, _)| !t.is_remote(*peer));
                 (is_here, is_here && near.all(|(peer, _)| t.peer_has(peer, one.dot)))
             });
             match there {
@@ -172,7 +172,7 @@ impl World {
                 }
             }
             let UnansweredRequest { table, asker, id, dot, told, lost, attempt } = one;
-            let done = tombolo_core::Done { dot: Some(dot), told, lost, ..Default::default() };
+            let done = tombolo_core::ExecutedReply { dot: Some(dot), told, lost, ..Default::default() };
             self.reply(process, table, asker, (id, attempt), Reply::Done(done));
         }
     }
@@ -184,7 +184,7 @@ impl World {
             self.found.get_or_insert(violation);
         }
         let Some(asked) = self.requests.get_mut(&id) else { return };
-        if let Reply::Done(tombolo_core::Done { dot: Some(dot), told, lost, .. }) = &reply {
+        if let Reply::Done(tombolo_core::ExecutedReply { dot: Some(dot), told, lost, .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
             let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
             // The reply must name a write that really executed this request, and have its answer.
@@ -230,7 +230,7 @@ impl World {
                 let to = self.procs[to].incarnation;
                 // An island whose merge is held is attached, but its writes do not reach the
                 // leader.
-                let is_apart = self.procs[at].node.is_apart_from(table, to);
+                let is_apart = self.procs[at].node.is_merge_blocked_with(table, to);
                 self.procs[at].look(table, |t| t.is_attached(to)) == Some(true) && !is_apart
             };
             both.is_some_and(|(one, two)| one == two)

@@ -6,17 +6,17 @@ use crate::world::World;
 use std::collections::BTreeMap;
 use std::fmt;
 use tombolo_core::{Millis, TableId};
-use tombolo_data::saved::{self, Saving};
+use tombolo_data::saved::{self, CollectionSaver};
 use tombolo_data::time::{ClockOffset, millis_at};
 use tombolo_data::{Transaction, Value};
-use tombolo_store::{Capture, Grain};
+use tombolo_store::{CowSnapshot, SnapshotUnit};
 
 /// The encoded pieces of each key.
 type Saved = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A backup that is being made.
 pub(crate) struct Backup {
-    capture: Capture,
+    capture: CowSnapshot,
     at: Millis,
     /// The keys that the capture has yielded.
     saved: Vec<(Vec<u8>, Vec<u8>)>,
@@ -69,13 +69,13 @@ fn begin(writer: &mut SimWriter<'_>) -> Backup {
     transaction.for_each_key(|key| keys.push(key.into()));
     let mut read = |key: Vec<u8>| (key.clone(), transaction.value(&key, |it| pieces(&key, it)));
     let shown = keys.into_iter().map(&mut read).collect();
-    let capture = writer.table.store_mut().shipped.capture(Grain::Keys, usize::MAX);
+    let capture = writer.table.store_mut().shipped.capture(SnapshotUnit::Keys, usize::MAX);
     Backup { capture, at: millis_at(transaction.now()), saved: Vec::new(), shown }
 }
 
 fn pieces(key: &[u8], value: Value<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let mut rest = Saving::begin(key, value, &mut bytes);
+    let mut rest = CollectionSaver::begin(key, value, &mut bytes);
     while let Some(saving) = rest {
         rest = saving.go_on(&mut bytes);
     }

@@ -9,7 +9,7 @@ use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::cell::RefCell;
-use tombolo_core::{Done, Entry, Millis, Refused, Reply, Request, Served, TableId};
+use tombolo_core::{ExecutedReply, Entry, Millis, Refused, Reply, Request, ServeResult, TableId};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Transaction};
 
@@ -36,12 +36,12 @@ impl World {
         &mut self,
         process: usize,
         received: &mut ReceivedRequest,
-    ) -> Option<Served> {
+    ) -> Option<ServeResult> {
         let ReceivedRequest { table, ref request, ref mut running, .. } = *received;
         let bytes = &request.call;
         let call = Call::decode(bytes).expect("a call of ours");
         if self.procs[process].look(table, |_| ()).is_none() {
-            return Some(Served::Reply(Reply::Again));
+            return Some(ServeResult::Reply(Reply::Again));
         }
         if !call.is_long {
             let procedure = call.built_in().unwrap_or(&serve_commands);
@@ -80,25 +80,25 @@ impl World {
         process: usize,
         (request, call): (&Request, &Call<'_>),
         time: Option<Millis>,
-        execute: impl FnOnce(&mut SimWriter<'_>) -> Option<Served>,
-    ) -> Option<Served> {
+        execute: impl FnOnce(&mut SimWriter<'_>) -> Option<ServeResult>,
+    ) -> Option<ServeResult> {
         let table = self.requests[&request.id].table;
         let work = self.requests[&request.id].work.clone();
         let watched = work.map(|work| (work, self.before_commit(process, time)));
         let by = (Cause::Client, Some(request.id.origin));
         let (served, packets) = self.with_writer(process, table, by, execute)?;
         let ending = match &served {
-            Some(Served::Done { dot, told: Some(answer), .. }) if !packets.is_empty() => {
+            Some(ServeResult::Executed { dot, told: Some(answer), .. }) if !packets.is_empty() => {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
                 let asked = self.requests.get_mut(&request.id).expect("a client has asked");
                 asked.answers.insert(*dot, answer.clone());
                 Ending::Executed { answer, has_written: true }
             }
-            Some(Served::Reply(Reply::Done(Done { told: Some(answer), .. }))) => {
+            Some(ServeResult::Reply(Reply::Done(ExecutedReply { told: Some(answer), .. }))) => {
                 Ending::Executed { answer, has_written: false }
             }
-            Some(Served::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,
-            Some(Served::Reply(Reply::Refused(Refused::Memory))) => Ending::Full,
+            Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,
+            Some(ServeResult::Reply(Reply::Refused(Refused::Memory))) => Ending::Full,
             _ => Ending::Nothing,
         };
         if let Some((work, mut before)) = watched {
@@ -115,7 +115,7 @@ impl World {
         table: TableId,
         request: &Request,
         call: &Call<'_>,
-    ) -> Result<Running, Served> {
+    ) -> Result<Running, ServeResult> {
         self.local(process);
         let tables = self.procs[process].node.tables();
         let begun = tables.write(table, |writer| match writer.early_result(request, call) {

@@ -5,7 +5,7 @@ use crate::stream_clients::StreamClients;
 use crate::workload::Workload;
 use std::collections::BTreeMap;
 use tombolo_core::Dot;
-use tombolo_data::Watched;
+use tombolo_data::WatchedKeys;
 
 /// The way in which a client sends its commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,5 +84,5 @@ pub(crate) struct Clients {
     /// For each process, the number of its store's changes at the last check.
     pub(crate) checked_at: BTreeMap<usize, u64>,
     /// For each process, the client that has sent `WATCH` and no `EXEC` yet.
-    pub(crate) watching: BTreeMap<usize, (Watched, Watch)>,
+    pub(crate) watching: BTreeMap<usize, (WatchedKeys, Watch)>,
 }

@@ -3,7 +3,7 @@
 use crate::judge::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
-    BeginRule, Consistency, Evict, Kind, Limits, LivenessTimeouts, Merge, NodeId, OwnerDown,
+    BootstrapRule, Consistency, Evict, Kind, TableLimits, LivenessTimeouts, Merge, NodeId, OwnerDown,
     Policy, Settings, TableConfig, Versioned,
 };
 
@@ -137,7 +137,7 @@ impl Config {
             max_drift: [10, 40, 40, 300][rng.below(4)],
             // 1,000 bytes hold a few entries, so that the ledger overflows.
             conflict_log_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
-            waiting_bytes: Limits::default().waiting_bytes,
+            waiting_bytes: TableLimits::default().waiting_bytes,
             whole_at_end: crowd || rng.chance(60),
             snapshots: rng.chance(40),
             damaged_disks: true,
@@ -244,7 +244,7 @@ impl Config {
             dropping: false,
             // A node frees a lease this long after its term, which must fit into a partition.
             max_drift: [10, 40][rng.below(2)],
-            waiting_bytes: Limits::default().waiting_bytes,
+            waiting_bytes: TableLimits::default().waiting_bytes,
             one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
             whole_at_end: calm || rng.chance(60),
             leases: true,
@@ -316,7 +316,7 @@ impl Config {
             flapping: 0,
             max_drift: 40,
             conflict_log_bytes: 1 << 20,
-            waiting_bytes: Limits::default().waiting_bytes,
+            waiting_bytes: TableLimits::default().waiting_bytes,
             one_step_bytes: 0,
             small_key_entries: 128,
             whole_at_end: false,
@@ -338,7 +338,7 @@ impl Config {
 
     /// Tests if leftovers may go before they are stable, because few of them may wait.
     pub fn frees_early(&self) -> bool {
-        self.waiting_bytes < Limits::default().waiting_bytes
+        self.waiting_bytes < TableLimits::default().waiting_bytes
     }
 
     /// Tests if the schedule has many nodes that all join at once.
@@ -357,11 +357,11 @@ impl Config {
             redial: (5, 60),
             patience: 40,
             steady_after: 200,
-            begin: BeginRule {
+            begin: BootstrapRule {
                 expect: self.expect,
                 after: Some(self.bootstrap_timeout),
                 after_closed: 20,
-                ..BeginRule::default()
+                ..BootstrapRule::default()
             },
             max_drift: self.max_drift,
             clock_interval: 15,
@@ -380,8 +380,8 @@ impl Config {
     }
 
     /// Limits of each table. A chunk holds one key, so that a sync response takes many steps.
-    pub fn limits(&self) -> Limits {
-        Limits {
+    pub fn limits(&self) -> TableLimits {
+        TableLimits {
             max_drift: self.max_drift,
             // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
             // reaches it.

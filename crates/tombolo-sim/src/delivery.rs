@@ -11,7 +11,7 @@ use crate::tables::WantedWrite;
 use crate::world::World;
 use std::rc::Rc;
 use tombolo_core::{
-    Answer, Arrival, Dot, Event, Incarnation, LinkSample, Message, OpRef, TableId, Tables,
+    ResponseProgress, OpArrival, Dot, Event, Incarnation, LinkSample, Message, OpRef, TableId, TableHost,
 };
 use tombolo_wire::{Frame, OpsBuffer, OpsEncoder, decode_frame, decode_ops, frames, split_packet};
 
@@ -133,9 +133,9 @@ impl World {
             | Frame::Memory { .. }
             | Frame::Functions(_)
             | Frame::Strict(_)
-            | Frame::Taken { .. }
-            | Frame::Used { .. }
-            | Frame::DumpAsk(_)
+            | Frame::SyncProcessed { .. }
+            | Frame::KeyUsage { .. }
+            | Frame::DumpRequest(_)
             | Frame::DumpPart(_)
             | Frame::Published { .. }
             | Frame::Subscribers(_) => Delivered::Message,
@@ -173,7 +173,7 @@ impl World {
             let attached = writer.table.is_attached(from);
             let arrival = match ops {
                 [op] => writer.table.take_in(from, op),
-                ops => writer.table.take_in_batch(from, ops),
+                ops => writer.table.apply_batch(from, ops),
             };
             (attached, arrival, writer.table.relays(origin, from, arrival).to_vec())
         });
@@ -182,7 +182,7 @@ impl World {
             self.sight(Sight::FarOpPassedOn);
         }
         self.pass_on(channel, &children, table, ops);
-        if arrival == Arrival::Paused {
+        if arrival == OpArrival::Paused {
             self.sight(Sight::HeldBack);
         } else if attached {
             let truth = self.procs[channel.to].truth.entry(table).or_default();
@@ -190,7 +190,7 @@ impl World {
             self.note_applied(channel.to);
         }
         // After a gap, the node asks the peer for a sync (rule 3).
-        if arrival == Arrival::Gap {
+        if arrival == OpArrival::Gap {
             self.event(channel.to, Event::Gap { from, table });
         }
     }
@@ -224,8 +224,8 @@ impl World {
     pub fn answer(&mut self, process: usize, to: usize) {
         let incarnation = self.procs[to].incarnation;
         // One step at a time, so that writes and faults can come between the steps.
-        let answer = self.procs[process].node.answer_some(incarnation);
-        if let Answer::Send(message) = answer {
+        let answer = self.procs[process].node.respond_step(incarnation);
+        if let ResponseProgress::Send(message) = answer {
             self.send(process, incarnation, &message);
         }
         self.dirty.insert(process);
@@ -268,7 +268,7 @@ impl World {
     pub fn finish(&mut self, process: usize) -> bool {
         self.local(process);
         let now = self.steady();
-        let effects = self.procs[process].node.finish_some(now);
+        let effects = self.procs[process].node.finish_sync_step(now);
         let worked = effects.is_some();
         self.carry_out(process, effects.unwrap_or_default());
         worked

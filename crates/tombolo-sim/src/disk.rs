@@ -3,15 +3,15 @@
 use crate::backups::Backup;
 use crate::blackout::Blackout;
 use std::collections::BTreeMap;
-use tombolo_core::{Dots, Dropped, Entry, Epochs, Member, TableConfig, TableId, VersionVector};
+use tombolo_core::{Dots, Dropped, Entry, ConfigHistory, NodeInfo, TableConfig, TableId, VersionVector};
 
 /// A snapshot of one table, as its file holds it.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub(crate) name: String,
     pub(crate) declaration: TableConfig,
-    pub(crate) epochs: Epochs,
-    pub(crate) members: Vec<Member>,
+    pub(crate) epochs: ConfigHistory,
+    pub(crate) members: Vec<NodeInfo>,
     /// The messages of the sync response that make up the snapshot, one per frame.
     pub(crate) frames: Vec<Vec<u8>>,
 }
@@ -22,7 +22,7 @@ pub struct Recording {
     pub(crate) process: usize,
     pub(crate) snapshot: Snapshot,
     /// The messages that are not written yet.
-    pub(crate) rest: tombolo_store::Recording,
+    pub(crate) rest: tombolo_store::SnapshotStream,
     /// The table when the snapshot began.
     pub(crate) moment: Moment,
 }

@@ -14,7 +14,7 @@ use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, Purpose,
+    DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, SyncPurpose,
     SyncBody, TableConfig, TableId,
 };
 
@@ -189,9 +189,9 @@ impl World {
         };
         let slots = [self.procs[process].slot, self.procs[peer].slot];
         self.trace.say(self.now, &slots, || format!("sends {message:?}"));
-        if let Message::Sync { table, body: SyncBody::Ask(ask), .. } = message
-            && ask.purpose != Purpose::Join
-            && ask.purpose != Purpose::Look
+        if let Message::Sync { table, body: SyncBody::Request(ask), .. } = message
+            && ask.purpose != SyncPurpose::Merge
+            && ask.purpose != SyncPurpose::Preview
         {
             self.sight(Sight::FillInParts);
             self.procs[process].fills.insert((*table, peer));
@@ -289,11 +289,11 @@ impl World {
             // any node had all earlier dots.
             Notice::Differs { .. } => self.counts.differing += 1,
             Notice::Clock { wrong: true, .. } => self.sight(Sight::WrongClock),
-            Notice::Apart { .. } => self.sight(Sight::Hold),
-            Notice::Short { table, peer, .. } => self.held_for_memory(process, table, peer),
+            Notice::MergeBlocked { .. } => self.sight(Sight::Hold),
+            Notice::NotEnoughMemory { table, peer, .. } => self.held_for_memory(process, table, peer),
             Notice::Overruled(_) => self.sight(Sight::Overruled),
             Notice::Dropped { .. } => self.sight(Sight::DropHeard),
-            Notice::Rejoined { .. } => self.sight(Sight::Rejoin),
+            Notice::MergeUnblocked { .. } => self.sight(Sight::Rejoin),
             _ => {}
         }
     }

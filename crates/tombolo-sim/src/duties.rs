@@ -11,7 +11,7 @@ use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
-    AdminError, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, Resolvable, Resolved, TableConfig,
+    AdminError, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, ResolvableKey, Resolution, TableConfig,
     TableId,
 };
 
@@ -41,11 +41,11 @@ impl World {
                     // The outcome expires with the last of its siblings, or never.
                     let expiries = resolvable.siblings.iter().map(|entry| entry.expires);
                     let expires = expiries.reduce(|one, two| Some(one?.max(two?))).flatten();
-                    let resolved = Resolved::Value { value: &value, expires };
+                    let resolved = Resolution::Value { value: &value, expires };
                     self.resolve(process, table, &resolvable, |_| resolved);
                 }
                 Judgement::Delete if leads => {
-                    self.resolve(process, table, &resolvable, |_| Resolved::Delete);
+                    self.resolve(process, table, &resolvable, |_| Resolution::Delete);
                 }
                 // Every node raises the alarm itself, leader or not (rule 8).
                 Judgement::Unresolved(cause) => {
@@ -64,8 +64,8 @@ impl World {
         &mut self,
         process: usize,
         table: TableId,
-        resolvable: &Resolvable,
-        choose: impl FnOnce(&SimTable) -> Resolved<'v>,
+        resolvable: &ResolvableKey,
+        choose: impl FnOnce(&SimTable) -> Resolution<'v>,
     ) {
         // Nothing is written if the siblings have changed since they were read.
         let done = self.with_writer(process, table, (Cause::Resolution, None), |writer| {

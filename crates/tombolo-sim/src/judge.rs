@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 use tombolo_core::{Entry, Policy};
-use tombolo_data::{Merged, Subject};
+use tombolo_data::{MergedSiblings, Subject};
 
 /// Decision of a policy about siblings with different values.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,8 +38,8 @@ pub fn judge(policy: &Policy, key: &[u8], siblings: &[Entry], own: Option<&Judge
     let values = siblings.iter().map(|entry| entry.value.as_deref().unwrap_or_default());
     if let Some(merged) = Subject::merge(key, values) {
         return match merged {
-            Merged::Keep(at) => Judgement::Keep(siblings[at].clone()),
-            Merged::Value(value) => Judgement::Value(value),
+            MergedSiblings::Keep(at) => Judgement::Keep(siblings[at].clone()),
+            MergedSiblings::Value(value) => Judgement::Value(value),
         };
     }
     match policy {

@@ -3,7 +3,7 @@
 use crate::fault::Fault;
 use crate::sight::Sight;
 use crate::world::World;
-use tombolo_core::{Event, Met};
+use tombolo_core::{Event, DialResult};
 
 impl World {
     /// Completes one of the pending dials, with or without a link.
@@ -22,7 +22,7 @@ impl World {
             // The dialled process hangs, or closes the connection.
             Some(_) if !self.ending && self.rng.chance(self.config.mute) => {
                 self.fault(Fault::Mute, &[mine, slot]);
-                Met::Process
+                DialResult::Process
             }
             Some(peer) if self.agree(dialer, peer) => {
                 self.link_up(dialer, peer);
@@ -37,21 +37,21 @@ impl World {
                 let address = format!("n{slot}:1");
                 let offset = self.procs[dialer].node.clock().ahead();
                 self.event(dialer, Event::TimeRefused { address, ahead, offset });
-                Met::Refusal
+                DialResult::Refusal
             }
             Some(peer) => {
                 self.tell_superseded(dialer, peer);
                 self.tell_superseded(peer, dialer);
                 let taken = self.is_taken(peer, dialer);
                 self.tell_taken(dialer, taken);
-                Met::Refusal
+                DialResult::Refusal
             }
-            None if cut && self.meets_proxy(dialer, slot) => Met::Process,
-            None if cut && self.network.rejects.contains(&(mine, slot)) => Met::Closed,
+            None if cut && self.meets_proxy(dialer, slot) => DialResult::Process,
+            None if cut && self.network.rejects.contains(&(mine, slot)) => DialResult::Closed,
             // Some firewalls refuse blocked connections, as if nothing listened at the port.
-            None if cut && self.config.flapping > 0 && self.rng.chance(10) => Met::Closed,
-            None if cut || slot >= self.config.nodes => Met::Silence,
-            None => Met::Closed,
+            None if cut && self.config.flapping > 0 && self.rng.chance(10) => DialResult::Closed,
+            None if cut || slot >= self.config.nodes => DialResult::NoResponse,
+            None => DialResult::Closed,
         };
         self.procs[dialer].met.insert(slot, met.clone());
         self.event(dialer, Event::Dialled { address: format!("n{slot}:1"), met });
@@ -64,8 +64,8 @@ impl World {
         self.config.proxied && is_far && !me.joined
     }
 
-    fn met(&self, peer: usize) -> Met {
-        Met::Node(self.procs[peer].id.clone())
+    fn met(&self, peer: usize) -> DialResult {
+        DialResult::Node(self.procs[peer].id.clone())
     }
 
     /// Tests if the network between two nodes is cut in at least one direction.
@@ -140,8 +140,8 @@ impl World {
         let slots = [self.procs[a].slot, self.procs[b].slot];
         self.trace.say(self.now, &slots, || "are linked".to_string());
         // Read both member lists before either end learns of the link, as in the handshake.
-        let told_b = self.procs[a].node.members().to_tell();
-        let told_a = self.procs[b].node.members().to_tell();
+        let told_b = self.procs[a].node.members().to_gossip();
+        let told_a = self.procs[b].node.members().to_gossip();
         let mut sides = [(a, b, told_a), (b, a, told_b)];
         // Either end may be the first to handle the new link.
         if self.rng.chance(50) {
@@ -205,7 +205,7 @@ impl World {
     fn is_syncing(&self, process: usize, peer: usize) -> bool {
         let to = self.procs[peer].incarnation;
         let tables = self.procs[process].node.tables();
-        let asks = |id| tables.look(id, |t| t.asking(to).is_some() || t.is_answering(to));
+        let asks = |id| tables.look(id, |t| t.asking(to).is_some() || t.is_responding(to));
         tables.ids().into_iter().any(|id| asks(id) == Some(true))
     }
 

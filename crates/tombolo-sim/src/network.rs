@@ -35,7 +35,7 @@ impl Lane {
             | Message::Sync { body: SyncBody::Offer, .. }
             | Message::AskClock { .. }
             | Message::Clock { .. } => Lane::Control,
-            Message::Sync { body: SyncBody::Chunk(_) | SyncBody::Done(_), .. } => Lane::Pieces,
+            Message::Sync { body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => Lane::Pieces,
             // Requests for atomic operations keep their place among the ops.
             message if message.goes_with_ops() => Lane::Ops,
             _ => Lane::Messages,

@@ -3,7 +3,7 @@
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Recency, Stamp,
+    Dot, ConfigHistory, Incarnation, Kind, WriteMeta, Millis, OriginalWrite, OwnerDown, Rank, Recency, Timestamp,
     TableConfig, TableId, VersionVector,
 };
 use tombolo_data::{Aspect, Subject};
@@ -29,9 +29,9 @@ pub struct Op {
     /// The unique id of the write.
     pub dot: Dot,
     /// The stamp of the write, which orders concurrent writes.
-    pub stamp: Stamp,
+    pub stamp: Timestamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
-    pub mark: Mark,
+    pub mark: WriteMeta,
     /// The epoch that the writer was in. A renewal may have an earlier one in its mark.
     pub written_in: u8,
     /// The reason for the write.
@@ -72,7 +72,7 @@ impl Op {
 
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
-        let own = Original { stamp: self.stamp, origin: self.dot.origin };
+        let own = OriginalWrite { stamp: self.stamp, origin: self.dot.origin };
         Rank(self.mark.epoch, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
     }
 }
@@ -116,7 +116,7 @@ pub struct Log {
 
 impl Log {
     /// Records the declaration that a process uses.
-    pub fn declared(&mut self, declaration: &TableConfig, epochs: &Epochs) {
+    pub fn declared(&mut self, declaration: &TableConfig, epochs: &ConfigHistory) {
         // Keep every declaration: two islands may alter a table differently within one epoch.
         let known = self.declared.entry(epochs.current()).or_default();
         if !known.contains(declaration) {
@@ -202,7 +202,7 @@ impl Log {
     pub fn is_cleared(&self, op: &Op) -> bool {
         let Subject { key, aspect } = Subject::of(&op.key);
         self.clears.iter().any(|(marker, saw)| {
-            let is_member = matches!(aspect, Aspect::Member(..) | Aspect::Increments(..))
+            let is_member = matches!(aspect, Aspect::Element(..) | Aspect::Increments(..))
                 && Subject::of(&self.ops[self.index[marker]].key).key == key;
             *marker == op.dot || is_member && saw.covers(self.value_of(op))
         })
@@ -210,7 +210,7 @@ impl Log {
 
     /// Returns the write that made the value of `op`, which may be a renewal.
     fn value_of(&self, op: &Op) -> Dot {
-        let Some(Original { stamp, origin }) = op.mark.original else { return op.dot };
+        let Some(OriginalWrite { stamp, origin }) = op.mark.original else { return op.dot };
         let mut all = self.newest_first(&op.key);
         all.find(|it| it.stamp == stamp && it.dot.origin == origin).map_or(op.dot, |it| it.dot)
     }

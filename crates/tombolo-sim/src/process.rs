@@ -5,7 +5,7 @@ use crate::requests::{ReceivedRequest, UnansweredRequest};
 use crate::summary::Summary;
 use crate::tables::{SimTable, SimTables};
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Incarnation, Met, Millis, Node, NodeId, Store, TableId, VersionVector};
+use tombolo_core::{Dot, Incarnation, DialResult, Millis, Node, NodeId, Store, TableId, VersionVector};
 
 /// Contents of a table when it was paused.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct Process {
     /// True after discovery has returned addresses.
     pub discovered: bool,
     /// The outcome of the last dial to each node.
-    pub met: BTreeMap<usize, Met>,
+    pub met: BTreeMap<usize, DialResult>,
     /// True once the process has joined a cluster or begun one.
     pub joined: bool,
     /// Linked peers that had joined when the link came up, with the tables that they had open.

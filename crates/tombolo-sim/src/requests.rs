@@ -4,7 +4,7 @@ use crate::clients::Work;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Millis, Refused, Reply, Request, RequestId, TableId};
-use tombolo_data::{AtomicOp, Draft};
+use tombolo_data::{AtomicOp, ReadWriteSet};
 
 /// A request that a process has received, and not executed yet.
 pub(crate) struct ReceivedRequest {
@@ -18,7 +18,7 @@ pub(crate) struct ReceivedRequest {
 
 /// The transaction of a long call, between its run and its commit.
 pub(crate) struct Running {
-    pub(crate) draft: Draft,
+    pub(crate) draft: ReadWriteSet,
     pub(crate) answer: Result<Vec<u8>, Refused>,
     pub(crate) time: Millis,
     /// The keys that the procedure read, each with the entry that the core showed at that moment.

@@ -278,7 +278,7 @@ impl World {
                 let to = link.ends[1 - side];
                 let to_id = self.procs[to].incarnation;
                 let tables = self.procs[process].node.tables();
-                let scans = |id| tables.look(id, |t| t.is_answering(to_id)) == Some(true);
+                let scans = |id| tables.look(id, |t| t.is_responding(to_id)) == Some(true);
                 if link.up[side] && tables.ids().into_iter().any(scans) {
                     answering.push((process, to));
                 }

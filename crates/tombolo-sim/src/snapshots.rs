@@ -6,7 +6,7 @@ use crate::tables::SimTable;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{ChunkKey, DeclareError, Dropped, Message, Replayed, SyncBody, TableId};
+use tombolo_core::{ChunkKey, CreateTableError, Dropped, Message, ReplayStep, SyncBody, TableId};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// Number of snapshots that are kept for each table of a node. The older ones stand for a disk that
@@ -46,9 +46,9 @@ impl World {
             if self.procs[process].look(id, |t| t.is_whole()) != Some(true) {
                 return;
             }
-            let members = self.procs[process].node.members().to_tell();
+            let members = self.procs[process].node.members().to_gossip();
             let begin =
-                |t: &mut SimTable| (tombolo_store::Recording::begin(t, usize::MAX), held(t));
+                |t: &mut SimTable| (tombolo_store::SnapshotStream::begin(t, usize::MAX), held(t));
             let Some((rest, moment)) = self.procs[process].look(id, begin) else { return };
             let snapshot = Snapshot { name, declaration, epochs, members, frames: Vec::new() };
             self.disks.open.insert(key, Recording { process, snapshot, rest, moment });
@@ -56,7 +56,7 @@ impl World {
         }
         let Some(recording) = self.disks.open.get_mut(&key) else { return };
         let body = recording.rest.next().expect("it is open").expect("it has no limit");
-        let done = matches!(body, SyncBody::Done(_));
+        let done = matches!(body, SyncBody::End(_));
         recording.snapshot.frames.push(encode(id, body));
         if done {
             self.recorded(key);
@@ -121,19 +121,19 @@ impl World {
         let is_zonal = declaration.is_zonal();
         let node = &mut self.procs[process].node;
         let restored = node.restore(now, &name, declaration, epochs, &members);
-        if let Err(DeclareError::Dropped(_)) = restored {
+        if let Err(CreateTableError::Dropped(_)) = restored {
             return;
         }
         let (_, effects) = restored.expect("the snapshot has a valid declaration");
         self.procs[process].has_restored = true;
         self.procs[process].has_zonal_snapshot |= is_zonal;
         self.carry_out(process, effects);
-        let mut came = Replayed::More;
+        let mut came = ReplayStep::More;
         for frame in frames {
             let body = decode(&frame);
             came =
                 self.procs[process].look(id, |t| t.replay(now, body)).expect("it was made above");
-            if came == Replayed::Refused {
+            if came == ReplayStep::Refused {
                 break;
             }
         }
@@ -142,7 +142,7 @@ impl World {
         // No reader has seen the steps of the replay.
         self.procs[process].look(id, |t| t.store_mut().take_steps());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
-        if matches!(came, Replayed::Complete(report) if report.brought > 0) {
+        if matches!(came, ReplayStep::Complete(report) if report.brought > 0) {
             self.sight(Sight::FromSnapshot);
         }
     }
@@ -169,7 +169,7 @@ fn saved(snapshot: &Snapshot) -> Moment {
                     moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
                 }
             }
-            SyncBody::Done(end) => moment.removed_ahead = end.removed_ahead,
+            SyncBody::End(end) => moment.removed_ahead = end.removed_ahead,
             other => panic!("a snapshot has {other:?}"),
         }
     }
@@ -184,7 +184,7 @@ fn encode(table: TableId, body: SyncBody) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> SyncBody {
-    let frame = tombolo_wire::split(bytes, MAX_FRAME);
+    let frame = tombolo_wire::split_frame(bytes, MAX_FRAME);
     let (frame, _) = frame.ok().flatten().expect("it was encoded as one frame");
     match tombolo_wire::decode_frame(frame) {
         Ok(Frame::Message(Message::Sync { body, .. })) => body,

@@ -5,12 +5,12 @@ use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use tombolo_core::{
-    BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
+    BTreeStore, WalkCursor, Dot, Entry, EntryRef, Incarnation, Millis, OriginalWrite, Store, VersionVector,
 };
-use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, SeeEntry, VisibleOwners};
+use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, EntryVisitor, VisibleOwners};
 use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
-use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 /// A store that writes to both the shipping store and the reference store.
 ///
@@ -59,7 +59,7 @@ type SavedKey = (Box<[u8]>, Vec<Entry>);
 impl SimStore {
     /// Returns an empty store, and the handle by which transactions read it.
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
-        let (shipped, reader) = Records::open(Order::Hashed, 0);
+        let (shipped, reader) = TableMemory::open(KeyOrder::Hashed, 0);
         let reference = BTreeStore::default();
         let sights = Vec::new();
         let steps = Steps::default();
@@ -256,7 +256,7 @@ impl Store for SimStore {
         self.shipped.commit();
     }
 
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+    fn walk(&self, from: &WalkCursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
         if self.walks_shipped {
             self.shipped.walk(from, see)
         } else {
@@ -266,10 +266,10 @@ impl Store for SimStore {
 
     fn walk_pages(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
         see: &mut dyn FnMut(&[u8], EntryRef<'_>),
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         if self.walks_shipped {
             self.shipped.walk_pages(from, offer, see)
         } else {
@@ -285,7 +285,7 @@ impl Store for SimStore {
         ConcurrentStore::unpack_page(page, records).map_err(|error| panic!("{error}: {page:?}"))
     }
 
-    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+    fn walk_key(&self, key: &[u8], see: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         self.shipped.walk_key(key, see)
     }
 
@@ -322,7 +322,7 @@ impl Store for SimStore {
         lifetime: &[u8],
         member: &EntryRef<'_>,
         time: Millis,
-    ) -> Option<(Dot, Original)> {
+    ) -> Option<(Dot, OriginalWrite)> {
         self.shipped.lifetime_showing(lifetime, member, time)
     }
 

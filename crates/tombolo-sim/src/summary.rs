@@ -35,7 +35,7 @@ impl Summary {
                     t.tombstones(),
                     t.sibling_keys(),
                     t.alarms(),
-                    t.origins().removed_ahead_len(),
+                    t.origins().pending_removals_len(),
                 ],
             ),
             applied,

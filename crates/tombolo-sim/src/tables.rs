@@ -7,10 +7,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
-    Dot, Epochs, Evict, Incarnation, LeaseId, Limits, Mark, MemoryUse, Millis, NewTable, OpRef,
-    OwnerDown, Stamp, Table, TableConfig, TableId, Tables, VersionVector,
+    Dot, ConfigHistory, Evict, Incarnation, LeaseId, TableLimits, WriteMeta, MemoryUse, Millis, NewTable, OpRef,
+    OwnerDown, Timestamp, Table, TableConfig, TableId, TableHost, VersionVector,
 };
-use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
+use tombolo_data::{Keyspace, Outbox, MemoryPressure, TableRules, Writer};
 use tombolo_store::Reader;
 
 /// A table of the shipping core.
@@ -28,8 +28,8 @@ pub(crate) struct DoneWrite {
     pub(crate) value: Option<Box<[u8]>>,
     pub(crate) expires: Option<Millis>,
     pub(crate) dot: Dot,
-    pub(crate) stamp: Stamp,
-    pub(crate) mark: Mark,
+    pub(crate) stamp: Timestamp,
+    pub(crate) mark: WriteMeta,
     pub(crate) replaces: Vec<Dot>,
     pub(crate) cause: Cause,
     /// The process that sent the request to the leader.
@@ -126,19 +126,19 @@ struct Hosted {
     reader: Reader,
 }
 
-/// The tables of one process. The node accesses them through [`Tables`].
+/// The tables of one process. The node accesses them through [`TableHost`].
 pub struct SimTables {
     me: Incarnation,
-    limits: Limits,
+    limits: TableLimits,
     walks_shipped: bool,
     tables: RefCell<BTreeMap<TableId, Hosted>>,
-    declared: RefCell<BTreeMap<TableId, (TableConfig, Epochs)>>,
+    declared: RefCell<BTreeMap<TableId, (TableConfig, ConfigHistory)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
     /// The cluster time that the node currently uses.
     wall: Cell<Millis>,
     /// The shortage of the process's memory.
-    pub(crate) pressure: Cell<Pressure>,
+    pub(crate) pressure: Cell<MemoryPressure>,
     /// The limit that syncs must keep to.
     pub(crate) limit: Cell<Option<u64>>,
     /// Writes of client threads that take a table's lock between two steps of the node, each with
@@ -152,7 +152,7 @@ pub struct SimTables {
 
 impl SimTables {
     /// Returns an empty set of tables. `walks_shipped` is as in [`Config`](crate::Config).
-    pub fn new(me: Incarnation, limits: Limits, walks_shipped: bool) -> SimTables {
+    pub fn new(me: Incarnation, limits: TableLimits, walks_shipped: bool) -> SimTables {
         SimTables {
             me,
             limits,
@@ -227,7 +227,7 @@ impl SimTables {
     }
 
     /// Returns the tables that were created since the last call, with their declarations.
-    pub fn take_made(&self) -> Vec<(TableId, TableConfig, Epochs)> {
+    pub fn take_made(&self) -> Vec<(TableId, TableConfig, ConfigHistory)> {
         let declared = self.declared.borrow();
         let made = self.made.take().into_iter();
         made.map(|id| (id, declared[&id].0.clone(), declared[&id].1.clone())).collect()
@@ -245,10 +245,10 @@ impl SimTables {
     }
 
     /// Applies an alteration to a table.
-    pub fn adopt(&self, id: TableId, declaration: &TableConfig, epochs: &Epochs) {
+    pub fn adopt(&self, id: TableId, declaration: &TableConfig, epochs: &ConfigHistory) {
         self.write(id, |writer| {
             writer.table.adopt(declaration, epochs.clone());
-            writer.keyspace.adopt(Rules::of(declaration));
+            writer.keyspace.adopt(TableRules::of(declaration));
         });
         self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
     }
@@ -286,15 +286,15 @@ impl SimTables {
     }
 }
 
-impl Tables for SimTables {
+impl TableHost for SimTables {
     type Store = SimStore;
 
     fn create(&mut self, new: NewTable<'_>) {
         let NewTable { id, declaration, epochs, .. } = new;
         let (store, reader) = SimStore::open(self.walks_shipped);
-        reader.set_notes_use(declaration.evict != Evict::NoEviction);
+        reader.set_tracks_usage(declaration.evict != Evict::NoEviction);
         let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
-        let keyspace = Keyspace::new(Rules::of(declaration));
+        let keyspace = Keyspace::new(TableRules::of(declaration));
         self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
         self.made.borrow_mut().push(id);
         let before = self.tables.borrow_mut().insert(id, Hosted { table, keyspace, reader });

@@ -1,7 +1,7 @@
 //! A watcher: a program that follows a table through its change feed.
 
 use std::collections::BTreeMap;
-use tombolo_core::{Cursor, Incarnation, TableId};
+use tombolo_core::{WalkCursor, Incarnation, TableId};
 
 /// Selection of keys that a watcher follows.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub struct Watcher {
     pub cursor: Option<(Incarnation, u64)>,
     /// Position at which the watcher continues its initial scan of the table. `None` once the
     /// watcher follows the change feed.
-    pub unread: Option<Cursor>,
+    pub unread: Option<WalkCursor>,
     /// The watcher's copy of the table, built from everything that it has read.
     pub map: BTreeMap<Box<[u8]>, Vec<u8>>,
 }

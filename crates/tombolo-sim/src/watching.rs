@@ -8,7 +8,7 @@ use crate::watcher::{Wanted, Watcher};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
-use tombolo_core::{ChangeKind, Cursor, Kind, TableId};
+use tombolo_core::{ChangeKind, WalkCursor, Kind, TableId};
 
 /// Number of watchers in a schedule.
 const WATCHERS: usize = 5;
@@ -127,7 +127,7 @@ impl Watcher {
         // and none is missed.
         let head = me.look(self.table, |t| t.watch());
         self.cursor = head.map(|head| (me.incarnation, head));
-        self.unread = head.map(|_| Cursor::START);
+        self.unread = head.map(|_| WalkCursor::START);
         false
     }
 

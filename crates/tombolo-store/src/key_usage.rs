@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use tombolo_data::Usage;
+use tombolo_data::UsageLevel;
 
 /// Number of keys whose uses are kept until they are taken. Further ones are lost.
 const SLOTS: usize = 8_192;
@@ -13,7 +13,7 @@ const SLOTS: usize = 8_192;
 const BUCKET: usize = 8;
 
 /// The bits of a slot that hold the level. The others are those of the key's hash.
-pub(crate) const USAGE_MASK: u64 = (1 << Usage::BITS) - 1;
+pub(crate) const USAGE_MASK: u64 = (1 << UsageLevel::BITS) - 1;
 
 /// The keys that were used lately. Readers note them without a lock, so a few uses get lost.
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl RecentUses {
         else {
             return;
         };
-        let noted = name | u64::from(used_again(Usage::from_bits(current as u8)).bits());
+        let noted = name | u64::from(used_again(UsageLevel::from_bits(current as u8)).bits());
         // Mostly nothing is written for a key that is read all the time, so readers share the line.
         if noted != current {
             slot.store(noted, Relaxed);
@@ -86,6 +86,6 @@ pub(crate) fn next_random() -> u32 {
 }
 
 /// Returns the level after one more use.
-pub(crate) fn used_again(usage: Usage) -> Usage {
-    usage.plus(Usage::ONCE, next_random())
+pub(crate) fn used_again(usage: UsageLevel) -> UsageLevel {
+    usage.plus(UsageLevel::ONCE, next_random())
 }

@@ -19,10 +19,10 @@ use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{ChunkPage, Cursor, Entry, EntryRef, Millis, VisibleOwners};
+use tombolo_core::{ChunkPage, WalkCursor, Entry, EntryRef, Millis, VisibleOwners};
 use tombolo_data as data;
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{Due, Objects, PLACES, Sampled, TransactionError, Usage};
+use tombolo_data::{DueCollection, BagFormat, SAMPLE_SLOTS, SampledKey, TransactionError, UsageLevel};
 
 /// Number of keys of a range that are looked up in parallel.
 const PREFETCH_KEYS: usize = 8;
@@ -31,7 +31,7 @@ const PREFETCH_KEYS: usize = 8;
 const MAX_SKIPPED: usize = 4_096;
 
 /// Number of positions of a map for each place of a sample.
-const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
+const POSITIONS_PER_BUCKET: u64 = POSITIONS / SAMPLE_SLOTS;
 
 /// The read handle of a table. Reads take no lock, except for a short one of a large collection. A
 /// read of a key waits while a transaction is editing that key.
@@ -222,30 +222,30 @@ impl Reader {
         now: Millis,
         mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
-        let next = self.scan_from(&Cursor::at(cursor), parts, false, now, &mut visit);
-        next.map_or(0, |next| next.place)
+        let next = self.scan_from(&WalkCursor::at(cursor), parts, false, now, &mut visit);
+        next.map_or(0, |next| next.position)
     }
 
     /// Continues a scan of all visible records until `visit` breaks, also within a collection.
     /// Returns the cursor at which to go on, or `None` at the end.
     pub fn resume(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         now: Millis,
         mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         self.scan_from(from, RecordFilter::All, true, now, &mut visit)
     }
 
     /// Not generic, because each caller would get its own copy of the walk and its sort.
     fn scan_from(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         parts: RecordFilter,
         stops_within: bool,
         now: Millis,
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         let context = self.records.settings.context(|| now);
         let mut enough = false;
         let mut skipped = 0;
@@ -386,7 +386,7 @@ impl Reader {
     }
 
     /// Returns the uses since the last call, of at most 8,192 keys. Each is the hash of a key, with
-    /// a [`Usage`] in place of the lowest bits.
+    /// a [`UsageLevel`] in place of the lowest bits.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }
@@ -394,14 +394,14 @@ impl Reader {
     /// Adds uses that [`Reader::take_uses`] has returned for another table with the same seed.
     pub fn add_uses(&self, uses: &[u64]) {
         for used in uses {
-            let more = Usage::from_bits(*used as u8);
+            let more = UsageLevel::from_bits(*used as u8);
             self.change_usage(*used, |usage| usage.plus(more, next_random()));
         }
     }
 
     /// Changes the levels of the string and the collection whose key has this hash, apart from its
     /// lowest bits. Returns the highest level before.
-    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
+    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(UsageLevel) -> UsageLevel) -> Option<UsageLevel> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
         let pin = records.map.pin();
@@ -418,8 +418,8 @@ impl Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        visit: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         let context = self.records.settings.context(|| now).without_resolver();
         let mut end = buckets.end * POSITIONS_PER_BUCKET;
@@ -433,9 +433,9 @@ impl Reader {
                 let string = context.with_visible(key, entry.string(), |shown| {
                     let (shown, string) = shown.zip(entry.string())?;
                     let usage = string.change_usage(age);
-                    let written = shown.stamp.millis();
+                    let written = shown.timestamp.millis();
                     let bytes = string.size();
-                    Some(Sampled { key, usage, written, expires: shown.expires, bytes })
+                    Some(SampledKey { key, usage, written, expires: shown.expires, bytes })
                 });
                 let shared = entry.collection().and_then(Record::try_share);
                 let collection = shared
@@ -456,7 +456,7 @@ impl Reader {
     /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
     /// another key.
     #[cold]
-    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
         let collection = data::Records::collection(self, key, now);
         self.read(key, || now, |string| visit(string, collection.as_deref()));
     }
@@ -469,7 +469,7 @@ impl data::Records for Reader {
     }
 
     #[inline]
-    fn key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+    fn key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
         if PartKey::parse(key).is_some() {
             return self.read_reserved_key(key, now, visit);
         }
@@ -485,7 +485,7 @@ impl data::Records for Reader {
         self.records.settings.function()?;
         let siblings = self.siblings(key, now);
         let differ = siblings.windows(2).any(|two| two[0].entry().value != two[1].entry().value);
-        let is_open = differ && !siblings.iter().all(|kept| kept.entry().mark.outcome);
+        let is_open = differ && !siblings.iter().all(|kept| kept.entry().meta.is_resolution);
         is_open.then(|| siblings.iter().map(|kept| kept.entry().to_entry()).collect())
     }
 
@@ -516,7 +516,7 @@ impl data::Records for Reader {
         self.records.settings.owners()
     }
 
-    fn objects(&self) -> Option<Objects> {
+    fn objects(&self) -> Option<BagFormat> {
         self.records.settings.objects()
     }
 
@@ -552,7 +552,7 @@ impl data::Records for Reader {
         self.note_use_of_key(found.key());
     }
 
-    fn usage(&self, key: &[u8]) -> Option<Usage> {
+    fn usage(&self, key: &[u8]) -> Option<UsageLevel> {
         self.change_usage(self.records.map.hash(key), |usage| usage)
     }
 
@@ -583,7 +583,7 @@ impl data::Records for Reader {
         self.cursor_of(key)
     }
 
-    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+    fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
         self.collections().due(after, now, limit)
     }
 
@@ -591,8 +591,8 @@ impl data::Records for Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        visit: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         self.sample(buckets, now, age, visit)
     }

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use tombolo_core::{EntryRef, LeaseId, Millis, VisibleOwners};
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{Announcement, Objects};
+use tombolo_data::{Announcement, BagFormat};
 
 /// The memory of one table, shared by both ends.
 pub struct TableMemory {
@@ -146,8 +146,8 @@ impl BagRecords for TableMemory {
         })
     }
 
-    fn form(&self) -> Objects {
-        self.settings.objects().unwrap_or(Objects(None))
+    fn form(&self) -> BagFormat {
+        self.settings.objects().unwrap_or(BagFormat(None))
     }
 }
 

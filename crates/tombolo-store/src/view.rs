@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use tombolo_core::{EntryRef, Mark, Millis, VisibleOwners};
-use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
+use tombolo_core::{EntryRef, WriteMeta, Millis, VisibleOwners};
+use tombolo_data::{Aspect, MergedSiblings, BagFormat, CollectionRecord, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
 /// replaced. It is not asked about the records of collections.
@@ -28,7 +28,7 @@ pub trait SiblingView: Send + Sync {
     }
 
     /// Returns the form of the records if the table is a bag.
-    fn objects(&self) -> Option<Objects> {
+    fn objects(&self) -> Option<BagFormat> {
         None
     }
 }
@@ -65,8 +65,8 @@ impl ViewResult {
         match self {
             ViewResult::Sibling(index) => Some(siblings.get(*index).copied().unwrap_or(newest)),
             ViewResult::Value { value, expires } => {
-                let mark = Mark { outcome: true, ..newest.mark };
-                Some(EntryRef { mark, expires: *expires, value: Some(value), ..newest })
+                let mark = WriteMeta { is_resolution: true, ..newest.meta };
+                Some(EntryRef { meta: mark, expires: *expires, value: Some(value), ..newest })
             }
             ViewResult::Amended { sibling, value } => {
                 Some(EntryRef { value: Some(value), ..*siblings.get(*sibling).unwrap_or(&newest) })
@@ -87,8 +87,8 @@ impl SiblingView for NewestSibling {
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         match Subject::merge(key, values.clone()) {
             None => ViewResult::Sibling(newest),
-            Some(Merged::Keep(at)) => ViewResult::Sibling(at),
-            Some(Merged::Value(merged)) => {
+            Some(MergedSiblings::Keep(at)) => ViewResult::Sibling(at),
+            Some(MergedSiblings::Value(merged)) => {
                 // The increments that a reset has not seen keep their own time and expiry.
                 let last = values.clone().rposition(|value| Subject::of(key).counts(value));
                 ViewResult::Amended { sibling: last.unwrap_or(newest), value: merged.into() }
@@ -130,7 +130,7 @@ impl ReadSettings {
         self.view.load().as_deref().filter(|view| view.has_function()).cloned()
     }
 
-    pub(crate) fn objects(&self) -> Option<Objects> {
+    pub(crate) fn objects(&self) -> Option<BagFormat> {
         self.view.load().as_deref()?.objects()
     }
 
@@ -234,10 +234,10 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
     pub(crate) fn with_visible_part(
         &self,
         key: &[u8],
-        versions: &[Part<'_>],
+        versions: &[CollectionRecord<'_>],
         visit: impl FnOnce(EntryRef<'_>),
     ) {
-        self.with_visible_of(key, versions.iter().map(Part::entry), |seen| _ = seen.map(visit));
+        self.with_visible_of(key, versions.iter().map(CollectionRecord::entry), |seen| _ = seen.map(visit));
     }
 
     /// Passes the entry that these siblings of `key` show to `visit`.

@@ -11,7 +11,7 @@ use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
 use std::cell::Cell;
 use std::ops::ControlFlow;
-use tombolo_core::Cursor;
+use tombolo_core::WalkCursor;
 use tombolo_data::encoding::PartKey;
 
 /// Number of strings that a scan of collections may pass over for each collection that it is asked
@@ -116,23 +116,23 @@ fn scan_among(
 /// which it has stopped.
 pub(crate) fn resume(
     map: &Map<Record>,
-    from: &Cursor,
+    from: &WalkCursor,
     mut visit: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
-) -> Option<Cursor> {
+) -> Option<WalkCursor> {
     let after = from.after.as_deref().and_then(PartKey::parse);
     let mut stopped = None;
-    let next = scan(map, from.place, |found| {
+    let next = scan(map, from.position, |found| {
         let cursor = || cursor_at(map.position(found.key()));
-        let after = after.filter(|_| cursor() == from.place);
+        let after = after.filter(|_| cursor() == from.position);
         if stopped.is_some() || after.is_some_and(|after| found.key() < after.key) {
             return stopped.is_some();
         }
         let last = visit(found, after.filter(|after| after.key == found.key())).break_value();
         let is_enough = last.is_some();
-        stopped = last.flatten().map(|last| Cursor { place: cursor(), after: Some(last) });
+        stopped = last.flatten().map(|last| WalkCursor { position: cursor(), after: Some(last) });
         is_enough
     });
-    stopped.or((next > 0).then(|| Cursor::at(next)))
+    stopped.or((next > 0).then(|| WalkCursor::at(next)))
 }
 
 thread_local! {

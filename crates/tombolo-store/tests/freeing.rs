@@ -20,7 +20,7 @@ static MEASURING: Mutex<()> = Mutex::new(());
 const ALLOWANCE: usize = 100_000;
 
 fn fields(numbers: Range<u32>) -> impl Iterator<Item = Vec<u8>> {
-    numbers.map(|it| PartKey::member(CollectionType::Hash, b"hash", &it.to_be_bytes()).to_bytes())
+    numbers.map(|it| PartKey::element(CollectionType::Hash, b"hash", &it.to_be_bytes()).to_bytes())
 }
 
 fn growth_since(start: usize) -> usize {

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 use tombolo_core::{
-    Aim, Answered, BTreeStore, Change, Dot, EntryRef, Epochs, Finished, Incarnation, Limits, Mark,
-    Message, Millis, NodeId, OpRef, Stamp, Sweep, SyncBody, Table, TableConfig, TableId,
+    SyncGoal, ResponseStep, BTreeStore, Change, Dot, EntryRef, ConfigHistory, FinishStep, Incarnation, TableLimits, WriteMeta,
+    Message, Millis, NodeId, OpRef, Timestamp, SweepScope, SyncBody, Table, TableConfig, TableId,
 };
 use tombolo_wire::encode_message;
 
@@ -20,7 +20,7 @@ fn incarnation(number: u64) -> Incarnation {
 fn table(me: Incarnation) -> Table<BTreeStore> {
     let store = BTreeStore::default();
     let declaration = TableConfig::last_writer_wins();
-    let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+    let mut table = Table::new(me, store, TableLimits::default(), &declaration, ConfigHistory::default());
     table.set_wall(NOW);
     table
 }
@@ -33,8 +33,8 @@ fn outlive(table: &mut Table<BTreeStore>, count: u64) {
         table.attach(origin);
         table.on_attach(origin, 0);
         let dot = Dot { origin, seq: 1 };
-        let stamp = Stamp((NOW.0 << 16) + number);
-        let mark = Mark::default();
+        let stamp = Timestamp((NOW.0 << 16) + number);
+        let mark = WriteMeta::default();
         let entry = EntryRef { dot, stamp, mark, expires: None, value: Some(b"value") };
         table.take_in(
             origin,
@@ -60,15 +60,15 @@ fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usi
     let begun = Instant::now();
     let mut asked = 0;
     let mut answered = 0;
-    let (mut session, mut body) = asker.ask(other, Aim::Join, Vec::new(), NOW);
+    let (mut session, mut body) = asker.ask(other, SyncGoal::Merge, Vec::new(), NOW);
     let begin = loop {
         asked += bytes(&body);
-        let SyncBody::Ask(ask) = body else { panic!("a question") };
+        let SyncBody::Request(ask) = body else { panic!("a question") };
         match answerer.answer(one, session, ask) {
             SyncBody::Begin(begin) => break begin,
-            SyncBody::AskMore { parts } => {
-                answered += bytes(&SyncBody::AskMore { parts: parts.clone() });
-                (session, body) = asker.ask(other, Aim::Join, parts, NOW);
+            SyncBody::NeedOrigins { parts } => {
+                answered += bytes(&SyncBody::NeedOrigins { parts: parts.clone() });
+                (session, body) = asker.ask(other, SyncGoal::Merge, parts, NOW);
             }
             _ => panic!("an answer"),
         }
@@ -76,16 +76,16 @@ fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usi
     answered += bytes(&SyncBody::Begin(begin.clone()));
     asker.on_begin(other, session, &begin, NOW);
     loop {
-        match answerer.answer_step(one) {
-            Answered::Nothing => break,
-            Answered::Walked => {}
-            Answered::Send(_, body) => {
+        match answerer.response_step(one) {
+            ResponseStep::Nothing => break,
+            ResponseStep::Walked => {}
+            ResponseStep::Send(_, body) => {
                 answered += bytes(&body);
                 match body {
                     SyncBody::Chunk(chunk) => {
                         asker.on_chunk(other, session, &chunk, NOW);
                     }
-                    SyncBody::Done(end) => {
+                    SyncBody::End(end) => {
                         asker.on_done(other, session, end, NOW);
                     }
                     _ => {}
@@ -93,7 +93,7 @@ fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usi
             }
         }
     }
-    while !matches!(asker.finish_step(other), Finished::Complete(_)) {}
+    while !matches!(asker.finish_step(other), FinishStep::Complete(_)) {}
     (asked, answered, begun.elapsed().as_secs_f64() * 1e3)
 }
 
@@ -110,13 +110,13 @@ fn main() {
     let before = resident();
     let mut old = table(other);
     outlive(&mut old, count);
-    while old.upkeep(NOW, NOW, Sweep::All) {}
+    while old.upkeep(NOW, NOW, SweepScope::All) {}
     let memory = resident().saturating_sub(before);
     let mut fresh = table(one);
     for (table, peer) in [(&mut old, one), (&mut fresh, other)] {
         table.attach(peer);
-        table.set_members(BTreeSet::from([peer]));
-        while table.upkeep(NOW, NOW, Sweep::All) {}
+        table.set_nodes(BTreeSet::from([peer]));
+        while table.upkeep(NOW, NOW, SweepScope::All) {}
     }
     println!("{count} incarnations in `seen`");
     println!("memory of one table       {:>10} bytes", memory);
@@ -124,7 +124,7 @@ fn main() {
         println!("{what:<26}{asked:>10} bytes asked, {answered:>10} answered, {millis:>8.2} ms");
     };
     tell("a fresh node's first sync", sync(&mut fresh, &mut old));
-    while fresh.upkeep(NOW, NOW, Sweep::All) {}
+    while fresh.upkeep(NOW, NOW, SweepScope::All) {}
     tell("a sync of two equal nodes", sync(&mut fresh, &mut old));
     old.write(NOW, b"key", Change::Put { value: b"new", expires: None, owner: None });
     tell("after one more write", sync(&mut fresh, &mut old));

@@ -6,8 +6,8 @@ use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, Mark, Member, Millis, NodeId,
-    Original, Stamp, TableId, VersionVector,
+    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, WriteMeta, NodeInfo, Millis, NodeId,
+    OriginalWrite, Timestamp, TableId, VersionVector,
 };
 
 /// Maximum length in bytes of a node name, cluster name or address. These strings appear in logs
@@ -91,22 +91,22 @@ pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> D
 fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let has_value = u8::from(entry.value.is_some()) * HAS_VALUE;
     let expires = u8::from(entry.expires.is_some()) * EXPIRES;
-    let outcome = u8::from(entry.mark.outcome) * RESOLUTION;
-    let owner = u8::from(entry.mark.owner.is_some()) * OWNER;
-    let original = u8::from(entry.mark.original.is_some()) * ORIGINAL;
+    let outcome = u8::from(entry.meta.is_resolution) * RESOLUTION;
+    let owner = u8::from(entry.meta.owner.is_some()) * OWNER;
+    let original = u8::from(entry.meta.original.is_some()) * ORIGINAL;
     has_value | expires | outcome | owner | original
 }
 
-pub(crate) fn write_original(out: &mut Vec<u8>, original: Original) {
-    write::u64(out, original.stamp.0);
+pub(crate) fn write_original(out: &mut Vec<u8>, original: OriginalWrite) {
+    write::u64(out, original.timestamp.0);
     write::u64(out, original.origin.0);
 }
 
 pub(crate) fn read_original(
     reader: &mut FieldReader<'_>,
     field: &'static str,
-) -> DecodeResult<Original> {
-    Ok(Original { stamp: Stamp(reader.u64(field)?), origin: Incarnation(reader.u64(field)?) })
+) -> DecodeResult<OriginalWrite> {
+    Ok(OriginalWrite { timestamp: Timestamp(reader.u64(field)?), origin: Incarnation(reader.u64(field)?) })
 }
 
 pub(crate) fn write_dot(out: &mut Vec<u8>, dot: Dot) {
@@ -241,17 +241,17 @@ pub(crate) fn read_set(reader: &mut FieldReader<'_>, field: &'static str) -> Dec
 
 pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
     write_dot(out, entry.dot);
-    write::u64(out, entry.stamp.0);
-    let epoch = entry.mark.epoch;
+    write::u64(out, entry.timestamp.0);
+    let epoch = entry.meta.config_version;
     let altered = u8::from(epoch > 0) * CONFIG_VERSION;
     out.push(flags_of(&entry.as_ref()) | altered);
     if epoch > 0 {
         out.push(epoch);
     }
-    if let Some(owner) = entry.mark.owner {
+    if let Some(owner) = entry.meta.owner {
         write::u64(out, owner.0);
     }
-    if let Some(original) = entry.mark.original {
+    if let Some(original) = entry.meta.original {
         write_original(out, original);
     }
     if let Some(expires) = entry.expires {
@@ -265,7 +265,7 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
 
 pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     let dot = read_dot(reader, "entry's dot")?;
-    let stamp = Stamp(reader.u64("entry's stamp")?);
+    let stamp = Timestamp(reader.u64("entry's stamp")?);
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
     if flags & !(HAS_VALUE | EXPIRES | RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL) != 0 {
@@ -295,11 +295,11 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
         0 => None,
         _ => Some(Arc::from(reader.bytes("entry's value")?)),
     };
-    let mark = Mark { epoch, outcome: flags & RESOLUTION != 0, owner, original };
-    Ok(Entry { dot, stamp, mark, expires, value })
+    let mark = WriteMeta { config_version: epoch, is_resolution: flags & RESOLUTION != 0, owner, original };
+    Ok(Entry { dot, timestamp: stamp, meta: mark, expires, value })
 }
 
-fn write_node(out: &mut Vec<u8>, node: &Member) {
+fn write_node(out: &mut Vec<u8>, node: &NodeInfo) {
     write_node_id(out, &node.id);
     write::string(out, &node.address);
     let left = if node.left { LEFT } else { 0 };
@@ -327,7 +327,7 @@ pub(crate) fn write_names(out: &mut Vec<u8>, names: &[String]) {
     write::list(out, names, |out, name| write::string(out, name));
 }
 
-fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
+fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeInfo> {
     let name = read_name(reader, "member's name")?;
     let id = NodeId { name, started: read_start(reader, "member's start")? };
     let address = read_name(reader, "member's address")?;
@@ -345,7 +345,7 @@ fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
     };
     // Struct fields are evaluated in source order, and the encoding has the version before the
     // links.
-    Ok(Member {
+    Ok(NodeInfo {
         id,
         address,
         left: flags & LEFT != 0,
@@ -356,11 +356,11 @@ fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
     })
 }
 
-pub(crate) fn write_nodes(out: &mut Vec<u8>, members: &[Member]) {
+pub(crate) fn write_nodes(out: &mut Vec<u8>, members: &[NodeInfo]) {
     write::list(out, members, write_node);
 }
 
-pub(crate) fn read_nodes(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Member>> {
+pub(crate) fn read_nodes(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<NodeInfo>> {
     let members = reader.list("members", MIN_NODE_BYTES, read_node)?;
     reader.check_count("members", members.len(), MAX_NODES).map(|()| members)
 }
@@ -373,12 +373,12 @@ pub(crate) fn write_node_id(out: &mut Vec<u8>, node: &NodeId) {
 #[cfg(test)]
 mod tests {
     use super::{FieldReader, read_node, write_node};
-    use tombolo_core::{Member, NodeId};
+    use tombolo_core::{NodeInfo, NodeId};
 
     #[test]
     fn a_node_that_was_never_forgotten_has_one_encoding() {
         let id = NodeId { name: "n".to_owned(), started: 1 };
-        let node = Member {
+        let node = NodeInfo {
             id,
             address: "a".to_owned(),
             left: false,

@@ -164,7 +164,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
     Ok(match kind {
         DECLARE => {
             let (name, declaration, epochs) = read_declare(reader)?;
-            Message::Declare { name, declaration, epochs }
+            Message::Declare { name, config: declaration, history: epochs }
         }
         ATTACH => Message::Attach {
             table: read_table(reader.name_frame("attach"))?,
@@ -189,11 +189,11 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             seen: read_vector(reader, "seen")?,
             fingerprint: reader.u64("fingerprint")?,
         },
-        MERGE_BLOCKED => Message::Apart {
+        MERGE_BLOCKED => Message::MergeBlocked {
             table: read_table(reader.name_frame("apart"))?,
-            members: reader.u32("members")?,
+            nodes: reader.u32("members")?,
             lowest: read_name(reader, "lowest name")?,
-            must_hold: reader.flag("must_hold")?,
+            must_block: reader.flag("must_hold")?,
         },
         JOIN => Message::Join(reader.name_frame("join").tag("state", JOIN_STATES)?),
         DROPPED => Message::Dropped(reader.name_frame("dropped").list(
@@ -202,12 +202,12 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             read_dropped,
         )?),
         RELEASED => Message::Released,
-        MEMBERS => Message::Members(read_nodes(reader.name_frame("members"))?),
+        MEMBERS => Message::Membership(read_nodes(reader.name_frame("members"))?),
         CLOCK_REQUEST => {
-            Message::AskClock { asked: Millis(reader.name_frame("ask clock").u64("asked")?) }
+            Message::ClockRequest { sent_at: Millis(reader.name_frame("ask clock").u64("asked")?) }
         }
-        CLOCK => Message::Clock {
-            asked: Millis(reader.name_frame("clock").u64("asked")?),
+        CLOCK => Message::ClockReply {
+            sent_at: Millis(reader.name_frame("clock").u64("asked")?),
             wall: Millis(reader.u64("wall")?),
         },
         other => return Err(reader.unknown("kind", other)),
@@ -217,7 +217,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
 /// Appends a frame with a message.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
-        Message::Declare { name, declaration, epochs } => framed(out, DECLARE, |out| {
+        Message::Declare { name, config: declaration, history: epochs } => framed(out, DECLARE, |out| {
             write_declare(out, ConfigLayout::Message, name, declaration, epochs);
         }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
@@ -245,7 +245,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::Apart { table, members, lowest, must_hold } => framed(out, MERGE_BLOCKED, |out| {
+        Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold } => framed(out, MERGE_BLOCKED, |out| {
             write::u64(out, table.0);
             write::u32(out, *members);
             write::string(out, lowest);
@@ -257,9 +257,9 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         }),
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
-        Message::Members(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
-        Message::AskClock { asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
-        Message::Clock { asked, wall } => framed(out, CLOCK, |out| {
+        Message::Membership(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
+        Message::ClockRequest { asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
+        Message::ClockReply { asked, wall } => framed(out, CLOCK, |out| {
             write::u64(out, asked.0);
             write::u64(out, wall.0);
         }),

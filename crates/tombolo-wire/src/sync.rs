@@ -9,8 +9,8 @@ use crate::leader::{read_remembered, write_remembered};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenMember, Incarnation,
-    LeaseId, LeaseNotes, LiveSet, MAX_SMALL_KEY_ENTRIES, Millis, Purpose, Rest, Stamp, SyncBody,
+    SyncRequest, SyncBegin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenNode, Incarnation,
+    LeaseId, LeaseNotes, LiveSet, MAX_SMALL_KEY_ENTRIES, Millis, SyncPurpose, OriginDigest, Timestamp, SyncBody,
     SyncEnd,
 };
 
@@ -42,12 +42,12 @@ const MIN_FORGOTTEN_BYTES: usize = 18;
 
 pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
-        SyncBody::Ask(request) => {
+        SyncBody::Request(request) => {
             out.push(REQUEST);
             write_map(out, &request.reclaimed, write_set);
             write_request(out, request);
         }
-        SyncBody::AskMore { parts } => {
+        SyncBody::NeedOrigins { parts } => {
             out.push(REQUEST_MORE);
             write::bytes(out, parts);
         }
@@ -69,11 +69,11 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
         }
         SyncBody::Offer => out.push(OFFER),
         SyncBody::Cancel => out.push(CANCEL),
-        SyncBody::Full { missing } => {
+        SyncBody::OutOfMemory { missing } => {
             out.push(FULL);
             write::u64(out, *missing);
         }
-        SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed, leases }) => {
+        SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, reclaimed, leases }) => {
             let has_leases = *leases != LeaseNotes::default();
             out.push(if has_leases { DONE_WITH_LEASES } else { DONE });
             write::list(out, live, |out, set| {
@@ -109,7 +109,7 @@ fn read_lease_notes(reader: &mut FieldReader<'_>) -> DecodeResult<LeaseNotes> {
         Ok((id.ok_or_else(|| reader.unknown("lease", owner))?, read_dot(reader, "record")?))
     })?;
     let forgotten = reader.list("forgotten", MIN_FORGOTTEN_BYTES, |reader| {
-        Ok(ForgottenMember {
+        Ok(ForgottenNode {
             process: Incarnation(reader.u64("process")?),
             since: Millis(reader.u64("since")?),
             confirmed: read_vector(reader, "confirmed")?,
@@ -122,7 +122,7 @@ fn read_lease_notes(reader: &mut FieldReader<'_>) -> DecodeResult<LeaseNotes> {
 fn read_end(reader: &mut FieldReader<'_>) -> DecodeResult<SyncEnd> {
     Ok(SyncEnd {
         live: reader.list("live", 8 + MIN_SET_BYTES, read_live)?,
-        removed_ahead: read_sets(reader, "removed ahead")?,
+        pending_removals: read_sets(reader, "removed ahead")?,
         reclaimed: read_sets(reader, "reclaimed")?,
         leases: LeaseNotes::default(),
     })
@@ -137,16 +137,16 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         // Rename the reader, so that an error names the sync message and not only the frame kind.
         REQUEST => {
             let reclaimed = read_sets(reader.name_frame("sync ask"), "reclaimed")?;
-            read_request(reader, reclaimed).map(SyncBody::Ask)
+            read_request(reader, reclaimed).map(SyncBody::Request)
         }
         REQUEST_MORE => {
-            Ok(SyncBody::AskMore { parts: read_parts(reader.name_frame("sync ask more"))? })
+            Ok(SyncBody::NeedOrigins { parts: read_parts(reader.name_frame("sync ask more"))? })
         }
         BEGIN => {
             reader.name_frame("sync begin");
-            Ok(SyncBody::Begin(Begin {
+            Ok(SyncBody::Begin(SyncBegin {
                 seen: read_map(reader, "seen", MIN_DOT_BYTES, |reader| read_seq(reader, "seen"))?,
-                clock: Stamp(reader.u64("clock")?),
+                clock: Timestamp(reader.u64("clock")?),
                 fingerprint: reader.u64("fingerprint")?,
                 lacking: reader.varint("lacking")?,
             }))
@@ -161,42 +161,42 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
-        FULL => Ok(SyncBody::Full { missing: reader.name_frame("sync full").u64("missing")? }),
-        DONE => read_end(reader.name_frame("sync done")).map(SyncBody::Done),
+        FULL => Ok(SyncBody::OutOfMemory { missing: reader.name_frame("sync full").u64("missing")? }),
+        DONE => read_end(reader.name_frame("sync done")).map(SyncBody::End),
         DONE_WITH_LEASES => {
             let end = read_end(reader.name_frame("sync done"))?;
-            Ok(SyncBody::Done(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
+            Ok(SyncBody::End(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
         }
         other => Err(reader.unknown("step", other)),
     }
 }
 
-fn write_request(out: &mut Vec<u8>, request: &Ask) {
+fn write_request(out: &mut Vec<u8>, request: &SyncRequest) {
     write_vector(out, &request.seen);
     write_option(out, request.rest.as_ref(), write_rest);
     write_map(out, &request.live_beyond, write_set);
-    write_map(out, &request.sums, |out, checksum| write::u64(out, *checksum));
+    write_map(out, &request.checksums, |out, checksum| write::u64(out, *checksum));
     match request.purpose {
-        Purpose::Join => out.push(MERGE),
-        Purpose::Fill { index, of } => {
+        SyncPurpose::Merge => out.push(MERGE),
+        SyncPurpose::InitialSync { index, of } => {
             out.push(INITIAL_SYNC);
             write::u32(out, index);
             write::u32(out, of);
         }
-        Purpose::Look => out.push(PREVIEW),
+        SyncPurpose::Preview => out.push(PREVIEW),
     }
 }
 
-fn write_rest(out: &mut Vec<u8>, rest: &Rest) {
-    write::bytes(out, &rest.whole);
+fn write_rest(out: &mut Vec<u8>, rest: &OriginDigest) {
+    write::bytes(out, &rest.named_parts);
     // There are always `DIGEST_PARTS` checksums, so no count is needed.
-    rest.sums.iter().for_each(|checksum| write::u64(out, *checksum));
+    rest.checksums.iter().for_each(|checksum| write::u64(out, *checksum));
 }
 
-fn read_rest(reader: &mut FieldReader<'_>) -> DecodeResult<Rest> {
+fn read_rest(reader: &mut FieldReader<'_>) -> DecodeResult<OriginDigest> {
     let whole = read_parts(reader)?;
     let sums = (0..DIGEST_PARTS).map(|_| reader.u64("sums of the rest"));
-    Ok(Rest { whole, sums: sums.collect::<DecodeResult<Vec<u64>>>()? })
+    Ok(OriginDigest { named_parts: whole, checksums: sums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
 /// Reads a list of digest parts (groups of origins), at most one byte for each part.
@@ -207,20 +207,20 @@ fn read_parts(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<u8>> {
     Ok(parts.to_vec())
 }
 
-fn read_request(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Ask> {
-    Ok(Ask {
+fn read_request(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<SyncRequest> {
+    Ok(SyncRequest {
         reclaimed,
         seen: read_vector(reader, "seen")?,
         rest: read_option(reader, "rest", read_rest)?,
         live_beyond: read_sets(reader, "live beyond")?,
-        sums: read_map(reader, "sums", 16, |reader| reader.u64("sums"))?,
+        checksums: read_map(reader, "sums", 16, |reader| reader.u64("sums"))?,
         purpose: read_purpose(reader)?,
     })
 }
 
-fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<Purpose> {
+fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<SyncPurpose> {
     match reader.u8("purpose")? {
-        MERGE => Ok(Purpose::Join),
+        MERGE => Ok(SyncPurpose::Merge),
         INITIAL_SYNC => {
             let index = reader.u32("part")?;
             let of = reader.u32("parts")?;
@@ -228,10 +228,10 @@ fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<Purpose> {
                 // Reject zero parts: keys are assigned to parts by their hash modulo this number.
                 (_, 0) => Err(reader.unknown("parts", 0u8)),
                 _ if index >= of => Err(reader.unknown("part", index)),
-                _ => Ok(Purpose::Fill { index, of }),
+                _ => Ok(SyncPurpose::InitialSync { index, of }),
             }
         }
-        PREVIEW => Ok(Purpose::Look),
+        PREVIEW => Ok(SyncPurpose::Preview),
         other => Err(reader.unknown("purpose", other)),
     }
 }

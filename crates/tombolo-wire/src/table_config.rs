@@ -8,7 +8,7 @@ use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Consistency, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
+    Arguments, Consistency, Encoding, ConfigHistory, Evict, Kind, Merge, OwnerDown, PastConfig, Policy,
     TableConfig, is_full_name,
 };
 
@@ -56,7 +56,7 @@ pub(crate) enum ConfigLayout {
 /// Appends the frame that declares a table in a backup.
 pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     // A table that a restore creates has never been altered, so a backup needs no epochs.
-    let versions = Epochs::default();
+    let versions = ConfigHistory::default();
     framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn write_declare(
     layout: ConfigLayout,
     name: &str,
     config: &TableConfig,
-    versions: &Epochs,
+    versions: &ConfigHistory,
 ) {
     write::string(out, name);
     write::tag(out, KINDS, &config.kind);
@@ -107,7 +107,7 @@ pub(crate) fn write_declare(
     write::tag(out, EVICTS, &config.evict);
     write::tag(out, ENCODINGS, &config.encoding);
     write::list(out, versions.past(), |out, past| {
-        write::u64(out, past.declaration);
+        write::u64(out, past.config);
         write::flag(out, past.last_writer_wins);
     });
     write::flag(out, versions.is_settled());
@@ -116,7 +116,7 @@ pub(crate) fn write_declare(
 /// Reads a declaration in the layout [`ConfigLayout::Message`].
 pub(crate) fn read_declare(
     reader: &mut FieldReader<'_>,
-) -> DecodeResult<(String, TableConfig, Epochs)> {
+) -> DecodeResult<(String, TableConfig, ConfigHistory)> {
     let (table, versions) = read_table_config(reader, ConfigLayout::Message)?;
     Ok((table.name, table.config, versions))
 }
@@ -124,7 +124,7 @@ pub(crate) fn read_declare(
 fn read_table_config(
     reader: &mut FieldReader<'_>,
     layout: ConfigLayout,
-) -> DecodeResult<(BackupTable, Epochs)> {
+) -> DecodeResult<(BackupTable, ConfigHistory)> {
     reader.name_frame("declare");
     let name = read_table_name(reader, is_full_name)?;
     let kind = reader.tag("kind of table", KINDS)?;
@@ -185,16 +185,16 @@ fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
     }
 }
 
-fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<Epochs> {
+fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<ConfigHistory> {
     let past = reader.list("epochs", PAST_CONFIG_BYTES, |reader| {
-        Ok(Past { declaration: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
+        Ok(PastConfig { config: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
     })?;
     let count = past.len();
-    let limit = Epochs::MOST;
+    let limit = ConfigHistory::MAX_ALTERATIONS;
     let settled = reader.flag("in use")?;
     // An epoch number must fit into one byte.
     let many = || reader.error("epochs", DecodeProblem::TooManyItems { count, limit });
-    Epochs::from_past(past, settled).ok_or_else(many)
+    ConfigHistory::from_past(past, settled).ok_or_else(many)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use serde_json::json;
 use tombolo::Status;
 use tombolo::status::TableStatus;
-use tombolo_server::http::view::{DigestView, SumView};
+use tombolo_server::http::view::{DigestView, KeyChecksumView};
 
 use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};
 use super::nodes::guess;
@@ -55,7 +55,7 @@ fn only_digests_of_the_same_writes_are_compared() {
 
 #[test]
 fn the_first_key_is_that_of_the_lowest_bytes() {
-    let sum = |base64: &str, sum: &str| SumView {
+    let sum = |base64: &str, sum: &str| KeyChecksumView {
         key: base64.into(),
         key_base64: base64.into(),
         sum: sum.into(),

@@ -12,7 +12,7 @@
 //! large collection.
 
 use super::{CounterShard, PartKey};
-use tombolo_core::{Dot, EntryRef, Incarnation, Stamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Timestamp};
 
 /// The writes that a range tombstone deletes: for each origin, all writes to the collection up to
 /// the latest one named here.
@@ -25,12 +25,12 @@ struct LatestWrite {
     seq: u64,
     /// The HLC timestamp of the origin's latest value. A TTL update has a new dot, and refers to
     /// the value that it updates by this timestamp.
-    stamp: Stamp,
+    stamp: Timestamp,
 }
 
 impl LatestWrite {
     fn none(origin: Incarnation) -> LatestWrite {
-        LatestWrite { origin, seq: 0, stamp: Stamp(0) }
+        LatestWrite { origin, seq: 0, stamp: Timestamp(0) }
     }
 }
 
@@ -40,7 +40,7 @@ impl TombstoneRange {
         let (numbers, _) = name.as_chunks::<8>();
         let latest = numbers.as_chunks::<3>().0.iter().map(|latest| {
             let [origin, seq, stamp] = latest.map(u64::from_be_bytes);
-            LatestWrite { origin: Incarnation(origin), seq, stamp: Stamp(stamp) }
+            LatestWrite { origin: Incarnation(origin), seq, stamp: Timestamp(stamp) }
         });
         TombstoneRange(latest.collect())
     }
@@ -70,9 +70,9 @@ impl TombstoneRange {
         // A TTL update is deleted with the value that it updates (rule "Expiry and clocks"). But a
         // timestamp far after the update's own came from a wrong clock. Ignore it, or the tombstone
         // would cover values that were written after the delete.
-        let updates_covered_value = version.mark.original.is_some_and(|original| {
+        let updates_covered_value = version.meta.original.is_some_and(|original| {
             let latest = self.of(original.origin).stamp;
-            original.stamp <= latest && !latest.millis().is_far_after(version.stamp.millis())
+            original.timestamp <= latest && !latest.millis().is_far_after(version.timestamp.millis())
         });
         // Uncommitted writes of a staged transaction have the sequence number 0, and are never
         // covered.
@@ -187,7 +187,7 @@ impl OriginTally {
         let of_value =
             if original.origin == version.dot.origin { of_dot } else { self.of(original.origin) };
         adjust(&mut of_value.versions, by);
-        of_value.latest.stamp = of_value.latest.stamp.max(original.stamp);
+        of_value.latest.stamp = of_value.latest.stamp.max(original.timestamp);
     }
 
     #[inline(never)]

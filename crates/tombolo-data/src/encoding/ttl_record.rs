@@ -12,7 +12,7 @@
 //! Of concurrent TTL records the greatest wins, which is normally that of the latest command.
 
 use super::{Bytes, PartKey, RecordRole, at_distance, distance, take_number, try_take_number};
-use tombolo_core::{Dot, Millis, Original, Store};
+use tombolo_core::{Dot, Millis, OriginalWrite, Store};
 
 /// The most milliseconds by which [`TtlRecord::version`] may be ahead of its command's time.
 const MAX_VERSION_LEAD_MS: u64 = 16;
@@ -54,7 +54,7 @@ impl TtlRecord {
     /// Returns the greatest TTL record among the siblings of `record`, which is the one in effect.
     /// Also returns its dot, and its original write, whose timestamp is the collection's creation
     /// time.
-    pub fn effective(store: &dyn Store, record: &[u8]) -> Option<(TtlRecord, Dot, Original)> {
+    pub fn effective(store: &dyn Store, record: &[u8]) -> Option<(TtlRecord, Dot, OriginalWrite)> {
         let mut best = None;
         store.entries(record, &mut |entry| {
             let ttl_record = entry.value.and_then(TtlRecord::parse);

@@ -17,7 +17,7 @@
 
 use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{ForgottenMember, Incarnation, Millis, Store, Table, VersionVector};
+use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVector};
 
 /// What this node knows about the progress of each other node, kept from round to round.
 #[derive(Default)]
@@ -42,18 +42,18 @@ impl Contacts {
         now: Millis,
         round_ms: u64,
     ) -> ClusterProgress {
-        self.nodes.retain(|node, _| table.members().contains(node));
+        self.nodes.retain(|node, _| table.nodes().contains(node));
         let mut present = BTreeSet::from([table.me()]);
         let mut confirmed = table.seen();
         let mut last_contact = None;
-        for node in table.members().iter().copied() {
+        for node in table.nodes().iter().copied() {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
             let contact = self.nodes.entry(node).or_insert_with(first);
             contact.update(table, node, now);
             if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
                 present.insert(node);
                 let shared =
-                    |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.reach(origin)));
+                    |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.seq_of(origin)));
                 confirmed = confirmed.iter().map(shared).collect();
             } else {
                 last_contact = last_contact.max(Some(contact.time));
@@ -200,14 +200,14 @@ impl LeaseContacts {
     pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round_ms: u64) {
         // Stability stops waiting for a removed node at once, so the leases must learn of the
         // removal at once too.
-        let has_same_nodes = self.contacts.nodes.keys().all(|it| table.members().contains(it));
+        let has_same_nodes = self.contacts.nodes.keys().all(|it| table.nodes().contains(it));
         if has_same_nodes && now.0.abs_diff(self.last_round.0) < round_ms {
             return;
         }
         self.last_round = now;
         let forgotten = self.forgotten_members(table, now, round_ms);
-        self.last_reached.retain(|node, _| table.members().contains(node));
-        let reached = table.members().iter().filter(|node| table.may_reach(**node));
+        self.last_reached.retain(|node, _| table.nodes().contains(node));
+        let reached = table.nodes().iter().filter(|node| table.may_reach(**node));
         self.last_reached.extend(reached.map(|node| (*node, now)));
         let absence = self.contacts.observe(table, now, round_ms).absence;
         let absent_since = absence.map(|Absence { since, present }| {
@@ -215,7 +215,7 @@ impl LeaseContacts {
             // The clock may have been set back.
             absent.map(|(_, reached)| now.min(*reached).plus(round_ms)).fold(since, Millis::max)
         });
-        table.set_absent_members(absent_since, forgotten);
+        table.set_absent_nodes(absent_since, forgotten);
     }
 
     /// Returns the forgotten nodes. The table remembers the earlier ones, also across a restart, so
@@ -225,15 +225,15 @@ impl LeaseContacts {
         table: &Table<S>,
         now: Millis,
         round_ms: u64,
-    ) -> Vec<ForgottenMember> {
+    ) -> Vec<ForgottenNode> {
         let known: BTreeMap<_, _> =
-            table.forgotten_members().iter().map(|node| (node.process, node)).collect();
+            table.forgotten_nodes().iter().map(|node| (node.process, node)).collect();
         let describe = |process: Incarnation| {
             if let Some(contact) = self.contacts.nodes.get(&process) {
                 let reached = self.last_reached.get(&process).copied().unwrap_or_default();
                 let since = contact.time.max(reached).plus(round_ms);
                 let confirmed = contact.confirmed.clone();
-                return Some(ForgottenMember { process, since, confirmed, is_awaited: true });
+                return Some(ForgottenNode { process, since, confirmed, is_awaited: true });
             }
             if let Some(node) = known.get(&process) {
                 return Some((*node).clone());
@@ -242,7 +242,7 @@ impl LeaseContacts {
             // bring a peer's record of the last contact. Otherwise assume the worst: the process
             // may know every lease so far, and has confirmed no write. It is waited for only if the
             // table had leases before the last two rounds.
-            table.progress().next().is_none().then(|| ForgottenMember {
+            table.progress().next().is_none().then(|| ForgottenNode {
                 process,
                 since: now.plus(round_ms),
                 confirmed: VersionVector::default(),
@@ -250,7 +250,7 @@ impl LeaseContacts {
             })
         };
         let may_run = table.roster().may_run.iter().copied();
-        let processes = may_run.filter(|process| !table.members().contains(process));
+        let processes = may_run.filter(|process| !table.nodes().contains(process));
         let mut nodes: Vec<_> = processes.filter_map(describe).collect();
         for node in &mut nodes {
             node.is_awaited &= now.0.abs_diff(node.since.0) < table.limits().forgotten_wait;

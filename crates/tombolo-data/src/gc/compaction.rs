@@ -171,7 +171,7 @@ fn freeze_or_compact(
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.part.to_bytes());
     for it in ended.iter().filter(is_open) {
-        rewrite(transaction, it, it.shard.frozen(roster.members))?;
+        rewrite(transaction, it, it.shard.frozen(roster.nodes))?;
     }
     if !has_several || ended.iter().any(|it| is_open(&it)) {
         return Ok(has_several);

@@ -30,7 +30,7 @@
 //!
 //! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that
 //! this node may know then waits without a limit. The garbage of newer keys waits only while it
-//! fits into [`Limits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits for
+//! fits into [`TableLimits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits for
 //! absent nodes, and the table raises an alarm if that frees garbage which they need.
 //!
 //! Exception: even then a record stays while a write that it must hide is still on its way between
@@ -49,7 +49,7 @@ use cluster_progress::{Absence, Checkpoint, ClusterProgress, Contacts, LeaseCont
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
-use tombolo_core::{Dot, Entry, Incarnation, Limits, Millis, Store, Table, VersionVector};
+use tombolo_core::{Dot, Entry, Incarnation, TableLimits, Millis, Store, Table, VersionVector};
 
 /// The most expired keys that one round takes, and the number of collections that it scans besides.
 const KEYS_PER_ROUND: usize = 4_096;
@@ -155,7 +155,7 @@ impl GarbageCollector {
         }
         if is_time {
             self.progress = self.contacts.observe(table, now, round);
-            self.evictions.forget(self.progress.delivery.settled.writes.reach(table.me()));
+            self.evictions.forget(self.progress.delivery.settled.writes.seq_of(table.me()));
         }
         // Restart at the first expired key only if no node is absent. Otherwise the keys that wait
         // for that node would fill every round.
@@ -195,7 +195,7 @@ impl GarbageCollector {
         &mut self,
         records: &dyn Records,
         due: Millis,
-        limits: &Limits,
+        limits: &TableLimits,
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let limit = limits.step;
@@ -325,7 +325,7 @@ fn has_losers(found: &dyn Collection, has_string: bool) -> bool {
 
 /// What one step of garbage collection or compaction knows about the progress of replication.
 pub(crate) struct ClusterView<'k> {
-    pub(crate) limits: Limits,
+    pub(crate) limits: TableLimits,
     /// The writes that this node has.
     pub(crate) seen: Arc<VersionVector>,
     /// The writes that every node has.
@@ -373,7 +373,7 @@ impl<'k> ClusterView<'k> {
             absence,
             confirmed: progress.confirmed.clone(),
             delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
-            has_far_peers: table.has_far_peers(),
+            has_far_peers: table.has_remote_peers(),
             is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
             final_ttl_records,
             is_under_pressure: false,
@@ -393,7 +393,7 @@ impl<'k> ClusterView<'k> {
         let mut creation_times = Vec::new();
         let record = PartKey::ttl(key).to_bytes();
         self.store
-            .entries(&record, &mut |entry| creation_times.push(entry.original().stamp.millis()));
+            .entries(&record, &mut |entry| creation_times.push(entry.original().timestamp.millis()));
         creation_times.into_iter().min()
     }
 
@@ -475,7 +475,7 @@ impl NotedKeys {
 /// that it hides is still on its way ([`KeyVisit::is_racing`]). The next round visits them again.
 #[derive(Default)]
 struct RacingKeys {
-    /// The keys with a reset. If their bytes exceed [`Limits::waiting_bytes`], the resets of
+    /// The keys with a reset. If their bytes exceed [`TableLimits::waiting_bytes`], the resets of
     /// evictions stop waiting.
     resets: NotedKeys,
     /// The keys of which only the TTL record waits.
@@ -523,7 +523,7 @@ impl RacingKeys {
     }
 }
 
-/// The keys whose garbage waits to become stable, within the budget [`Limits::waiting_bytes`]. The
+/// The keys whose garbage waits to become stable, within the budget [`TableLimits::waiting_bytes`]. The
 /// budget goes to the keys that come first. Garbage that must wait although it does not fit is not
 /// listed, and the scan finds it again.
 ///

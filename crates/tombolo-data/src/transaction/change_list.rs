@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::iter::successors;
 use std::ops::Range;
 use tombolo_core::{
-    Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, PrebuiltPages, Stamp,
+    Change, Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, PrebuiltPages, Timestamp,
 };
 
 /// Memory in bytes that a change takes beside its key and value.
@@ -73,7 +73,7 @@ pub(crate) enum ChangeKind {
     Put(Option<Incarnation>),
     /// Gives a value a new expiry. Names the value's owner, and the original write that made the
     /// value.
-    UpdateTtl(Incarnation, Original),
+    UpdateTtl(Incarnation, OriginalWrite),
 }
 
 impl ChangeKind {
@@ -112,7 +112,7 @@ impl ChangeKind {
             ChangeKind::Delete => {
                 expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
             }
-            ChangeKind::Withdraw(owner) => Change::Withdraw { owner },
+            ChangeKind::Withdraw(owner) => Change::DeleteOwned { owner },
             ChangeKind::Put(_) => {
                 Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
             }
@@ -121,7 +121,7 @@ impl ChangeKind {
                 // reset from after its key's deadline, so name the original write explicitly.
                 let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
-                Change::Renew { value, expires, owner, original: is_given.then_some(original) }
+                Change::UpdateTtl { value, expires, owner, original: is_given.then_some(original) }
             }
         }
     }
@@ -200,7 +200,7 @@ pub(crate) struct ChangeList {
     /// Number of changes that [`ChangeList::of_record`] has returned.
     visited: Cell<usize>,
     /// The HLC timestamp that the first change would get.
-    first_stamp: Stamp,
+    first_stamp: Timestamp,
     /// True in a bag where each owner has its own copy of an object.
     keeps_copies: bool,
 }
@@ -208,7 +208,7 @@ pub(crate) struct ChangeList {
 impl ChangeList {
     /// Prepares an empty list for a transaction. `seed` must not be known to clients.
     #[inline]
-    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Stamp, keeps_copies: bool) {
+    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Timestamp, keeps_copies: bool) {
         debug_assert!(self.is_empty(), "a transaction begins without changes");
         if self.records.capacity() == 0 {
             self.records = KeyMap::with_hasher(FixedState::with_seed(seed));
@@ -333,11 +333,11 @@ impl ChangeList {
         };
         // A TTL record hides elements by their timestamps, which must therefore stay within the
         // millisecond of the transaction.
-        let Stamp(first) = self.first_stamp;
+        let Timestamp(first) = self.first_stamp;
         Some(EntryRef {
             dot: Dot { origin: STAGED, seq: 0 },
-            stamp: Stamp(first.saturating_add(change.serial).min(first | 0xffff)),
-            mark: Mark { original, owner: change.kind.owner(), ..Mark::default() },
+            timestamp: Timestamp(first.saturating_add(change.serial).min(first | 0xffff)),
+            meta: WriteMeta { original, owner: change.kind.owner(), ..WriteMeta::default() },
             expires: change.expires,
             value: Some(&change.value),
         })
@@ -771,7 +771,7 @@ impl PutRun {
         &mut self,
         records: &dyn Records,
         origin: Incarnation,
-        mark: Mark,
+        mark: WriteMeta,
     ) -> usize {
         let is_long = self.len() >= MIN_PAGED_ELEMENTS;
         let Some((key, of)) = self.collection().filter(|_| is_long) else { return 0 };
@@ -788,7 +788,7 @@ impl PutRun {
         let elements = &mut self.puts[puts.clone()].iter().map(element);
         let pages = records.build_pages(NewRows { key, of, origin, mark, elements });
         self.pages
-            .insert(RunPages { puts, built: PrebuiltPages { origin, mark, pages } })
+            .insert(RunPages { puts, built: PrebuiltPages { origin, meta: mark, pages } })
             .puts
             .len()
     }

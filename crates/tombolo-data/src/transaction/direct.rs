@@ -181,7 +181,7 @@ impl<'a> Direct<'a> {
         };
         self.collection(part.key, now);
         let store = self.table.store();
-        let has_range_tombstones = !store.clear_markers().is_empty();
+        let has_range_tombstones = !store.range_tombstones().is_empty();
         let mut versions = 0;
         store.entries(record, &mut |entry| {
             versions += 1 + usize::from(has_range_tombstones && store.is_cleared(record, &entry));

@@ -57,7 +57,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fmt, mem};
 use tombolo_core::{
-    Change, Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Mark, Millis, Stamp,
+    Change, Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, WriteMeta, Millis, Timestamp,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -130,7 +130,7 @@ pub struct TransactionContext {
     /// The time of the transaction. No write of the table has a later HLC timestamp.
     pub(crate) now: Millis,
     /// The HLC timestamp that the table's next write would get.
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: Timestamp,
     /// The configuration version that the table's next write would get.
     pub(crate) config_version: u8,
     /// The process id in the names of new counter shards and list positions.
@@ -172,7 +172,7 @@ impl TransactionContext {
         TransactionContext {
             rules,
             now,
-            stamp: Stamp(0),
+            stamp: Timestamp(0),
             config_version: 0,
             writer,
             leader: writer,
@@ -353,7 +353,7 @@ impl<'a> Transaction<'a> {
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
         let TransactionContext { writer, config_version, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
-        let mark = Mark { epoch: config_version, owner, ..Mark::default() };
+        let mark = WriteMeta { config_version: config_version, owner, ..WriteMeta::default() };
         let staged = self.staged.as_mut().filter(|staged| staged.is_protected.is_none());
         staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
     }

@@ -249,7 +249,7 @@ fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
 /// The exception is a value that a policy has merged from siblings. It has the dot of the newest
 /// sibling, whichever older siblings a node has, so its bytes are hashed too.
 fn record_fingerprint(key: &[u8], entry: &EntryRef<'_>) -> u64 {
-    let value = entry.value.map(|value| if entry.mark.outcome { value } else { &[] });
+    let value = entry.value.map(|value| if entry.meta.is_resolution { value } else { &[] });
     fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
 }
 

@@ -19,7 +19,7 @@ use crate::encoding::Bytes;
 use crate::records::{Collection, KeyClone};
 use foldhash::fast::FixedState;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{LeaseId, Millis, Stamp};
+use tombolo_core::{LeaseId, Millis, Timestamp};
 
 /// Number of clones for which the map keeps its memory after a transaction.
 const KEPT_CLONES: usize = 64;
@@ -73,7 +73,7 @@ pub(crate) struct StagedSavepoint(ListSavepoint, [usize; 2]);
 impl Staged {
     /// Prepares the empty state for a transaction. See [`ChangeList::begin`].
     #[inline]
-    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Stamp, keeps_copies: bool) {
+    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Timestamp, keeps_copies: bool) {
         self.changes.begin(seed, first_stamp, keeps_copies);
         if self.clones.capacity() == 0 {
             self.clones = KeyMap::with_hasher(FixedState::with_seed(seed));

@@ -16,8 +16,8 @@ use crate::encoding::{
 };
 use crate::records::{Collection, OpenKeys};
 use tombolo_core::{
-    Change, Dot, EntryRef, Incarnation, Millis, NeedsStaging, OpRef, Original, PrebuiltPages,
-    RecordKey, Stamp, Store, Table,
+    Change, Dot, EntryRef, Incarnation, Millis, NeedsStaging, OpRef, OriginalWrite, PrebuiltPages,
+    RecordKey, Timestamp, Store, Table,
 };
 
 /// Number of keys for which [`WriteBuffers`] keeps its memory after a transaction.
@@ -78,7 +78,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         send: Option<&'t mut SendOp<'t>>,
     ) -> Self {
         buffers.keys.clear();
-        let may_repeat_ttl = table.lacks_members() || table.may_overtake_any();
+        let may_repeat_ttl = table.lacks_nodes() || table.may_overtake_any();
         let last_before = table.last_written();
         TableWriter { table, send, buffers, now, write_time, last_before, may_repeat_ttl }
     }
@@ -151,15 +151,15 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     fn with_creation_time<'c>(&mut self, key: &[u8], value: &'c [u8]) -> Change<'c> {
         let now = self.now;
         let oldest = self.collection(key).and_then(Collection::oldest);
-        let created = Stamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
+        let created = Timestamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
         PartKey::ttl(key).encode(&mut self.buffers.record);
         // Inherit the creation time only from the TTL record in effect. A sibling that has lost may
         // belong to an earlier collection under this key.
         let effective = TtlRecord::effective(self.table.store(), &self.buffers.record);
-        let stamp = effective.map_or(created, |(.., inherited)| created.min(inherited.stamp));
+        let stamp = effective.map_or(created, |(.., inherited)| created.min(inherited.timestamp));
         let me = self.table.me();
-        let original = Some(Original { stamp, origin: me });
-        Change::Renew { value, expires: None, owner: me, original }
+        let original = Some(OriginalWrite { timestamp: stamp, origin: me });
+        Change::UpdateTtl { value, expires: None, owner: me, original }
     }
 
     /// Writes a range tombstone (rule "Range tombstones").
@@ -170,7 +170,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     #[cold]
     fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> DirectResult {
         // An equal tombstone of another node has deleted these elements already.
-        let is_known = self.table.store().clear_markers().contains(&tombstone.to_bytes()[..]);
+        let is_known = self.table.store().range_tombstones().contains(&tombstone.to_bytes()[..]);
         if is_known || !reaches_unseen_writes(self.table, tombstone) {
             return self.write_as_it_is(tombstone, change);
         }

@@ -20,7 +20,7 @@ use crate::transaction::change_list::{ChangeKind, StagedChange};
 use crate::transaction::{Transaction, TransactionBag};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use tombolo_core::{Incarnation, LeaseId, Millis, Original};
+use tombolo_core::{Incarnation, LeaseId, Millis, OriginalWrite};
 
 /// Units of work for one search of the index.
 const INDEX_SEARCH: u64 = 2 * LOOKUP;
@@ -39,7 +39,7 @@ struct ObjectCopy {
     value: Vec<u8>,
     expires: Option<Millis>,
     /// The write that made the copy. `None` if this transaction has added the copy.
-    original: Option<Original>,
+    original: Option<OriginalWrite>,
 }
 
 impl Transaction<'_> {

@@ -46,7 +46,7 @@ impl Transaction<'_> {
             id = LeaseId::new(self.random());
         }
         let span = span.as_millis() as u64;
-        let lease = ClientLease { span, user, until: self.start.now.plus(span) };
+        let lease = ClientLease { duration: span, user, until: self.start.now.plus(span) };
         let [grant, term] = id.records();
         self.keep_lease(id, &grant, Some(lease.grant().as_flattened()))?;
         self.keep_lease(id, &term, Some(&lease.term())).map(|()| id)
@@ -79,9 +79,9 @@ impl Transaction<'_> {
     /// [`TransactionError::NoLease`], and those of a write.
     pub fn renew_lease(&mut self, user: u64, id: LeaseId) -> TxResult<Duration> {
         let lease = self.live_lease(user, id)?;
-        let until = lease.until.max(self.start.now.plus(lease.span));
+        let until = lease.until.max(self.start.now.plus(lease.duration));
         self.keep_lease(id, &id.records()[1], Some(&ClientLease { until, ..lease }.term()))?;
-        Ok(Duration::from_millis(lease.span))
+        Ok(Duration::from_millis(lease.duration))
     }
 
     /// Returns the time that is left of a lease's term.

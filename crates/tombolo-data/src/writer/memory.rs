@@ -24,7 +24,7 @@ use crate::subject::{StreamPart, Subject};
 use crate::timeouts::round_interval;
 use crate::transaction::{Announcement, ReadWriteSet};
 use std::mem;
-use tombolo_core::{Budget, Change, Evict, Limits, Millis};
+use tombolo_core::{Budget, Change, Evict, TableLimits, Millis};
 
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;
@@ -215,7 +215,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return GcProgress::default();
         }
         let TableRules { has_collections, is_strict, .. } = self.keyspace.rules;
-        let has_leases_left = self.table.needs_lease_upkeep() && self.collect_leases();
+        let has_leases_left = self.table.needs_lease_gc() && self.collect_leases();
         if !has_collections || self.table.is_paused() {
             return GcProgress { has_more: has_leases_left, ..GcProgress::default() };
         }
@@ -250,7 +250,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let has_more = due.len() == EXPIRIES_PER_STEP;
         due.pop().into_iter().for_each(|last| *after = last);
-        self.table.tell_expiries(self.now, Announcement::RECORD) | has_more
+        self.table.publish_expiries(self.now, Announcement::RECORD) | has_more
     }
 
     /// Does one step of compacting counter shards, if a pass is due.
@@ -282,12 +282,12 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let usual = self.table.limits();
         // If there are other writers, their elements from just before the deadline may be on their
         // way. The only writer need not wait for `max_drift`.
-        let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_far_peers();
+        let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_remote_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // Free only as much as this write needs. The node measures its memory only now and then, so
         // further writes see the same pressure, and must find garbage too.
         let step = (bytes / RECORD_OVERHEAD).clamp(1, MAX_FREED_RECORDS);
-        let limits = Limits { max_drift, step, ..usual };
+        let limits = TableLimits { max_drift, step, ..usual };
         let due = Millis(self.now.0.saturating_sub(max_drift));
         for _ in 0..MAX_GARBAGE_SEARCH_STEPS {
             // The remaining keys of the present round may have nothing to free. So stop only after
@@ -312,7 +312,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// true if anything was written.
     fn collect_step(
         &mut self,
-        pressure_limits: Option<Limits>,
+        pressure_limits: Option<TableLimits>,
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let mut transaction = self.begin_maintenance();
@@ -323,7 +323,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
             return false;
         };
-        self.table.note_overrun(Budget::Leftovers, collector.take_freed_early());
+        self.table.note_overrun(Budget::Garbage, collector.take_freed_early());
         let done = self.commit(transaction.finish(), Order::Table);
         debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
         for (record, entry) in losers {
@@ -347,7 +347,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return true;
         }
         let has_more = self.table.free_leases(self.now, self.pressure > MemoryPressure::None);
-        if !self.table.needs_lease_upkeep() {
+        if !self.table.needs_lease_gc() {
             // Nothing updates the contacts from now on, so they would be too old at the next lease.
             self.keyspace.collector.lease_contacts = LeaseContacts::default();
         }

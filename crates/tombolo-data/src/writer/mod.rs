@@ -57,7 +57,7 @@ use std::ptr;
 use std::sync::Arc;
 use tombolo_core::{
     BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef,
-    Request, RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, TableId, Written,
+    Request, RequestRef, ResolvableKey, Resolution, Timestamp, MAX_REMEMBERED_PAYLOAD, Table, TableId, LocalWrite,
 };
 
 /// Everything that a write to one table needs. The caller takes the table's lock, reads the clock
@@ -262,14 +262,14 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             rules,
             now: stamp.millis(),
             stamp,
-            config_version: self.table.write_epoch(),
+            config_version: self.table.write_config_version(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
             may_call_function: false,
-            cluster_size: self.table.roster().members,
+            cluster_size: self.table.roster().nodes,
             leads_all: rules.is_strict
-                || !self.table.lacks_members() && !self.table.has_far_peers(),
+                || !self.table.lacks_nodes() && !self.table.has_remote_peers(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
             has_sets: false,
             lease: None,
@@ -283,11 +283,11 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Returns the HLC timestamp that the next write at `now` gets, unless a wrong clock has run
     /// ahead.
     #[inline]
-    fn next_stamp(&self, now: Millis) -> Stamp {
-        let last = self.table.last_stamp();
+    fn next_stamp(&self, now: Millis) -> Timestamp {
+        let last = self.table.last_timestamp();
         // An HLC timestamp far in the future would make every value with an expiry look expired.
         let next = if last.millis().is_far_after(now) { 0 } else { last.0 + 1 };
-        Stamp(next.max(now.0 << 16))
+        Timestamp(next.max(now.0 << 16))
     }
 
     /// Begins a staged transaction whose reads are not validated. So it must be committed before
@@ -540,13 +540,13 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let pieces =
             announced.as_deref().map_or(0, |it| transaction::announcement_pieces(it).count());
         let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
-        let last = Stamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
+        let last = Timestamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
         let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
         let amended = as_staged.filter_map(|(record, kind, change)| {
             let change = match change {
-                Change::Delete if staged.is_protected.is_some() => Change::Retract,
+                Change::Delete if staged.is_protected.is_some() => Change::WeakDelete,
                 Change::Put { value, expires, owner } if yields(record) => {
-                    Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
+                    Change::UpdateTtl { value, expires, owner: owner.unwrap_or(me), original: None }
                 }
                 change => change,
             };
@@ -726,10 +726,10 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
 
     /// Writes the resolution of a conflict, if the key still has the same siblings
     /// (rule "Siblings"). Returns the sequence number of the write, if one was made.
-    pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
+    pub fn resolve(&mut self, resolvable: &ResolvableKey, resolved: Resolution<'_>) -> Option<u64> {
         let value = match resolved {
-            Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
-            Resolved::Delete | Resolved::Keep(_) => None,
+            Resolution::Value { value, .. } | Resolution::Amend { value, .. } => Some(value),
+            Resolution::Delete | Resolution::Keep(_) => None,
         };
         // A merged counter shard keeps the timestamp of its last increment. With a new timestamp,
         // it would escape the deadline of its collection.
@@ -749,7 +749,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             return None;
         }
         let resolved = match value.zip(last) {
-            Some((value, sibling)) if counts(value) => Resolved::Amend { value, sibling },
+            Some((value, sibling)) if counts(value) => Resolution::Amend { value, sibling },
             _ => resolved,
         };
         let written = self.table.resolve(self.now, resolvable, resolved)?;
@@ -761,7 +761,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Returns true if there were any.
     pub fn delete_overtaken(&mut self) -> bool {
         let before = self.table.last_written();
-        while let Some((key, written)) = self.table.delete_overtaken(self.now) {
+        while let Some((key, written)) = self.table.delete_stale_ttl_updates(self.now) {
             send_single_op(self.outbox, &key, None, &written);
         }
         self.table.last_written() > before
@@ -823,12 +823,12 @@ impl<'o> OpSender<'o> {
         // A small reply is replicated with the op, so that a later leader can repeat it for a
         // retry. A large reply would only burden the peers, and is marked as lost.
         let request = request.map(|(request, reply)| {
-            let payload = Some(&reply[..]).filter(|payload| payload.len() <= TOLD_BYTES);
+            let payload = Some(&reply[..]).filter(|payload| payload.len() <= MAX_REMEMBERED_PAYLOAD);
             RequestRef {
                 id: request.id,
                 floor: request.floor,
-                told: payload,
-                lost: payload.is_none(),
+                payload: payload,
+                is_payload_lost: payload.is_none(),
             }
         });
         let recent = rules.is_ordered.then_some(recent);
@@ -862,7 +862,7 @@ fn send_single_op(
     outbox: &mut dyn Outbox,
     key: &[u8],
     value: Option<&[u8]>,
-    written: &Written<'_>,
+    written: &LocalWrite<'_>,
 ) -> u64 {
     outbox.add(&written.op(key, value, None));
     outbox.send(written.dot.seq, false);
@@ -939,7 +939,7 @@ impl<'c> LateKeys<'c> {
     ) -> Option<Change<'v>> {
         let (value, expires, owner) = match change {
             Change::Put { value, expires, owner } => (value, expires, owner.unwrap_or(me)),
-            Change::Renew { value, expires, owner, .. } if kind.updates_staged_put() => {
+            Change::UpdateTtl { value, expires, owner, .. } if kind.updates_staged_put() => {
                 (value, expires, owner)
             }
             _ => return Some(change),
@@ -953,7 +953,7 @@ impl<'c> LateKeys<'c> {
             Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
             // A TTL update has the time of the old value, so the deadline covers it.
             Some(RecordRole::Element(_)) if self.stored.contains(record) => {
-                Some(Change::Renew { value, expires, owner, original: None })
+                Some(Change::UpdateTtl { value, expires, owner, original: None })
             }
             Some(RecordRole::Element(_)) => Some(Change::Delete),
         }

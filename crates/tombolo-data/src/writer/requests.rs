@@ -18,12 +18,12 @@ use crate::encoding::PartKey;
 use crate::records::OpenKeys;
 use crate::transaction::{ReadWriteSet, Transaction};
 use std::sync::Arc;
-use tombolo_core::{Done, Dot, Refused, Reply, Request, Served};
+use tombolo_core::{ExecutedReply, Dot, Refused, Reply, Request, ServeResult};
 
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
     /// short, must read the table only through its transaction, and may be called twice.
-    pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
+    pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> ServeResult {
         if let Some(served) = self.early_result(request, call) {
             return served;
         }
@@ -42,7 +42,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             Ok(written) => {
                 self.served(request, call, written).expect("nothing changes under the lock")
             }
-            Err(refused) => Served::Reply(Reply::Refused(refused)),
+            Err(refused) => ServeResult::Reply(Reply::Refused(refused)),
         }
     }
 
@@ -62,11 +62,11 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// After `None`, a long request may run without the lock. Take [`Writer::start`], pass an
     /// optimistic transaction to [`Call::run`], and pass the finished transaction and the reply to
     /// [`Writer::commit_request`].
-    pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
+    pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<ServeResult> {
         if !self.leads() {
-            return Some(Served::Reply(Reply::Again));
+            return Some(ServeResult::Reply(Reply::Retry));
         }
-        let changed = Served::Reply(Reply::Refused(Refused::Changed));
+        let changed = ServeResult::Reply(Reply::Refused(Refused::Changed));
         let early = self.table.early_result(request);
         early.or_else(|| self.has_missed(call).then_some(changed))
     }
@@ -83,7 +83,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let keys: Vec<&[u8]> = condition.keys().collect();
         let is_untouched = |(origin, _)| {
             let checked = condition.checked(origin).unwrap_or(0);
-            origin == me || self.table.is_spared_by(origin, checked, &keys)
+            origin == me || self.table.is_untouched_by(origin, checked, &keys)
         };
         !self.table.seen().iter().all(is_untouched)
             || !self.keyspace.recent.has_none_after(condition.keys(), checked)
@@ -97,7 +97,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         call: &Call<'_>,
         read_write_set: ReadWriteSet,
         reply: Result<Vec<u8>, Refused>,
-    ) -> Option<Served> {
+    ) -> Option<ServeResult> {
         // While the transaction ran without the lock, this node may have lost the leadership, or a
         // watched key may have been written.
         if let Some(served) = self.early_result(request, call) {
@@ -108,7 +108,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             // The procedure may have failed only because its reads were inconsistent, so run it
             // again.
             Err(_) if !read_write_set.is_valid(self.records) => return None,
-            Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
+            Err(refused) => return Some(ServeResult::Reply(Reply::Refused(refused))),
         };
         let commit =
             |writer: &mut Self| writer.commit_for(read_write_set, Some((request, &payload)));
@@ -123,26 +123,26 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         request: &Request,
         call: &Call<'_>,
         mut written: Transacted<Arc<[u8]>>,
-    ) -> Option<Served> {
+    ) -> Option<ServeResult> {
         if call.is_shared() && written == Err(Refusal::MemoryFull) {
             written = self.with_pressure_of(call, |writer| writer.serve_when_full(request, call));
         }
         match written {
             Ok((payload, Some(seq))) => {
                 let dot = Dot { origin: self.table.me(), seq };
-                Some(Served::Done { dot, told: Some(payload), lost: false })
+                Some(ServeResult::Executed { dot, payload: Some(payload), is_payload_lost: false })
             }
             Ok((payload, None)) => {
                 let last = Dot { origin: self.table.me(), seq: self.table.last_written() };
                 let read = (last.seq > 0).then_some(last);
-                Some(Served::Reply(Reply::Done(Done {
+                Some(ServeResult::Reply(Reply::Executed(ExecutedReply {
                     read,
-                    told: Some(payload),
-                    ..Done::default()
+                    payload: Some(payload),
+                    ..ExecutedReply::default()
                 })))
             }
             Err(Refusal::Changed) => None,
-            Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),
+            Err(Refusal::MemoryFull) => Some(ServeResult::Reply(Reply::Refused(Refused::Memory))),
             Err(Refusal::Paused | Refusal::NotLeader) => unreachable!("the node leads"),
         }
     }

@@ -66,7 +66,7 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
     let change = match effect {
         EncodedKind::Put | EncodedKind::PutFor(_) => Change::Put { value, expires, owner: None },
         EncodedKind::UpdateTtl | EncodedKind::UpdateCopyTtl(_) => {
-            Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
+            Change::UpdateTtl { value, expires, owner: Incarnation::LOG, original: None }
         }
         EncodedKind::Delete | EncodedKind::Withdraw(_) => {
             expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
@@ -228,7 +228,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let transaction = self.begin();
         append(
             &mut entry,
-            &EntryHeader { after: self.table.logged(), time: transaction.start.now.0 },
+            &EntryHeader { after: self.table.last_log_seq(), time: transaction.start.now.0 },
         );
         LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }
@@ -267,7 +267,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         mut on_reply: impl FnMut(RequestId, &[u8], u64),
     ) -> Result<(), LogMismatch> {
         let LogEntry { time, after, mut steps } = entry;
-        if after != self.table.logged() || time < self.keyspace.time {
+        if after != self.table.last_log_seq() || time < self.keyspace.time {
             return Err(LogMismatch);
         }
         self.keyspace.time = time;
@@ -275,15 +275,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             let step: EntryStep<'_>;
             (step, steps) = postcard::take_from_bytes(steps).or(Err(LogMismatch))?;
             let changes = step.writes.iter().map(decode);
-            for (seq, (record, change)) in (self.table.logged() + 1..).zip(changes.clone()) {
+            for (seq, (record, change)) in (self.table.last_log_seq() + 1..).zip(changes.clone()) {
                 let arrival = change.value().and_then(|value| Subject::arrival(record, value));
                 arrival.into_iter().for_each(|key| self.keyspace.recent.note(key, seq));
             }
-            self.table.write_logged(time, changes);
+            self.table.write_from_log(time, changes);
             self.keyspace.unique = self.keyspace.unique.max(step.unique);
             if let Some((origin, number)) = step.request {
                 let id = RequestId { origin: Incarnation(origin), number };
-                on_reply(id, step.reply, self.table.logged());
+                on_reply(id, step.reply, self.table.last_log_seq());
             }
         }
         Ok(())
@@ -293,15 +293,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     pub fn position(&self) -> LogPosition {
         LogPosition {
             time: self.keyspace.time.0,
-            logged: self.table.logged(),
-            stamp: self.table.last_stamp().0,
+            logged: self.table.last_log_seq(),
+            stamp: self.table.last_timestamp().0,
             unique: self.keyspace.unique,
         }
     }
 
     /// Ends the installation of a snapshot, which was taken at `position`.
     pub fn resume_at(&mut self, position: LogPosition) {
-        self.table.end_install(position.logged, tombolo_core::Stamp(position.stamp));
+        self.table.end_install(position.logged, tombolo_core::Timestamp(position.stamp));
         self.keyspace.time = Millis(position.time);
         self.keyspace.unique = self.keyspace.unique.max(position.unique);
         self.keyspace.recent.forget(position.logged);

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tombolo_data::{Text, Transaction};
+use tombolo_data::{StringValue, Transaction};
 
 use super::arguments::{parse_integer, ranks};
 use crate::protocol::{Args, Failure, Reply, parse_i64};
@@ -69,7 +69,7 @@ fn set_bit(value: &mut [u8], index: usize, bit: bool) {
 
 /// Returns the length of a string, if that decides an announcement: growth counts as a change.
 fn length_if_announcing(txn: &mut Transaction<'_>, key: &[u8]) -> usize {
-    let length = |text: Option<Text<'_>>| text.map_or(0, |text| text.bytes().len());
+    let length = |text: Option<StringValue<'_>>| text.map_or(0, |text| text.bytes().len());
     if txn.is_announcing() { txn.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
 }
 

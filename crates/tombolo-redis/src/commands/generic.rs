@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::time::SystemTime;
 
 use tombolo_data::{
-    CollectionType, Consumer, End, HashMut, ListAppender, Member, Members, Pending, SetMut,
+    CollectionType, Consumer, End, HashMut, ListAppender, Member, Members, PendingEntry, SetMut,
     SortedSetMut, StreamMut, Transaction, Value,
 };
 
@@ -386,7 +386,7 @@ fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> Comma
 const MIN_LONG_DUMP_BYTES: usize = 32 << 10;
 
 fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let dump = txn.whole_value(args.at(1), |value| rdb::dump(&value));
+    let dump = txn.entire_value(args.at(1), |value| rdb::dump(&value));
     reply.bulk_or_null(dump.as_deref());
     Ok(())
 }
@@ -498,7 +498,7 @@ fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Comm
             stream.group_mut(group)?.set_consumer(Consumer { name, seen, active })?;
         }
         StreamItem::Pending { group, consumer, id, delivered, deliveries } => {
-            stream.group_mut(group)?.set_pending(Pending {
+            stream.group_mut(group)?.set_pending(PendingEntry {
                 id,
                 consumer,
                 delivered,
@@ -734,7 +734,7 @@ fn look_up(txn: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<
     let arrow = arrow.filter(|arrow| arrow + 2 < rest.len());
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
 
-    txn.whole_value(&key, |value| match (value, arrow) {
+    txn.entire_value(&key, |value| match (value, arrow) {
         (Value::String(text), None) => Some(text.bytes().to_vec()),
         (Value::Hash(fields), Some(arrow)) => {
             fields.get(&rest[arrow + 2..]).map(|field| field.value().to_vec())

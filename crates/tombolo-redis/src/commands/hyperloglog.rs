@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::time::SystemTime;
 
-use tombolo_data::{Text, Transaction};
+use tombolo_data::{StringValue, Transaction};
 
 use crate::{
     protocol::{Args, Failure, Reply},
@@ -252,7 +252,7 @@ fn registers(
     txn: &mut Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<(Registers, Option<SystemTime>)>, Failure> {
-    let parse = |text: Text<'_>| {
+    let parse = |text: StringValue<'_>| {
         let parsed = Registers::parse(text.bytes()).ok_or_else(|| Failure::other(INVALID))?;
         Ok::<_, Failure>((parsed, text.expires()))
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tombolo_data::{LongDouble, Text, Transaction, TransactionError, Value};
+use tombolo_data::{LongDouble, StringValue, Transaction, TransactionError, Value};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::arguments::{NOT_FINITE_ERROR, parse_integer};
@@ -101,13 +101,13 @@ pub(super) const COMMANDS: &[Spec] = &[
 // MERGED: GET and the other commands that read a whole string.
 
 fn get(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.string(args.at(1), |text| reply.bulk_or_null(text.map(Text::bytes)))?)
+    Ok(txn.string(args.at(1), |text| reply.bulk_or_null(text.map(StringValue::bytes)))?)
 }
 
 fn mget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.array(args.len() - 1);
     for key in args.from(1) {
-        txn.whole_value(key, |value| match value {
+        txn.entire_value(key, |value| match value {
             Value::String(text) => reply.bulk(text.bytes()),
             // As in Redis, a key of another type counts as missing.
             _ => reply.null(),
@@ -158,8 +158,8 @@ impl<'a> NewExpiry<'a> {
 fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let new = NewExpiry::parse(args)?;
     let found = txn.string(args.at(1), |text| {
-        reply.bulk_or_null(text.map(Text::bytes));
-        text.map(Text::expires)
+        reply.bulk_or_null(text.map(StringValue::bytes));
+        text.map(StringValue::expires)
     })?;
     // Redis validates the expiry only if the key exists.
     let Some(before) = found else { return Ok(()) };
@@ -206,7 +206,7 @@ fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     };
     let is_met = match args.len() {
         2 => true,
-        4 => txn.whole_value(args.at(1), compare)?,
+        4 => txn.entire_value(args.at(1), compare)?,
         _ => return Err(Failure::Arity("delex")),
     };
     reply.integer(delete_if(txn, args.at(1), is_met)?.into());
@@ -214,7 +214,7 @@ fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
 }
 
 fn delifeq(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let is_met = txn.string(args.at(1), |text| text.map(Text::bytes) == Some(args.at(2)))?;
+    let is_met = txn.string(args.at(1), |text| text.map(StringValue::bytes) == Some(args.at(2)))?;
     reply.integer(delete_if(txn, args.at(1), is_met)?.into());
     Ok(())
 }
@@ -346,7 +346,7 @@ fn set_if(
 ) -> Result<bool, Failure> {
     let key = args.at(1);
     if options.get {
-        txn.string(key, |old| reply.bulk_or_null(old.map(Text::bytes)))?;
+        txn.string(key, |old| reply.bulk_or_null(old.map(StringValue::bytes)))?;
     }
     let is_met = meets_condition(txn, key, options.condition)?;
     if is_met {
@@ -539,7 +539,7 @@ fn digest_of(value: &[u8]) -> String {
 }
 
 fn digest(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let digest = txn.string(args.at(1), |text| text.map(Text::bytes).map(digest_of))?;
+    let digest = txn.string(args.at(1), |text| text.map(StringValue::bytes).map(digest_of))?;
     reply.bulk_or_null(digest.as_ref().map(String::as_bytes));
     Ok(())
 }
@@ -695,7 +695,7 @@ fn add_integer(
     let numbers =
         options.numbers(parse_i64, [1, i64::MIN, i64::MAX], "an integer or out of range")?;
     let numbers = numbers.map(i128::from);
-    let before = txn.string(key, |text| text.map(Text::bytes).map_or(Some(0), parse_i64))?;
+    let before = txn.string(key, |text| text.map(StringValue::bytes).map_or(Some(0), parse_i64))?;
     let before = before.ok_or(Failure::NotInteger)?;
     let after = options.limit(i128::from(before) + numbers[0], numbers);
     let by = i64::try_from(after.map_or(0, |after| after - i128::from(before)));
@@ -721,7 +721,7 @@ fn add_float(
     if !numbers[0].is_finite() {
         return Err(Failure::other("ERR BYFLOAT increment cannot be Infinity"));
     }
-    let before = txn.string(key, |text| LongDouble::parse(text.map_or(b"0", Text::bytes)))?;
+    let before = txn.string(key, |text| LongDouble::parse(text.map_or(b"0", StringValue::bytes)))?;
     let before = before.ok_or(Failure::NotFloat)?;
     if !before.is_finite() {
         return Err(Failure::other("ERR value cannot be Infinity"));

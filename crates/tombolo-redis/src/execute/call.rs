@@ -144,7 +144,7 @@ impl CallExecution<'_> {
             let executed = run(self, txn);
             // An unresolved key fails only its own step. A leader does not ask the table's
             // function, and leaves the whole call to the client's node.
-            match txn.asks().then(|| txn.check_decided()) {
+            match txn.may_call_function().then(|| txn.check_decided()) {
                 Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
             }

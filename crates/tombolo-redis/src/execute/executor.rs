@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_data::{Halt, Meter, Transaction, TransactionError};
+use tombolo_data::{HaltReason, Meter, Transaction, TransactionError};
 
 use super::header::{CallHeader, NotificationMode, ScriptSource, WaitTicket, YieldPolicy};
 use super::notifications::{KeysBeforeCommand, notification};
@@ -33,11 +33,11 @@ const BASE_ITEMS_PER_COMMAND: usize = 4;
 
 /// Returns the error of a command whose meter has halted.
 #[cold]
-fn failure_of(halt: Halt, meter: &Meter) -> Failure {
+fn failure_of(halt: HaltReason, meter: &Meter) -> Failure {
     match halt {
-        Halt::Denied => Failure::OverBudget,
-        Halt::Work if meter.is_proportional() => Failure::TooMuchWork,
-        Halt::Work => Failure::NeedsLongRun,
+        HaltReason::Denied => Failure::OverBudget,
+        HaltReason::Work if meter.is_proportional() => Failure::TooMuchWork,
+        HaltReason::Work => Failure::NeedsLongRun,
     }
 }
 
@@ -199,10 +199,10 @@ impl<'e> Executor<'e> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.side_effects.messages.len();
         // Only a long transaction has an overseer.
-        let borrows = transaction.meter().and_then(Meter::overseer).is_some()
+        let borrows = transaction.meter().and_then(Meter::supervisor).is_some()
             && self.begin_removal(transaction, spec, args);
         let done = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
-        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
+        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::supervisor) {
             // Only the reply of a lone command stays borrowed until it is sent. A script frees the
             // whole buffer of a reply, which may have twice its size.
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
@@ -257,7 +257,7 @@ impl<'e> Executor<'e> {
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
         let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
             && (self.is_exec || self.is_script || transaction.is_strict() || !spec.is_chunkable());
-        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
+        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::supervisor) {
             overseer.begin_removal();
         }
         borrows

@@ -14,7 +14,7 @@ use crate::spec::ClientUser;
 pub struct CallHeader<'a> {
     /// The version in which the client gets its replies.
     pub protocol: Protocol,
-    /// Rights of the client, from [`User::permissions_in`](crate::acl::User::rights_in). They are
+    /// Rights of the client, from [`User::permissions_in`](crate::acl::User::permissions_in). They are
     /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
     #[serde(serialize_with = "copy_bytes")]
     pub permissions: &'a [u8],

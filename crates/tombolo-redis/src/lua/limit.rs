@@ -202,7 +202,7 @@ impl<'a> Limits<'a> {
 
     /// Returns the bytes that Lua may take in this run, beside the room for an input of `input`.
     fn grant(&self, input: usize) -> mlua::Result<usize> {
-        let free_memory = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::room);
+        let free_memory = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::free_memory);
         // A script that took all the room would be the first to be ended for another client.
         let own = MEMORY_GRANTS[self.run.get()]
             .min(free_memory.map_or(usize::MAX, |free_memory| free_memory / 2));

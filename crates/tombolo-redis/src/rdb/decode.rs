@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use tombolo_data::{Message, Producers, Remembering, StreamId};
+use tombolo_data::{Message, Producers, DedupLimits, StreamId};
 
 use super::format::{form, version};
 use super::input::{Element, Input, Packed, Packing, ReadError};
@@ -392,7 +392,7 @@ fn read_producers<E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
     visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
-    let remembering = Remembering { seconds: input.length()?, messages: input.length()? };
+    let remembering = DedupLimits { seconds: input.length()?, messages: input.length()? };
     input.valid((remembering.seconds > 0 && remembering.messages > 0).then_some(()))?;
     let mut producers = Vec::new();
     input.many(|input| {
@@ -411,7 +411,7 @@ fn read_producers<E: From<ReadError>>(
     });
     let messages = &messages.collect::<Vec<_>>();
     let counts = [input.length()?, input.length()?];
-    visit_producers(Producers { remembering, messages, counts }, visit)
+    visit_producers(Producers { dedup_limits: remembering, messages, counts }, visit)
 }
 
 fn read_id(input: &mut Input<'_, impl Read>) -> Result<StreamId, ReadError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use tombolo_data::time::millis_at;
-use tombolo_data::{Consumer, Group, Pending, Producers, Stream, StreamId, Value};
+use tombolo_data::{Consumer, Group, PendingEntry, Producers, Stream, StreamId, Value};
 
 /// Latest expiry of a field that Redis loads, in the year 10889. Valkey allows later ones.
 const MAX_REDIS_FIELD_EXPIRY: u64 = (1 << 48) - 1;
@@ -113,7 +113,7 @@ fn each_of_stream<E>(stream: &Stream, visit: ItemVisitor<'_, E>) -> Result<(), E
     stream.groups().try_for_each(|group| each_of_group(&group, visit))?;
     let messages = &stream.messages().collect::<Vec<_>>();
     let counts = stream.message_counts();
-    visit_producers(Producers { remembering: stream.remembering(), messages, counts }, visit)
+    visit_producers(Producers { dedup_limits: stream.dedup_limits(), messages, counts }, visit)
 }
 
 /// Passes the producers of a stream, unless it has never had any.
@@ -141,9 +141,9 @@ fn each_of_group<E>(of: &Group<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> 
     for Consumer { name, seen, active } in of.consumers().chain(removed) {
         visit(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
         // Released entries have no consumer. A file needs one, so they get the empty name.
-        let released = name.is_empty().then(|| of.pending(all()).filter(Pending::is_released));
+        let released = name.is_empty().then(|| of.pending(all()).filter(PendingEntry::is_released));
         let own = of.pending_of(name, all()).chain(released.into_iter().flatten());
-        for Pending { id, consumer, delivered, deliveries } in own {
+        for PendingEntry { id, consumer, delivered, deliveries } in own {
             visit(Item::Stream(StreamItem::Pending {
                 group,
                 consumer,

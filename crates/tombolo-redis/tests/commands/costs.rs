@@ -10,7 +10,7 @@ use std::{
 };
 
 use tombolo_redis::spec::Run;
-use tombolo_store::visits;
+use tombolo_store::visited_records;
 
 use crate::support::{Database, TABLE, spec_of};
 
@@ -49,9 +49,9 @@ pub struct Work {
 
 impl Work {
     pub fn of(run: impl FnOnce()) -> Work {
-        let before = Work { bytes: ALLOCATED.get(), visits: visits() };
+        let before = Work { bytes: ALLOCATED.get(), visits: visited_records() };
         run();
-        Work { bytes: ALLOCATED.get() - before.bytes, visits: visits() - before.visits }
+        Work { bytes: ALLOCATED.get() - before.bytes, visits: visited_records() - before.visits }
     }
 
     /// Allows for a higher tree, and for a page or a part of a map that happens to be built anew.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tombolo_data::Pressure;
+use tombolo_data::MemoryPressure;
 use tombolo_redis::{ChunkedRemoval, protocol::Reply, spec::REMOVES};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, show, spec_of};
@@ -15,7 +15,7 @@ fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
         let mut before = 0;
         for line in lines.into_iter().map(plain) {
             let spec = spec_of(line);
-            database.pressure = if spec.has(REMOVES) { Pressure::Over } else { Pressure::None };
+            database.pressure = if spec.has(REMOVES) { MemoryPressure::Over } else { MemoryPressure::None };
             let writes = database.writes;
             database.run(line);
             let after = database.content().values().map(|[dump, _]| dump.chars().count()).sum();
@@ -56,7 +56,7 @@ fn a_removal_in_chunks_has_the_same_result_as_an_undivided_one() {
             let [mut whole, mut divided] = [Database::new(), Database::new()];
             for database in [&mut whole, &mut divided] {
                 database.run(&format!("eval \"for i = 1, 4500 do redis.call({add}) end\" 0"));
-                database.pressure = Pressure::Over;
+                database.pressure = MemoryPressure::Over;
             }
             let mut removal = ChunkedRemoval::new(command(line).args());
             let mut reply = Reply::default();

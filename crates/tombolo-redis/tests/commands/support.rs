@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, convert::Infallible, sync::LazyLock};
 
-use tombolo_core::{Consistency, Epochs, Incarnation, Limits, Millis, OpRef, Table, TableConfig};
-use tombolo_core::{Kind, OwnerDown, Store, Sweep};
+use tombolo_core::{Consistency, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Table, TableConfig};
+use tombolo_core::{Kind, OwnerDown, Store, SweepScope};
 use tombolo_data::time::ClockOffset;
-use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
+use tombolo_data::{Keyspace, Meter, Order, Outbox, MemoryPressure, TableRules, Transaction, Writer};
 use tombolo_redis::{
     Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
     SideEffects,
@@ -13,7 +13,7 @@ use tombolo_redis::{
     serve,
     spec::{Route, Spec},
 };
-use tombolo_store::{ConcurrentStore, Reader, Records};
+use tombolo_store::{ConcurrentStore, Reader, TableMemory};
 
 pub static TABLE: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
 
@@ -72,7 +72,7 @@ pub struct Database {
     /// Memory limit of a transaction, in bytes.
     pub room: usize,
     /// The shortage of memory. A commit that is refused for it panics.
-    pub pressure: Pressure,
+    pub pressure: MemoryPressure,
     /// The time of the next command.
     pub now: Millis,
     /// The meter of the next transactions.
@@ -93,19 +93,19 @@ impl Database {
     /// Returns an empty table with this declaration, whose only process is up.
     pub fn of(declaration: &TableConfig) -> Database {
         let order = match declaration.kind {
-            Kind::Bag => tombolo_store::Order::Bag,
-            _ => tombolo_store::Order::Hashed,
+            Kind::Bag => tombolo_store::KeyOrder::Bag,
+            _ => tombolo_store::KeyOrder::Hashed,
         };
-        let (store, reader) = Records::open(order, 0);
-        reader.set_notes_use(true);
-        let mut table = Table::new(ME, store, Limits::default(), declaration, Epochs::default());
+        let (store, reader) = TableMemory::open(order, 0);
+        reader.set_tracks_usage(true);
+        let mut table = Table::new(ME, store, TableLimits::default(), declaration, ConfigHistory::default());
         table.set_owners((declaration.owner_down == OwnerDown::Hide).then(|| [ME].into()));
         Database {
             table,
             reader,
-            keyspace: Keyspace::new(Rules::of(declaration)),
+            keyspace: Keyspace::new(TableRules::of(declaration)),
             room: usize::MAX,
-            pressure: Pressure::None,
+            pressure: MemoryPressure::None,
             now: NOW,
             meter: None,
             writes: 0,
@@ -121,7 +121,7 @@ impl Database {
 
     /// Does one step of the table's housekeeping. Returns true if its round has more to do.
     pub fn upkeep_step(&mut self) -> bool {
-        self.table.upkeep(self.now, self.now, Sweep::All)
+        self.table.gc(self.now, self.now, SweepScope::All)
     }
 
     /// Lets 100 seconds pass, removes the expired strings, and stops counting expired collections.
@@ -132,12 +132,12 @@ impl Database {
             while self.upkeep_step() {}
         }
         let mut after = Default::default();
-        while self.writer(&mut NoPeers).tell_expiries(&mut after) {}
+        while self.writer(&mut NoPeers).notify_expiries(&mut after) {}
     }
 
     /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.
     pub fn set_clock_offset(&mut self, millis: i64) {
-        self.keyspace.adopt(Rules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
+        self.keyspace.set_rules(TableRules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
     }
 
     fn writer<'w>(&'w mut self, outbox: &'w mut NoPeers) -> Writer<'w, 'w, ConcurrentStore> {
@@ -149,7 +149,7 @@ impl Database {
             outbox,
             now: self.now,
             pressure: self.pressure,
-            room: self.room,
+            memory_limit: self.room,
             has_stalled: false,
         }
     }

@@ -210,7 +210,7 @@ impl ChangeView {
         table: &RawTable,
         subject: Subject<'_>,
     ) -> Result<Option<ChangeView>, OverBudget> {
-        let (Aspect::Member(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
+        let (Aspect::Element(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
             return Ok(None);
         };
         share.reserve([subject.key, name])?;

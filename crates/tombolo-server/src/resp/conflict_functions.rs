@@ -9,7 +9,7 @@ use std::sync::{Mutex, Weak};
 use tombolo::raw::Value;
 use tombolo::{Ack, Node, Policy};
 use tombolo_data::Interpreter;
-use tombolo_redis::lua::{decide, sha1_of};
+use tombolo_redis::lua::{resolve_conflict, sha1_of};
 
 use super::internal_tables::{internal_table, save};
 use super::libraries::Libraries;
@@ -70,7 +70,7 @@ impl Interpreter for LuaInterpreter {
             "cannot run, because this node does not have its source code; `tombolo status` shows \
              the fix",
         )?;
-        let decision = decide(&library, name, key, values);
+        let decision = resolve_conflict(&library, name, key, values);
         let (decided, bytes) = &mut *lock(&self.decided);
         if *bytes > MAX_CACHED_DECISION_BYTES {
             decided.clear();

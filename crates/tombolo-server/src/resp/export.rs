@@ -22,7 +22,7 @@ use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
-use tombolo_redis::acl::OWN_TABLES;
+use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 
@@ -114,7 +114,7 @@ fn choose(server: &ServerState) -> (Vec<(u8, RawTable)>, Vec<String>) {
                 }
                 numbered.push((number, table.clone()));
             }
-            _ if name.starts_with(OWN_TABLES) || !has_visible_records(&table) => {}
+            _ if name.starts_with(INTERNAL_TABLE_PREFIX) || !has_visible_records(&table) => {}
             _ if !table.is_typed() => {
                 left_out.push(format!("table {name}: it has no database number"));
             }

@@ -10,7 +10,7 @@ use tombolo::raw::RawTable;
 use tombolo::{Node, Receipt};
 use tombolo_redis::lua::{Library, LibraryFunction, sha1_of};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
-use tombolo_redis::spec::Done;
+use tombolo_redis::spec::CommandResult;
 
 use super::failure;
 use super::internal_tables::{check_synced, internal_table, script_memory_limit};
@@ -144,7 +144,7 @@ impl Libraries {
     }
 
     /// Fails while this node may lack libraries of its cluster.
-    pub(crate) fn check_synced(&self) -> Done {
+    pub(crate) fn check_synced(&self) -> CommandResult {
         check_synced(&self.node, LIBRARIES)
     }
 
@@ -171,7 +171,7 @@ impl Libraries {
     }
 
     /// Checks that the nodes can keep these libraries together.
-    pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l LoadedLibrary>) -> Done {
+    pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l LoadedLibrary>) -> CommandResult {
         let max_bytes = script_memory_limit(&self.node).min(MAX_LIBRARY_BYTES);
         let mut names = HashSet::new();
         let mut bytes = 0;

@@ -54,7 +54,7 @@ use tombolo::raw::RawTable;
 use tombolo::{CreateError, Node};
 use tombolo_platform::net::{Keepalive, Listener, Stream};
 use tombolo_platform::task::{self, TaskSet};
-use tombolo_redis::{Errand, PROCEDURE, Portions, Waiters};
+use tombolo_redis::{WaitQueueUpdate, PROCEDURE, ChunkedRemoval, WaitQueues};
 
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
@@ -114,17 +114,17 @@ pub fn run(
 
 /// Registers the procedures for calls, as every node must: any may become the leader. They work
 /// while `node` is kept.
-fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
+fn set_procedures(node: &Arc<Node>) -> Arc<WaitQueues> {
     // The node owns its procedures, so they must not keep it running.
     let weak = Arc::downgrade(node);
     node.set_interpreter(conflict_functions::LuaInterpreter::new(Arc::downgrade(node)));
-    let waiters = Arc::<Waiters>::default();
+    let waiters = Arc::<WaitQueues>::default();
     let [for_calls, for_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
     node.set_procedure(PROCEDURE, move |transaction, call| {
         execute::procedure(&weak, &TABLE, &for_calls, transaction, call)
     });
-    node.set_procedure(Errand::PROCEDURE, move |at, errand| for_errands.run(errand, at.now()));
-    node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
+    node.set_procedure(WaitQueueUpdate::PROCEDURE, move |at, errand| for_errands.run(errand, at.now()));
+    node.set_procedure(ChunkedRemoval::PROCEDURE, |at, call| ChunkedRemoval::serve(at, &TABLE, call));
     waiters
 }
 

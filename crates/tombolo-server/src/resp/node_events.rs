@@ -1,7 +1,7 @@
 //! The channels on which a node tells its clients of other nodes, and of conflicts.
 
 use tombolo::{Node, NodeEvent};
-use tombolo_redis::EVENT_CHANNELS;
+use tombolo_redis::EVENT_CHANNEL_PREFIX;
 
 use crate::permissions::RecordPermissions;
 
@@ -22,7 +22,7 @@ pub(super) fn publish(node: &Node, event: &NodeEvent) {
         NodeEvent::Conflict { table, key, .. } => {
             node.publish_here(format!("{CONFLICTS}{table}"), key);
         }
-        NodeEvent::Missed { .. } => node.cut_off_subscribers(EVENT_CHANNELS),
+        NodeEvent::Missed { .. } => node.cut_off_subscribers(EVENT_CHANNEL_PREFIX),
         _ => {}
     }
 }

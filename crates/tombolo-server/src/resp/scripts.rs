@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 use tombolo::raw::{RawTable, Value, cluster_time};
 use tombolo::{Ack, Node, Receipt, Subscriber};
 use tombolo_data::Allowance;
-use tombolo_redis::Source;
+use tombolo_redis::ScriptSource;
 use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::{Args, Failure};
-use tombolo_redis::spec::{self, Done, Route, ScriptKind, Spec};
+use tombolo_redis::spec::{self, CommandResult, Route, ScriptKind, Spec};
 
 use super::failure;
 use super::internal_tables::{check_synced, internal_table, script_memory_limit};
@@ -48,7 +48,7 @@ const SHA1_DIGITS: usize = 40;
 pub(crate) struct StoredScript {
     name: Vec<u8>,
     text: Text,
-    /// [`Source::REFERENCE`], the SHA1 of the text, and for a library its version and name.
+    /// [`ScriptSource::REFERENCE`], the SHA1 of the text, and for a library its version and name.
     reference: Vec<u8>,
     only_reads: bool,
 }
@@ -78,36 +78,36 @@ impl StoredScript {
             _ => return None,
         };
         let reference = match &text {
-            Text::Script(_) => [&[Source::REFERENCE], args.at(1)].concat(),
+            Text::Script(_) => [&[ScriptSource::REFERENCE], args.at(1)].concat(),
             Text::Library(loaded) => {
                 let LoadedLibrary { library, sha1, version, .. } = &**loaded;
                 let version = version.to_be_bytes();
-                [&[Source::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()].concat()
+                [&[ScriptSource::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()].concat()
             }
         };
         Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
     }
 
     /// The source with a reference in the place of the text.
-    pub(crate) fn reference(&self) -> Source<'_> {
-        Source { text: &self.reference, ..self.source() }
+    pub(crate) fn reference(&self) -> ScriptSource<'_> {
+        ScriptSource { text: &self.reference, ..self.source() }
     }
 
     /// The source with the whole text.
-    pub(crate) fn source(&self) -> Source<'_> {
+    pub(crate) fn source(&self) -> ScriptSource<'_> {
         let text: &[u8] = match &self.text {
             Text::Script(text) => text,
             Text::Library(library) => &library.source,
         };
         let is_library = matches!(self.text, Text::Library(_));
-        Source { name: &self.name, text, is_library, only_reads: self.only_reads }
+        ScriptSource { name: &self.name, text, is_library, only_reads: self.only_reads }
     }
 }
 
 /// Refuses the call of a function that may still be on its way to this node. A client loads a
 /// missing script again, but not a function.
 #[inline]
-pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Args<'_>) -> Done {
+pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Args<'_>) -> CommandResult {
     if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
         return Ok(());
     }
@@ -204,7 +204,7 @@ impl ScriptStore<'_> {
 }
 
 /// Keeps a script on all nodes until SCRIPT FLUSH.
-pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
+pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     let max_bytes = script_memory_limit(session.server().node());
     let is_full = || {
         Failure::Other(format!(
@@ -260,7 +260,7 @@ pub(crate) async fn prepare_for_sites(node: &Node) {
 /// # Errors
 ///
 /// If the script does not compile.
-pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
+pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> CommandResult {
     let node = session.server().node();
     let max_bytes = script_memory_limit(node);
     if text.len() + SCRIPT_OVERHEAD > max_bytes || ScriptStore(node).is_fresh(text) {
@@ -301,7 +301,7 @@ async fn table(node: &Node) -> Result<RawTable, Failure> {
 }
 
 /// Compiles a script under the limits of one that runs.
-async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
+async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> CommandResult {
     session.charge_memory(text.len())?;
     let server = Arc::clone(session.server());
     let table = table.clone();
@@ -362,7 +362,7 @@ mod tests {
         let sha1 = lua::sha1_of(text);
         let scripts = internal_table(&node, "tombolo:scripts").await.unwrap();
         scripts.insert(sha1.as_bytes(), text, None).unwrap();
-        let reference = [&[Source::REFERENCE], sha1.as_bytes()].concat();
+        let reference = [&[ScriptSource::REFERENCE], sha1.as_bytes()].concat();
         assert_eq!(text_of(&node, &reference).unwrap(), text);
 
         let functions = internal_table(&node, libraries::LIBRARIES).await.unwrap();

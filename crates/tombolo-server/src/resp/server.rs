@@ -13,7 +13,7 @@ use tombolo::status::Latencies;
 use tombolo::{Consistency, Node, TableConfig, WriteError};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::{CommandTable, Waiters};
+use tombolo_redis::{CommandTable, WaitQueues};
 
 use super::acl::Users;
 use super::clients::Clients;
@@ -66,7 +66,7 @@ pub(crate) struct ServerState {
     libraries: Libraries,
     /// The queues of blocked clients, such as those in `BLPOP`, for the tables that this node
     /// leads. They include the clients of other nodes.
-    waiters: Arc<Waiters>,
+    waiters: Arc<WaitQueues>,
     /// Limits the number of concurrent exports. Each occupies a thread, and keeps old values of
     /// overwritten keys in memory.
     exports: Arc<Semaphore>,
@@ -91,7 +91,7 @@ impl ServerState {
         settings: Settings,
         port: u16,
         sentinel: Option<Sentinel>,
-        waiters: Arc<Waiters>,
+        waiters: Arc<WaitQueues>,
     ) -> Self {
         let users = Users::new(
             node.clone(),
@@ -179,7 +179,7 @@ impl ServerState {
     }
 
     #[inline]
-    pub(crate) fn waiters(&self) -> &Waiters {
+    pub(crate) fn waiters(&self) -> &WaitQueues {
         &self.waiters
     }
 

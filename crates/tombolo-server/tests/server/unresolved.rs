@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tombolo::{Policy, TableConfig};
 use tombolo_platform::task::block_on;
 use tombolo_redis::CommandTable;
-use tombolo_redis::protocol::{Command, words};
+use tombolo_redis::protocol::{Command, split_inline};
 use tombolo_redis::spec::{Run, WRITE};
 use tombolo_world::{apply, simulated};
 
@@ -45,7 +45,7 @@ fn only_commands_that_ignore_the_value_replace_unresolved_siblings() {
         let (servers, [_, mut client]) = in_conflict(consistency, lines.len());
         let mut replacing = BTreeSet::new();
         for (key, line) in lines.iter().enumerate() {
-            let mut words = words(line.as_bytes()).unwrap();
+            let mut words = split_inline(line.as_bytes()).unwrap();
             let command: Command = words.iter().map(Vec::as_slice).collect();
             let spec = table.resolve(command.args()).unwrap().unwrap();
             if !spec.has(WRITE) || !spec.has_keys() || matches!(spec.run, Run::Pop(_)) {

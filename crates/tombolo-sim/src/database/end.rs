@@ -5,7 +5,7 @@ use crate::store::SimStore;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, Dot, Store, Sweep};
+use tombolo_core::{Consistency, Dot, Store, SweepScope};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -72,7 +72,7 @@ impl World {
             let is_mine = |it: &[u8]| it == me.to_be_bytes() || it == (!me).to_be_bytes();
             waits |= subject.key == key
                 && match subject.aspect {
-                    Aspect::Lifetime => entry.original().stamp.millis() <= noticed,
+                    Aspect::Ttl => entry.original().stamp.millis() <= noticed,
                     Aspect::Increments(..) => {
                         entry.value.is_some_and(|it| subject.is_removal(it))
                             && !record.windows(8).any(is_mine)
@@ -98,7 +98,7 @@ impl World {
                 t.store().entries(record, &mut |entry| has_value |= entry.value.is_some());
                 let aspect = Subject::of(record).aspect;
                 has_value
-                    && matches!(aspect, Aspect::Member(..) | Aspect::Increments(..))
+                    && matches!(aspect, Aspect::Element(..) | Aspect::Increments(..))
                     && self.alive().len() == self.config.nodes
             });
         });
@@ -130,31 +130,31 @@ impl World {
                 let subject = Subject::of(record);
                 let key = String::from_utf8_lossy(subject.key).into_owned();
                 let item = shown.keys.get(&key);
-                let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
+                let lives_on = subject.aspect == Aspect::Ttl && item.is_some();
                 // A stranded record keeps its lifetime, but no other record of its key.
                 let is_stranded = stranded.iter().any(|it| match subject.aspect {
-                    Aspect::Lifetime => Subject::of(it).key == subject.key,
+                    Aspect::Ttl => Subject::of(it).key == subject.key,
                     _ => it == record,
                 });
                 let may_stay =
                     !is_due && (lives_on || is_stranded || self.clients.history.may_hide(&key));
                 // The rest of its members may have been lost with their process (rule 15).
-                let awaits_members = subject.aspect == Aspect::Cleared
+                let awaits_members = subject.aspect == Aspect::RangeTombstone
                     && !t.origins().covers_all(&t.store().reach_of(record));
                 let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
                 if may_stay || !is_due && awaits() || streams.contains_key(&key) {
                     return;
                 }
                 let is_spared = match may_sweep {
-                    Sweep::Nothing => true,
-                    Sweep::Own => entry.dot.origin != me,
-                    Sweep::All => false,
+                    SweepScope::Nothing => true,
+                    SweepScope::Own => entry.dot.origin != me,
+                    SweepScope::All => false,
                 };
                 if is_alone && is_spared && entry.expires.is_some_and(|at| at.0 <= time) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));
-                if matches!(subject.aspect, Aspect::Member(CollectionType::List, _)) {
+                if matches!(subject.aspect, Aspect::Element(CollectionType::List, _)) {
                     let number = elements.entry(key).or_default();
                     *number += 1;
                     is_left |= item.is_some_and(|list| *number > list.members.len());
@@ -174,12 +174,12 @@ impl World {
 
 fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&Item>, time: u64) -> bool {
     let (of, name) = match subject.aspect {
-        Aspect::Lifetime => {
+        Aspect::Ttl => {
             return item.is_some() && subject.expiry(value).is_none_or(|at| millis_at(at).0 > time);
         }
-        Aspect::Cleared => return false,
+        Aspect::RangeTombstone => return false,
         Aspect::String => (CollectionType::Counter, &[][..]),
-        Aspect::Member(of, name) | Aspect::Increments(of, name) => (of, name),
+        Aspect::Element(of, name) | Aspect::Increments(of, name) => (of, name),
     };
     // Both enums have the types in the same order.
     item.filter(|item| item.of as usize == of as usize && !subject.is_removal(value)).is_some_and(

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use tombolo_data::Transaction;
 use tombolo_redis::protocol::Command as Parsed;
 use tombolo_redis::spec::Route;
-use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Host};
+use tombolo_redis::{CallResponse, Call, CommandTable, CommandOutcome, CallHeader, ExecutorHost};
 
 static COMMANDS: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
 
@@ -16,12 +16,12 @@ pub(super) fn procedure() -> &'static str {
 
 /// The procedure that executes the commands of clients.
 pub(crate) fn serve(transaction: &mut Transaction<'_>, call: &[u8]) -> Vec<u8> {
-    tombolo_redis::serve(transaction, &Host::new(&COMMANDS), call)
+    tombolo_redis::serve(transaction, &ExecutorHost::new(&COMMANDS), call)
 }
 
 /// Joins encoded commands into the argument of [`serve`].
 pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Vec<u8> {
-    let alone = Header::default();
+    let alone = CallHeader::default();
     let mut call = Call::new(&if is_exec { alone.for_exec() } else { alone });
     commands.for_each(|command| call.push_raw(&command));
     call.into_bytes()
@@ -29,10 +29,10 @@ pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Ve
 
 /// Splits the answer of [`serve`] into replies, and parses each.
 pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
-    let Answer { replies, .. } = Answer::parse(answer).expect("no call fails as a whole");
-    let reply = |ended: Ended<'_>| match ended {
-        Ended::Replied(bytes) => parse(bytes),
-        Ended::Nothing => unreachable!("no command blocks"),
+    let CallResponse { replies, .. } = CallResponse::parse(answer).expect("no call fails as a whole");
+    let reply = |ended: CommandOutcome<'_>| match ended {
+        CommandOutcome::Replied(bytes) => parse(bytes),
+        CommandOutcome::WouldBlock => unreachable!("no command blocks"),
     };
     replies.map(reply).collect()
 }

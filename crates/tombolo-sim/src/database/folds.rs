@@ -6,14 +6,14 @@ use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Incarnation};
-use tombolo_data::encoding::Sum;
+use tombolo_data::encoding::CounterShard;
 use tombolo_data::{Aspect, Subject};
 
 impl World {
     /// Notes the folds among the writes `dots` of the upkeep of `process`. The merge rules hold for
     /// a folded number, unless stability was wrong about its sums (`docs/reference/data-types.md`).
     pub(super) fn note_folds(&mut self, process: usize, dots: &[Dot]) {
-        let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_fold(value));
+        let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_compaction(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));
         let deletes = ops().filter(|op| op.value.is_none());
         let mut sources = deletes.filter(|op| op.replaces.iter().any(|it| is_fold(self.op(*it))));
@@ -63,7 +63,7 @@ impl World {
 
     /// Tests if the writer of the sum `record` runs.
     fn runs(&self, record: &[u8]) -> bool {
-        let writer = Sum::writer(record);
+        let writer = CounterShard::writer(record);
         let is_it = |process: &usize| {
             [writer, Incarnation(!writer.0)].contains(&self.procs[*process].incarnation)
         };
@@ -77,7 +77,7 @@ impl World {
             let mut all = true;
             world.procs[process].look(world.database(), |t| {
                 t.store().each(&mut |record, entry| {
-                    all &= entry.value.is_some_and(|value| Subject::of(record).is_fold(value));
+                    all &= entry.value.is_some_and(|value| Subject::of(record).is_compaction(value));
                 });
             });
             all

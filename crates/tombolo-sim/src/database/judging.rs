@@ -13,7 +13,7 @@ use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Consistency, Dot, Evict, Millis};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Aspect, Pressure, Records, Subject};
+use tombolo_data::{Aspect, MemoryPressure, Records, Subject};
 
 /// The state of a node before it commits.
 pub(crate) struct Before {
@@ -31,7 +31,7 @@ pub(crate) struct Before {
     /// Memory of the table's records, in bytes.
     bytes: usize,
     /// The shortage of memory on the executing node, or on the client's node if that is worse.
-    pub(crate) pressure: Pressure,
+    pub(crate) pressure: MemoryPressure,
 }
 
 /// The way in which an attempt to execute a client's commands has ended.
@@ -127,7 +127,7 @@ impl World {
         // The lifetime of a key that is shown may only go together with that key.
         let is_of_shown = |dot: &Dot| {
             let record = &self.op(*dot).key;
-            Subject::of(record).aspect == Aspect::Lifetime
+            Subject::of(record).aspect == Aspect::Ttl
                 && before
                     .shown
                     .content
@@ -284,7 +284,7 @@ impl World {
         let is_marker = |op: &Op| {
             let subject = Subject::of(&op.key);
             let is_reset = |dot: &Dot| self.op(*dot).value.iter().any(|it| subject.is_removal(it));
-            subject.aspect == Aspect::Lifetime || op.replaces.iter().any(is_reset)
+            subject.aspect == Aspect::Ttl || op.replaces.iter().any(is_reset)
         };
         let deletes = dots.iter().copied().filter(|dot| self.op(*dot).value.is_none());
         let markers: Vec<Dot> = deletes.filter(|dot| is_marker(self.op(*dot))).collect();
@@ -295,7 +295,7 @@ impl World {
     fn note_lifetimes_given_up(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
         let ends_lifetime =
-            |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Lifetime;
+            |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Ttl;
         let reclaims: Vec<Dot> =
             dots.iter().copied().filter(|it| ends_lifetime(self.op(*it))).collect();
         for key in self.keys_written(&reclaims) {
@@ -314,7 +314,7 @@ impl World {
             items.all(|item| item.at(before.now).is_none())
         };
         // A clear marker is a new record, but removes members all the same.
-        let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::Cleared;
+        let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::RangeTombstone;
         let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
         keys.all(|key| (!before.needed.contains(key) || has_expired(key)) && !clears(key))
     }
@@ -331,7 +331,7 @@ impl World {
         };
         for op in dots.iter().map(|dot| self.op(*dot)) {
             let key = self.clients.workload.key_in(&op.key);
-            let is_member = matches!(Subject::of(&op.key).aspect, Aspect::Member(..));
+            let is_member = matches!(Subject::of(&op.key).aspect, Aspect::Element(..));
             let history = &self.clients.history;
             let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
             if is_member && !may_expire && !is_noted(op) {
@@ -374,7 +374,7 @@ impl World {
         let bytes: usize = model.effects.iter().map(|(_, effect)| RECORD + size(effect)).sum();
         let is_murky = self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
         let limit = self.config.tables[0].max_memory.map(|limit| limit as usize);
-        before.pressure > Pressure::None
+        before.pressure > MemoryPressure::None
             || limit.is_some_and(|limit| is_murky || before.bytes + 2 * bytes > limit)
     }
 

@@ -2,13 +2,13 @@
 
 use crate::store::SimStore;
 use crate::tables::SimWriter;
-use tombolo_core::{Epochs, Evict, OpRef, Table, TableConfig, TableId};
-use tombolo_data::{Keyspace, Neighbours, Outbox, Records, Refusal, Rules, Victim, Writer};
+use tombolo_core::{ConfigHistory, Evict, OpRef, Table, TableConfig, TableId};
+use tombolo_data::{Keyspace, NeighbourTables, Outbox, Records, Refusal, TableRules, Victim, Writer};
 
 /// The database, as the other table sees it.
 struct Database<'a>(Evict, &'a dyn Records);
 
-impl Neighbours for Database<'_> {
+impl NeighbourTables for Database<'_> {
     fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
         see(TableId(0), self.0, self.1);
     }
@@ -28,8 +28,8 @@ pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
     let declaration = TableConfig::last_writer_wins();
     let (store, reader) = SimStore::open(true);
     let limits = database.table.limits().to_owned();
-    let mut table = Table::new(database.table.me(), store, limits, &declaration, Epochs::default());
-    let mut keyspace = Keyspace::new(Rules::of(&declaration));
+    let mut table = Table::new(database.table.me(), store, limits, &declaration, ConfigHistory::default());
+    let mut keyspace = Keyspace::new(TableRules::of(&declaration));
     let mut other = Writer {
         table: &mut table,
         keyspace: &mut keyspace,

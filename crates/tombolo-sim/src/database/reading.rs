@@ -7,7 +7,7 @@ use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type}
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
-use tombolo_data::{Rules, Start, Transaction};
+use tombolo_data::{TableRules, TransactionContext, Transaction};
 
 impl World {
     /// Returns the table of the database.
@@ -19,7 +19,7 @@ impl World {
     pub(crate) fn read(&self, process: usize, time: u64, commands: &[Command]) -> Vec<Reply> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let reader = reader.expect("the process has the database");
-        let start = Start::reading(Rules::of(&self.config.tables[0]), Millis(time), 0);
+        let start = TransactionContext::reading(TableRules::of(&self.config.tables[0]), Millis(time), 0);
         replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
     }
 

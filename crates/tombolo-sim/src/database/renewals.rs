@@ -9,7 +9,7 @@ use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Millis};
-use tombolo_data::encoding::{Lifetime, Sum};
+use tombolo_data::encoding::{TtlRecord, CounterShard};
 use tombolo_data::{Aspect, Records, Subject};
 
 impl World {
@@ -130,7 +130,7 @@ impl World {
         let subject = Subject::of(&member.key);
         let is_live =
             self.procs[process].look(self.database(), |t| t.origins().is_live(member.dot));
-        let is_sealed = member.value.as_deref().is_some_and(|value| subject.is_fold(value));
+        let is_sealed = member.value.as_deref().is_some_and(|value| subject.is_compaction(value));
         let may_lose = self.clients.history.may_hide(&self.clients.workload.key_in(&member.key));
         let has = |op: &Op| self.procs[process].has(self.database(), op.dot);
         let ends_it = |by: &Op| match &by.value {
@@ -162,7 +162,7 @@ impl World {
 /// the write `sum` itself, which may repeat the increments with another expiry.
 fn resets(by: &Op, sum: &Op) -> bool {
     let subject = Subject::of(&sum.key);
-    let version = |value| Sum::parse(value).map(Sum::version);
+    let version = |value| CounterShard::parse(value).map(CounterShard::version);
     let Some((reset, sum)) = by.value.as_deref().zip(sum.value.as_deref()) else { return false };
     by.cause == Cause::Client
         && subject.counts(sum)
@@ -171,7 +171,7 @@ fn resets(by: &Op, sum: &Op) -> bool {
 }
 
 /// Returns the lifetime that `op` writes, if it writes one.
-fn lifetime_in(op: &Op) -> Option<Lifetime> {
-    let is_lifetime = Subject::of(&op.key).aspect == Aspect::Lifetime;
-    op.value.as_deref().filter(|_| is_lifetime).and_then(Lifetime::parse)
+fn lifetime_in(op: &Op) -> Option<TtlRecord> {
+    let is_lifetime = Subject::of(&op.key).aspect == Aspect::Ttl;
+    op.value.as_deref().filter(|_| is_lifetime).and_then(TtlRecord::parse)
 }

@@ -10,9 +10,9 @@ use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::world::World;
 use std::convert::Infallible;
-use tombolo_core::{Dot, Evict, Tables as _};
+use tombolo_core::{Dot, Evict, TableHost as _};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Aspect, Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
+use tombolo_data::{Aspect, Call, MemoryPressure, ReadSet, Refusal, Subject, Transaction, WatchedKeys};
 
 /// Largest number of steps that an upkeep may need before it has no more to do.
 const UPKEEP_STEPS: usize = 10_000;
@@ -58,7 +58,7 @@ impl World {
     pub(crate) fn watch_key(&mut self, process: usize, key: String) {
         let now = self.local(process);
         let watched = self.procs[process].node.tables().write(self.database(), |writer| {
-            Watched::new(writer.table, writer.records, [key.as_bytes()].into_iter(), now)
+            WatchedKeys::new(writer.table, writer.records, [key.as_bytes()].into_iter(), now)
         });
         let (watched, _) = watched.expect("the process has the database");
         let watch =
@@ -95,9 +95,9 @@ impl World {
     }
 
     /// Returns the condition of a client's commands. `None` if a watched key has changed already.
-    fn end_watch(&mut self, process: usize, work: &mut Work) -> Option<Reads> {
+    fn end_watch(&mut self, process: usize, work: &mut Work) -> Option<ReadSet> {
         let watching = (work.form == Form::Exec).then(|| self.clients.watching.remove(&process));
-        let Some((watched, watch)) = watching.flatten() else { return Some(Reads::default()) };
+        let Some((watched, watch)) = watching.flatten() else { return Some(ReadSet::default()) };
         work.watch = Some(watch);
         let now = self.local(process);
         let ended = self.procs[process].node.tables().write(self.database(), |writer| {
@@ -154,10 +154,10 @@ impl World {
 
     /// Changes the shortage of a process's memory. A node that is short evicts for other tables.
     fn some_pressure(&mut self, process: usize) {
-        let levels = [Pressure::Short, Pressure::Full, Pressure::Over];
+        let levels = [MemoryPressure::High, MemoryPressure::Full, MemoryPressure::Over];
         let pressure = levels.get(self.rng.below(10)).copied().unwrap_or_default();
         self.procs[process].node.tables().pressure.set(pressure);
-        if pressure == Pressure::None || self.config.tables[0].evict == Evict::NoEviction {
+        if pressure == MemoryPressure::None || self.config.tables[0].evict == Evict::NoEviction {
             return;
         }
         let is_displaced = self.rng.below(2) == 0;
@@ -175,7 +175,7 @@ impl World {
         let before = self.procs[process].used_before_frame;
         let is_full = tables.memory().is_some_and(|it| it.used.max(before) >= it.limit / 8 * 7);
         let pressure = tables.pressure.get();
-        tables.pressure.set(if is_full { pressure.max(Pressure::Short) } else { pressure });
+        tables.pressure.set(if is_full { pressure.max(MemoryPressure::High) } else { pressure });
         let used = |me: &Process| me.node.tables().memory().map_or(0, |memory| memory.used);
         let merged = used(&self.procs[process]);
         let origin = self.procs[process].incarnation;

@@ -12,7 +12,7 @@ use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};
-use tombolo_data::{Rules, Start, StreamPart, Subject, Transaction};
+use tombolo_data::{TableRules, TransactionContext, StreamPart, Subject, Transaction};
 
 /// The streams of a node before it commits.
 pub(crate) struct StreamsBefore {
@@ -46,7 +46,7 @@ impl World {
         for key in streams.keys.keys() {
             let reader = self.procs[process].node.tables().reader(self.database());
             let reader = reader.expect("the process has the database");
-            let start = Start::reading(Rules::of(&self.config.tables[0]), Millis(time), 0);
+            let start = TransactionContext::reading(TableRules::of(&self.config.tables[0]), Millis(time), 0);
             let stream = Transaction::new(&reader, start).stream(key.as_bytes()).expect("a stream");
             let groups = streams.orphans.entry(key.clone()).or_default();
             for (name, it) in stream.orphans() {
@@ -159,7 +159,7 @@ impl World {
         dots: &[Dot],
     ) -> Checked {
         let me = &self.procs[process];
-        let is_linked = me.look(self.database(), |t| !t.lacks_members()) == Some(true);
+        let is_linked = me.look(self.database(), |t| !t.lacks_nodes()) == Some(true);
         let peers = me.node.members().roster().may_run;
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
         let site = self.was_zonal().then(|| me.slot % self.config.sites);

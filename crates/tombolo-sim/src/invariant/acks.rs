@@ -1,6 +1,6 @@
 //! Rule 6: acknowledgements are truthful.
 //!
-//! If [`Progress::has`](tombolo_core::Progress::has) says that a peer has an op of this process,
+//! If [`Progress::has`](tombolo_core::PeerProgress::has) says that a peer has an op of this process,
 //! the peer has applied it. Once every link has acknowledged a write, it has been applied by every
 //! peer that was linked at the time of the write, is still linked through the same link, and is not
 //! silent.

@@ -9,7 +9,7 @@ use super::{Checked, Violation};
 use crate::process::Process;
 use crate::violation::Invariant;
 use crate::world::World;
-use tombolo_core::{Met, TableId};
+use tombolo_core::{DialResult, TableId};
 
 /// Checks a process at the moment it begins a cluster.
 pub fn check_begin(world: &World, process: usize) -> Checked {
@@ -31,7 +31,7 @@ pub fn check_begin(world: &World, process: usize) -> Checked {
     }
     // A linked process has said if it has joined. An unlinked process that answers may be in a
     // cluster.
-    match unlinked_node(world, process, &[Met::Process, Met::Refusal]) {
+    match unlinked_node(world, process, &[DialResult::Process, DialResult::Refusal]) {
         Some(slot) => violation(format!("though a process answered at the address of n{slot}")),
         None => Ok(()),
     }
@@ -55,14 +55,14 @@ pub fn check_site_restart(world: &World, process: usize) -> Checked {
         return violation("though it was linked with a node that had joined");
     }
     // Until discovery has answered, the address of a forgotten member does not count.
-    match unlinked_node(world, process, &[Met::Refusal]).filter(|_| me.discovered) {
+    match unlinked_node(world, process, &[DialResult::Refusal]).filter(|_| me.discovered) {
         Some(slot) => violation(&format!("though n{slot} had refused the link")),
         None => Ok(()),
     }
 }
 
 /// Returns a node that `process` has no link with, and whose last dial had one of the `outcomes`.
-fn unlinked_node(world: &World, process: usize, outcomes: &[Met]) -> Option<usize> {
+fn unlinked_node(world: &World, process: usize, outcomes: &[DialResult]) -> Option<usize> {
     let peers = world.network.peers(process);
     let is_linked = |slot: usize| peers.iter().any(|peer| world.procs[*peer].slot == slot);
     let mut dialled = world.procs[process].met.iter();

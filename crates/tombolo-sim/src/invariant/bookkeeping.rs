@@ -81,7 +81,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
     if let Some(dot) = ahead.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
         return Some(format!("{dot:?} is covered and still removed ahead"));
     }
-    (ahead.len() != table.origins().removed_ahead_len()).then(|| "removed_ahead_len".to_string())
+    (ahead.len() != table.origins().pending_removals_len()).then(|| "removed_ahead_len".to_string())
 }
 
 fn integrity(view: &View<'_>) -> Checked {

@@ -16,7 +16,7 @@ pub(super) fn check(world: &World, process: usize) -> Checked {
         let open = |id| {
             me.look(id, |t| {
                 t.asking(*incarnation).is_some()
-                    || t.is_answering(*incarnation)
+                    || t.is_responding(*incarnation)
                     || t.is_attached(*incarnation)
             })
         };

@@ -3,7 +3,7 @@
 use super::{Checked, View};
 use crate::oracle::{Cause, Log, Op};
 use crate::violation::Invariant;
-use tombolo_core::{Dot, Stamp};
+use tombolo_core::{Dot, Timestamp};
 use tombolo_data::Subject;
 
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
@@ -13,7 +13,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
     let by_clients = deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::Upkeep));
-    let deleted: Vec<(Stamp, Dot)> =
+    let deleted: Vec<(Timestamp, Dot)> =
         by_clients.flat_map(|op| &op.replaces).filter_map(|dot| written(log, *dot)).collect();
     let is_deleted = |renewal: Dot| written(log, renewal).is_some_and(|it| deleted.contains(&it));
     match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
@@ -27,7 +27,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 
 /// Returns the stamp and the dot of the write that made the value of an event. A renewal is
 /// followed back to the newest visible value that it replaced.
-fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
+fn written(log: &Log, dot: Dot) -> Option<(Timestamp, Dot)> {
     let op = log.find(dot)?;
     // A sum renews its last increment, and not a reset beside that.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));

@@ -35,7 +35,7 @@ fn table_of(effect: &Effect) -> Option<TableId> {
         | Effect::Override { table, .. }
         | Effect::Evict { table, .. }
         | Effect::Serve { table, .. }
-        | Effect::Notice(Notice::Differs { table, .. } | Notice::Apart { table, .. }) => {
+        | Effect::Notice(Notice::Differs { table, .. } | Notice::MergeBlocked { table, .. }) => {
             Some(*table)
         }
         Effect::Dial { .. }

@@ -11,7 +11,7 @@
 
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{JoinState, Replacement, Store, Tables};
+use tombolo_core::{JoinState, Replacement, Store, TableHost};
 
 /// Bytes by which the estimate of a chunk may be too low: its page may have to name further
 /// processes. That matters only beside the tiny limits of a simulation.

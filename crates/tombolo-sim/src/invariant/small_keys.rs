@@ -74,7 +74,7 @@ fn find_torn<'l>(
     let only_removes = after.is_subset(before);
     let stays = |dot: &Dot| before.contains(dot) && after.contains(dot);
     let is_missing = |op: &&Op| {
-        let may_stay = only_removes && Subject::of(&op.key).aspect == Aspect::Lifetime;
+        let may_stay = only_removes && Subject::of(&op.key).aspect == Aspect::Ttl;
         let is_left = |dot: &Dot| stays(dot) && !may_stay && !may_have_expired(world, log, *dot);
         op.value.is_some() && !after.contains(&op.dot) && !may_have_ended(world, log, op.dot)
             || op.replaces.iter().any(is_left)
@@ -98,7 +98,7 @@ fn large_keys(world: &World, log: &Log, live: &BTreeSet<Dot>) -> Vec<Box<[u8]>> 
         // Only a large key gets a range tombstone. The simulator has a lower limit for that.
         let is_large = *entries > world.config.small_key_entries
             || *bytes > MAX_BYTES
-            || aspect == Aspect::Cleared;
+            || aspect == Aspect::RangeTombstone;
         large.extend(is_large.then(|| key.into()));
     }
     large

@@ -13,7 +13,7 @@ use crate::violation::Invariant;
 use crate::watcher::Watcher;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Sweep, TableId};
+use tombolo_core::{SweepScope, TableId};
 
 /// Returns the visible value of a key on a process.
 pub fn shown_by(world: &World, process: usize, table: TableId, key: &[u8]) -> Option<Vec<u8>> {
@@ -28,7 +28,7 @@ pub fn shown_by(world: &World, process: usize, table: TableId, key: &[u8]) -> Op
 pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked {
     let Some(process) = world.current[watcher.slot] else { return Ok(()) };
     let tables = world.procs[process].node.tables();
-    let Some(turning) = tables.look(watcher.table, |t| t.is_turning()) else { return Ok(()) };
+    let Some(turning) = tables.look(watcher.table, |t| t.has_visibility_changes()) else { return Ok(()) };
     if turning && !at_end {
         return Ok(());
     }
@@ -46,7 +46,7 @@ pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked 
     // A node that knows members but none of their clocks removes no expired record, so no watcher
     // is notified.
     let may_sweep = world.procs[process].node.may_sweep(world.steady());
-    let removes_expired = at_end && may_sweep == Sweep::All;
+    let removes_expired = at_end && may_sweep == SweepScope::All;
     for key in keys.iter().filter(|key| watcher.wanted.has(key)) {
         let shown = shown_by(world, process, watcher.table, key);
         let told = watcher.map.get(key);
@@ -79,7 +79,7 @@ pub(super) fn is_settled(world: &World) -> bool {
                 // The sweep has yet to remove this record and notify the watchers.
                 unswept |= entry.value.is_some() && !entry.is_visible(now);
             });
-            !unswept && !table.is_turning()
+            !unswept && !table.has_visibility_changes()
         };
         tables.ids().into_iter().all(|id| tables.look(id, settled) != Some(false))
     })

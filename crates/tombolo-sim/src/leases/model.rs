@@ -10,7 +10,7 @@ use crate::tables::SimTable;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Incarnation, LeaseId, Millis};
-use tombolo_data::Pressure;
+use tombolo_data::MemoryPressure;
 
 /// All leases of a schedule.
 #[derive(Default)]
@@ -173,11 +173,11 @@ impl World {
         let mut has_changed = false;
         for process in alive.iter().copied() {
             let me = &self.procs[process];
-            let state = me.look(table, |t| (t.store().changes, t.last_stamp().millis()));
+            let state = me.look(table, |t| (t.store().changes, t.last_timestamp().millis()));
             let Some((changes, stamp)) = state else { continue };
             // A transaction runs at the time of its HLC timestamp, which may be ahead of the clock.
             let time = me.node.tables().wall().max(stamp);
-            if me.node.tables().pressure.get() > Pressure::None {
+            if me.node.tables().pressure.get() > MemoryPressure::None {
                 let up = me.node.liveness().up();
                 let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
                 self.leases.down_under_pressure.extend(down.map(|owner| (process, *owner)));
@@ -199,7 +199,7 @@ impl World {
     /// Adds a state that `process` had in the middle of the present step.
     pub(crate) fn observe_reading(&mut self, process: usize, reading: TableReading) {
         let me = &self.procs[process];
-        let stamp = me.look(self.lease_table(), |t| t.last_stamp().millis());
+        let stamp = me.look(self.lease_table(), |t| t.last_timestamp().millis());
         let time = me.node.tables().wall().max(stamp.unwrap_or_default());
         self.read_leases(process, reading);
         self.leases.leases.values_mut().for_each(|lease| lease.advance(process, time));

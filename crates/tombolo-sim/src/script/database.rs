@@ -6,7 +6,7 @@ use crate::model::{Command, Reply};
 use crate::violation::Checked;
 use crate::world::World;
 use tombolo_core::TableConfig;
-use tombolo_data::Pressure;
+use tombolo_data::MemoryPressure;
 
 /// The commands of this module.
 pub(super) const WORDS: [&str; 13] = [
@@ -50,7 +50,7 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         return Ok(());
     }
     if ["short", "full"].contains(&words[0]) {
-        let pressure = if words[0] == "short" { Pressure::Short } else { Pressure::Over };
+        let pressure = if words[0] == "short" { MemoryPressure::High } else { MemoryPressure::Over };
         world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use crate::scenario;
 
-/// The steps at which a sync is interrupted (`tombolo_core::Checkpoint`).
+/// The steps at which a sync is interrupted (`tombolo_core::SyncStage`).
 const STEPS: [&str; 5] = ["asked", "begun", "receiving", "ended", "removing"];
 
 /// Plays the return of a node up to a step of its sync, and then the interruption `end`.

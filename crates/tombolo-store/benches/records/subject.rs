@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Change, Dot, EntryRef, Epochs, Incarnation, Limits, Mark, Millis, OpRef, Stamp, Table,
+    Change, Dot, EntryRef, ConfigHistory, Incarnation, TableLimits, WriteMeta, Millis, OpRef, Timestamp, Table,
     TableConfig,
 };
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
@@ -116,9 +116,9 @@ impl Subject for Ours {
 
     fn open(order: KeyOrder) -> (Ours, OursWriter) {
         let (store, reader) = TableMemory::open(order, 0);
-        let limits = Limits::default();
+        let limits = TableLimits::default();
         let declaration = TableConfig::last_writer_wins();
-        let mut table = Table::new(ME, store, limits, &declaration, Epochs::default());
+        let mut table = Table::new(ME, store, limits, &declaration, ConfigHistory::default());
         table.attach(PEER);
         table.on_attach(PEER, 0);
         (Ours(reader), OursWriter { table, seq: 0, peer_seq: 0 })
@@ -143,13 +143,13 @@ impl Writer for OursWriter {
         let over = self.seq / 2 + self.peer_seq;
         let entry = EntryRef {
             dot: Dot { origin: PEER, seq: self.peer_seq },
-            stamp: Stamp(now().0 << 16),
-            mark: Mark::default(),
+            timestamp: Timestamp(now().0 << 16),
+            meta: WriteMeta::default(),
             expires: None,
             value: Some(&value(self.peer_seq)),
         };
         let replaces = &[Dot { origin: ME, seq: over }];
-        self.table.take_in(PEER, &OpRef { key, entry, replaces, after: &[], request: None });
+        self.table.apply_op(PEER, &OpRef { key, entry, replaces, after: &[], request: None });
     }
 }
 

@@ -37,8 +37,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::{iter, mem};
 use tombolo_core::{EntryRef, Incarnation, Millis, Store, VisibleOwners};
-use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, Tally, composite};
-use tombolo_data::{BagSnapshot, Collection, Member, Objects, Part, ShownObject};
+use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, TtlRecord, OriginTally, composite};
+use tombolo_data::{BagSnapshot, Collection, Member, BagFormat, CollectionRecord, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of records that are indexed while the lock of the index is held once.
@@ -65,7 +65,7 @@ pub(crate) trait BagRecords: Send + Sync {
     fn chosen_value(&self, record: &[u8], now: Millis) -> Option<Vec<u8>>;
 
     /// Returns the form in which the bag stores its objects.
-    fn form(&self) -> Objects;
+    fn form(&self) -> BagFormat;
 }
 
 /// The sorted views of a bag's objects. An object without a shown copy is only in `by_owner`.
@@ -126,7 +126,7 @@ impl BagKey {
 
 /// Returns the deadline in a row of [`BagTrees::by_hash`].
 fn deadline_of(row: RowRef<'_>) -> Millis {
-    row.expires().unwrap_or(Lifetime::NEVER)
+    row.expires().unwrap_or(TtlRecord::NEVER)
 }
 
 impl BagTrees {
@@ -196,7 +196,7 @@ impl BagTrees {
         }
         match deadline {
             Some(deadline) => {
-                let expires = Some(deadline).filter(|it| *it != Lifetime::NEVER);
+                let expires = Some(deadline).filter(|it| *it != TtlRecord::NEVER);
                 self.by_hash.insert(key.sort_key(&hashed), expires, &value);
             }
             None => _ = self.by_hash.remove(key.sort_key(&hashed)),
@@ -276,7 +276,7 @@ impl BagState {
             let is_shown = visible.is_none_or(|owners| owners.contains(entry.owner()));
             let Some(own) = entry.value.filter(|_| is_shown) else { return };
             has_conflict |= newest.is_some() && own != value.as_slice();
-            deadline = deadline.max(Some(entry.expires.unwrap_or(Lifetime::NEVER)));
+            deadline = deadline.max(Some(entry.expires.unwrap_or(TtlRecord::NEVER)));
             if Some(entry.recency()) > newest {
                 newest = Some(entry.recency());
                 own.clone_into(&mut value);
@@ -565,7 +565,7 @@ impl BagSnapshot for BagView {
 struct BagObjects {
     trees: Arc<BagTrees>,
     records: Arc<dyn BagRecords>,
-    form: Objects,
+    form: BagFormat,
     name: Box<[u8]>,
     key: BagKey,
     /// The ranks of the objects among those of all keys. Invariant: the range is not empty.
@@ -574,7 +574,7 @@ struct BagObjects {
 }
 
 fn element_named(name: Bytes<'_>) -> Member<'_> {
-    Member::placed(name, 0, Bytes::default(), None)
+    Member::with_position(name, 0, Bytes::default(), None)
 }
 
 impl BagObjects {
@@ -631,9 +631,9 @@ impl Collection for BagObjects {
         &self.name
     }
 
-    fn lifetime(&self) -> Option<Lifetime> {
-        let deadline = self.trees.last_deadline(&self.key).filter(|it| *it != Lifetime::NEVER)?;
-        Some(Lifetime { deadline, ..Lifetime::default() })
+    fn ttl_record(&self) -> Option<TtlRecord> {
+        let deadline = self.trees.last_deadline(&self.key).filter(|it| *it != TtlRecord::NEVER)?;
+        Some(TtlRecord { deadline, ..TtlRecord::default() })
     }
 
     fn of(&self) -> Option<CollectionType> {
@@ -649,7 +649,7 @@ impl Collection for BagObjects {
     }
 
     fn get(&self, name: &[u8]) -> Option<Member<'_>> {
-        let (record, _) = self.form.place(&self.name, name);
+        let (record, _) = self.form.record_of(&self.name, name);
         self.find(&record[self.key.prefix().len()..]).filter(|element| element.name() == name)
     }
 
@@ -725,7 +725,7 @@ impl Collection for BagObjects {
         0
     }
 
-    fn filed(
+    fn indexed_by(
         &self,
         _: u64,
         _: &[u8],
@@ -734,7 +734,7 @@ impl Collection for BagObjects {
         (0, Box::new(iter::empty()))
     }
 
-    fn extents(&self) -> Cow<'_, Extents> {
+    fn extents(&self) -> Cow<'_, RunExtents> {
         Cow::default()
     }
 
@@ -744,35 +744,35 @@ impl Collection for BagObjects {
         None
     }
 
-    fn has_sums(&self) -> bool {
+    fn has_shards(&self) -> bool {
         false
     }
 
-    fn may_have_sums(&self) -> bool {
+    fn may_have_shards(&self) -> bool {
         false
     }
 
-    fn sums<'c>(&'c self, _: &[u8], _: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
+    fn shards<'c>(&'c self, _: &[u8], _: &mut dyn FnMut(&CollectionRecord<'c>)) -> Option<Bytes<'c>> {
         None
     }
 
-    fn remnants(&self, _: &[u8], _: Millis) -> Vec<Part<'_>> {
+    fn remnants(&self, _: &[u8], _: Millis) -> Vec<CollectionRecord<'_>> {
         Vec::new()
     }
 
-    fn lapsed(&self, _: &[u8], _: Millis) -> Vec<Part<'_>> {
+    fn lapsed(&self, _: &[u8], _: Millis) -> Vec<CollectionRecord<'_>> {
         Vec::new()
     }
 
-    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+    fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         Box::new(iter::empty())
     }
 
-    fn remains_from(&self, _: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+    fn garbage_from(&self, _: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         Box::new(iter::empty())
     }
 
-    fn tally(&self) -> Option<&Tally> {
+    fn tally(&self) -> Option<&OriginTally> {
         None
     }
 
@@ -780,7 +780,7 @@ impl Collection for BagObjects {
         0
     }
 
-    fn leftover_bytes(&self) -> usize {
+    fn garbage_bytes(&self) -> usize {
         0
     }
 

@@ -14,8 +14,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data as data;
-use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
-use tombolo_data::{Member, Part, Sampled, Usage};
+use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, TtlRecord, PartKey, RecordRole, OriginTally};
+use tombolo_data::{Member, CollectionRecord, SampledKey, UsageLevel};
 
 /// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
 const OVERHEAD: usize = 24;
@@ -26,7 +26,7 @@ pub struct Collection {
     /// The record in the map. For a large collection it only gives the key and the level of use.
     record: Record,
     form: Representation,
-    ttl_record: Option<Lifetime>,
+    ttl_record: Option<TtlRecord>,
     /// True if the fields of a hash have all expired. The table keeps them until they are swept.
     lacks_hash: bool,
     /// The type that readers see, and the number of its shelf if there are shelves.
@@ -126,7 +126,7 @@ impl Collection {
         } else if small::edit_record(&mut self.record, part, gone, new)? {
             return Ok(true);
         }
-        if part.role == Role::Lifetime {
+        if part.role == RecordRole::Ttl {
             self.reload_ttl_record();
         }
         Ok(false)
@@ -169,7 +169,7 @@ impl Collection {
     fn of(
         record: Record,
         large: Option<Arc<LargeCollection>>,
-        now: impl Fn(Lifetime) -> Millis,
+        now: impl Fn(TtlRecord) -> Millis,
     ) -> Collection {
         let mut found = Collection::unsettled(record, large);
         found.find_first(found.ttl_record.map_or(Millis(0), now));
@@ -332,19 +332,19 @@ impl Collection {
     }
 
     /// Describes the collection for a search for victims, and changes its level of use by `age`.
-    pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
+    pub(crate) fn sampled(&self, age: &dyn Fn(UsageLevel) -> UsageLevel) -> SampledKey<'_> {
         let in_page = || {
             SmallCollection::of(&self.record)
                 .elements()?
                 .all()
-                .map(|row| row.version().0.stamp.millis())
+                .map(|row| row.version().0.timestamp.millis())
                 .max()
         };
-        Sampled {
+        SampledKey {
             key: self.record.key(),
             usage: self.record.change_usage(age),
             written: self.large().map(LargeCollection::newest).or_else(in_page).unwrap_or_default(),
-            expires: self.ttl_record.and_then(Lifetime::expires),
+            expires: self.ttl_record.and_then(TtlRecord::expires),
             bytes: data::Collection::bytes(self),
         }
     }
@@ -355,7 +355,7 @@ impl data::Collection for Collection {
         self.record.key()
     }
 
-    fn lifetime(&self) -> Option<Lifetime> {
+    fn ttl_record(&self) -> Option<TtlRecord> {
         self.ttl_record
     }
 
@@ -408,7 +408,7 @@ impl data::Collection for Collection {
         self.elements().map_or(0, |elements| elements.count_below(name))
     }
 
-    fn filed(
+    fn indexed_by(
         &self,
         number: u64,
         from: &[u8],
@@ -418,7 +418,7 @@ impl data::Collection for Collection {
         elements.filed(number, from, to)
     }
 
-    fn extents(&self) -> Cow<'_, Extents> {
+    fn extents(&self) -> Cow<'_, RunExtents> {
         self.elements().map(Elements::extents).unwrap_or_default()
     }
 
@@ -457,38 +457,38 @@ impl data::Collection for Collection {
         self.elements()?.base(name)
     }
 
-    fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>> {
         let hash = self.hash().filter(|hash| hash.expired(now) > 0);
         hash.and_then(|it| it.with_shards(name, |it| it.remnants(now).cloned().collect()))
             .unwrap_or_default()
     }
 
-    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>> {
         let elements = self.elements().filter(|elements| elements.rows.may_expire());
         elements
             .and_then(|it| it.with_shards(name, |it| it.lapsed(now).cloned().collect()))
             .unwrap_or_default()
     }
 
-    fn has_sums(&self) -> bool {
+    fn has_shards(&self) -> bool {
         self.elements().is_some_and(Elements::has_sums)
     }
 
-    fn may_have_sums(&self) -> bool {
+    fn may_have_shards(&self) -> bool {
         use CollectionType::{Hash, SortedSet};
         let may_have = matches!(self.first, Some((Hash | SortedSet, _)));
         self.lacks_hash || may_have && self.elements().is_some_and(Elements::may_have_sums)
     }
 
-    fn sums<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
+    fn shards<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&CollectionRecord<'c>)) -> Option<Bytes<'c>> {
         self.elements()?.sums(name, visit)
     }
 
-    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+    fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         Box::new(self.shown().flat_map(|elements| elements.rows.parts(elements.key)))
     }
 
-    fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+    fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         let key = self.record.key();
         let has_remains = |large: &LargeCollection| {
             large
@@ -520,7 +520,7 @@ impl data::Collection for Collection {
         }
     }
 
-    fn tally(&self) -> Option<&Tally> {
+    fn tally(&self) -> Option<&OriginTally> {
         if let Representation::Large(large) = &self.form { Some(large.tally()) } else { None }
     }
 
@@ -534,7 +534,7 @@ impl data::Collection for Collection {
         OVERHEAD + self.record.length() + segments
     }
 
-    fn leftover_bytes(&self) -> usize {
+    fn garbage_bytes(&self) -> usize {
         let Representation::Large(large) = &self.form else { return self.record.length() };
         let is_other = |segment: &&Segment| {
             segment.kind != PageKind::TtlRecord && segment.state != SegmentState::Reset

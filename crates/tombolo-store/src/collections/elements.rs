@@ -17,9 +17,9 @@ use crate::page::{Page, PageKind, RowRef, SortKey, for_type};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::slice;
-use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
-use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
-use tombolo_data::{Member, Part};
+use tombolo_core::{Dot, EntryRef, Millis, OriginalWrite, fingerprint_of};
+use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, CounterShard, CounterTotal, stream_index_key};
+use tombolo_data::{Member, CollectionRecord};
 
 /// The members of one type under one key.
 #[derive(Clone, Copy)]
@@ -130,7 +130,7 @@ impl<'a> Elements<'a> {
     pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
-            let is_filed = |it: &Member<'_>| stream_filing(it.name(), it.value()) == Some(number);
+            let is_filed = |it: &Member<'_>| stream_index_key(it.name(), it.value()) == Some(number);
             let found: Vec<_> = between.filter(is_filed).collect();
             return (found.len(), Box::new(found.into_iter()));
         };
@@ -140,9 +140,9 @@ impl<'a> Elements<'a> {
     }
 
     /// The runs that the entries of a stream belong to.
-    pub(super) fn extents(self) -> Cow<'a, Extents> {
+    pub(super) fn extents(self) -> Cow<'a, RunExtents> {
         self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
-            let mut extents = Extents::default();
+            let mut extents = RunExtents::default();
             self.all().for_each(|record| extents.add(record.name(), record.value()));
             Cow::Owned(extents)
         })
@@ -266,7 +266,7 @@ impl<'a> Elements<'a> {
 
     /// Does what [`Collection::sums`](tombolo_data::Collection::sums) describes.
     #[inline]
-    pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
+    pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&CollectionRecord<'a>)) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
             return self.with_shards(name, |records| {
                 records.sums().for_each(visit);
@@ -289,7 +289,7 @@ impl<'a> Elements<'a> {
 
     /// The shards of a counter, the oldest first.
     #[inline(never)]
-    fn sorted_shards(self) -> Vec<Part<'a>> {
+    fn sorted_shards(self) -> Vec<CollectionRecord<'a>> {
         let mut shards = Vec::with_capacity(self.len());
         self.rows.each(0..usize::MAX, |row| {
             shards.push(row.part(self.key));
@@ -314,14 +314,14 @@ impl<'a> Elements<'a> {
     /// as it is.
     pub(super) fn fingerprint(self) -> u64 {
         if self.of == CollectionType::Counter {
-            let mut total = Total::default();
+            let mut total = CounterTotal::default();
             let mut newest = None;
             self.sums(&[], &mut |shard| {
-                total = total + Sum::total_in(shard.entry().value);
+                total = total + CounterShard::total_in(shard.entry().value);
                 newest = Some(shard.version());
             });
-            let Total { exact, part } = total;
-            let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
+            let CounterTotal { exact, float: part } = total;
+            let mut value = Bytes::joined(&exact.integer.to_be_bytes(), &part.to_be_bytes());
             value.extend(&exact.fraction.to_be_bytes());
             let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
             return combined.map_or(0, |combined| share(self.of, &[], &combined));
@@ -339,45 +339,45 @@ type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
 /// The records of one member: its sums, the oldest first, and then the value that was set. The last
 /// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
 #[derive(Clone, Copy)]
-pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
+pub(super) struct ElementRecords<'s, 'a>(&'s [CollectionRecord<'a>]);
 
 impl<'s, 'a> ElementRecords<'s, 'a> {
     /// The record that was written last.
-    fn newest(self) -> &'s Part<'a> {
+    fn newest(self) -> &'s CollectionRecord<'a> {
         self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
     }
 
     /// The records without the remains of an earlier field: those that had expired when the newest
     /// one was written. No delete reaches them, so they stay until they are swept.
-    fn live(self) -> impl Iterator<Item = &'s Part<'a>> {
+    fn live(self) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         self.0.iter().filter(move |part| {
             let entry = part.entry();
             let outlives = |newest: EntryRef<'_>| {
-                entry.expires == newest.expires || entry.is_visible(newest.stamp.millis())
+                entry.expires == newest.expires || entry.is_visible(newest.timestamp.millis())
             };
             entry.expires.is_none() || outlives(self.newest().entry())
         })
     }
 
     /// The records that have not expired at `now`, if the member has.
-    pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+    pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         let has_expired = !self.newest().entry().is_visible(now);
         self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
     }
 
     /// The records that count, although they have expired at `now`.
-    pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+    pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         self.live().filter(move |part| !part.entry().is_visible(now))
     }
 
     /// The sums that count.
-    pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
-        self.live().filter(|part| part.role().is_sum())
+    pub(super) fn sums(self) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
+        self.live().filter(|part| part.role().is_shard())
     }
 
     /// The position and the value that were set last, if any.
     pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
-        Some(of.split(self.live().find(|part| !part.role().is_sum())?.entry().value?))
+        Some(of.split(self.live().find(|part| !part.role().is_shard())?.entry().value?))
     }
 
     /// The position, and the value with all increments.
@@ -386,12 +386,12 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         let mut position = set_at.unwrap_or(u64::MAX);
         let mut total = None;
         for shard in self.sums() {
-            position = position.min(Sum::position(shard.key().name));
-            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
+            position = position.min(CounterShard::position(shard.key().name));
+            total = Some(total.unwrap_or(CounterTotal::default()) + CounterShard::total_in(shard.entry().value));
         }
         // Beside the sums of an earlier field, a value such as `007` stays as it was written.
         let set = || Bytes::copied(base.unwrap_or_default());
-        let value = total.map_or_else(set, |total| total.added_to_member(of, base));
+        let value = total.map_or_else(set, |total| total.added_to_element(of, base));
         (if of.has_positions() { position } else { 0 }, value)
     }
 }
@@ -404,7 +404,7 @@ fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
         Some(odd @ [_, ..]) => odd.into(),
         _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
     };
-    Member::placed(entry.name(), 0, score, entry.expires())
+    Member::with_position(entry.name(), 0, score, entry.expires())
 }
 
 /// Returns the member with this rank in a `page` of the type `of`.
@@ -432,17 +432,17 @@ pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
         return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
     };
     let (position, value) = of.split(stored);
-    Member::placed(row.name(), position, value.into(), row.expires())
+    Member::with_position(row.name(), position, value.into(), row.expires())
 }
 
 #[inline(never)]
 fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
     if let Some((position, value)) = lone_shard(of, row) {
-        return Member::placed(row.name(), position, value, row.expires());
+        return Member::with_position(row.name(), position, value, row.expires());
     }
     with_increments(*row, &[], |records| {
         let (position, value) = records.shown(of);
-        Member::placed(row.name(), position, value, records.newest().entry().expires)
+        Member::with_position(row.name(), position, value, records.newest().entry().expires)
     })
 }
 
@@ -450,7 +450,7 @@ fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
 #[inline]
 fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
     let position = row.shard_position().filter(|_| row.is_alone())?;
-    let value = Sum::total_in(row.value().as_deref()).added_to_member(of, None);
+    let value = CounterShard::total_in(row.value().as_deref()).added_to_element(of, None);
     Some((if of.has_positions() { position } else { 0 }, value))
 }
 
@@ -497,7 +497,7 @@ fn with_increments<'a, R>(
         return inspect(ElementRecords(slice::from_ref(&row.part(key))));
     }
     let mut parts: Vec<_> = row.rows().map(|row| row.part(key)).collect();
-    parts.sort_by_key(|part| (!part.role().is_sum(), part.entry().original()));
+    parts.sort_by_key(|part| (!part.role().is_shard(), part.entry().original()));
     inspect(ElementRecords(&parts))
 }
 
@@ -505,7 +505,7 @@ fn with_increments<'a, R>(
 #[inline]
 pub(super) fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
     // The original stands for the dot, which a seal or a fold changes.
-    let Original { stamp, origin } = entry.original();
+    let OriginalWrite { timestamp: stamp, origin } = entry.original();
     let dot = Dot { origin, seq: stamp.0 };
     fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
 }
@@ -518,7 +518,7 @@ pub(super) fn index_order(of: CollectionType, name: &[u8], entry: &EntryRef<'_>)
     match of {
         CollectionType::SortedSet => Some(order_of_score(score_in(entry.value?))),
         CollectionType::Hash => entry.expires.map(|at| at.0),
-        CollectionType::Stream => stream_filing(name, entry.value?),
+        CollectionType::Stream => stream_index_key(name, entry.value?),
         _ => None,
     }
 }

@@ -40,7 +40,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::{iter, slice};
 use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::encoding::{
-    Bytes, CollectionType, Extents, Lifetime, PartKey, Reach, Role, Sum, Tally, TallySavepoint,
+    Bytes, CollectionType, RunExtents, TtlRecord, PartKey, TombstoneRange, RecordRole, CounterShard, OriginTally, TallySavepoint,
 };
 
 /// Memory of a large collection beside its shelves and its key, in bytes.
@@ -51,7 +51,7 @@ const LARGE_OVERHEAD: usize = 400;
 pub(crate) struct LargeCollection {
     /// Sorted by kind and state, and none is empty. A kind may have several spare ones.
     segments: Vec<Segment>,
-    ttl_record: Option<Lifetime>,
+    ttl_record: Option<TtlRecord>,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
     /// The time of the earliest write to any member.
@@ -59,9 +59,9 @@ pub(crate) struct LargeCollection {
     /// The time of the latest write to any member.
     newest: Millis,
     /// The writers of the events.
-    tally: Tally,
+    tally: OriginTally,
     /// Covers the events that any of the clear markers removes. `None` without markers.
-    tombstone_range: Option<Box<Reach>>,
+    tombstone_range: Option<Box<TombstoneRange>>,
     /// Bytes of the leaves that were replaced while a clone had them, since they were last taken.
     copied: usize,
 }
@@ -93,7 +93,7 @@ impl LargeCollection {
     }
 
     #[inline]
-    pub(super) fn ttl_record(&self) -> Option<Lifetime> {
+    pub(super) fn ttl_record(&self) -> Option<TtlRecord> {
         self.ttl_record
     }
 
@@ -107,7 +107,7 @@ impl LargeCollection {
         self.newest
     }
 
-    pub(super) fn tally(&self) -> &Tally {
+    pub(super) fn tally(&self) -> &OriginTally {
         &self.tally
     }
 
@@ -126,7 +126,7 @@ impl LargeCollection {
 
     /// Builds the tally anew from the events. Takes time in proportion to their number.
     pub(super) fn recount(&mut self) {
-        let mut tally = Tally::default();
+        let mut tally = OriginTally::default();
         let mut count = |element: RowRef<'_>| {
             for row in element.rows().filter(|row| !row.is_derived()) {
                 with_version(row, |part, version| tally.add(part, version));
@@ -202,7 +202,7 @@ impl LargeCollection {
         if !kept.is_empty() {
             self.add_siblings(part, &kept, new);
         }
-        if part.role == Role::Cleared {
+        if part.role == RecordRole::RangeTombstone {
             self.follow_range_tombstone(part, !kept.is_empty() || !new.is_empty(), range_deletes);
         } else if self.tombstone_range.is_some()
             && new.iter().any(|version| self.is_cleared(part, version))
@@ -233,7 +233,7 @@ impl LargeCollection {
         };
         self.copied += copied;
         for (part, version) in records {
-            self.note_written(version.original().stamp.millis());
+            self.note_written(version.original().timestamp.millis());
             self.tally.add(part, &version);
         }
         true
@@ -264,7 +264,7 @@ impl LargeCollection {
         let at = match (self.sole_segment(address.kind), versions) {
             (Some(at), []) => at,
             (Some(at), [only]) if self.is_plainly_shown(part, only) => {
-                self.note_written(only.original().stamp.millis());
+                self.note_written(only.original().timestamp.millis());
                 at
             }
             _ => return self.distribute(part, address, versions, visit),
@@ -286,7 +286,7 @@ impl LargeCollection {
     /// Returns true if readers see the only version of a record, and its time ends no lifetime.
     #[inline(always)]
     fn is_plainly_shown(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-        let written = version.original().stamp.millis();
+        let written = version.original().timestamp.millis();
         is_element(part.role, version.value)
             && !self.is_cleared(part, version)
             && self.state_at(written) == SegmentState::Shown
@@ -328,9 +328,9 @@ impl LargeCollection {
         for (state, versions, is_derived) in targets.into_iter().flatten() {
             self.segment(address.kind, state).put(address, versions, is_derived, visit);
         }
-        if part.role == Role::Lifetime {
+        if part.role == RecordRole::Ttl {
             self.ttl_record =
-                versions.iter().filter_map(|version| Lifetime::parse(version.value?)).max();
+                versions.iter().filter_map(|version| TtlRecord::parse(version.value?)).max();
             // On a node where nobody reads the key, the members of earlier collections would
             // otherwise count as a key, and the upkeep would not find them.
             self.settle(self.ttl_record.unwrap_or_default().floor);
@@ -365,24 +365,24 @@ impl LargeCollection {
         part.role.of()?;
         let values = versions.iter().filter(|it| it.value.is_some() && !self.is_cleared(part, it));
         let newest = values.clone().max_by_key(|version| version.recency())?;
-        if !part.role.is_sum() || versions.len() == 1 || values.clone().count() == 1 {
+        if !part.role.is_shard() || versions.len() == 1 || values.clone().count() == 1 {
             return Some(*newest);
         }
         // The increments that a reset has not seen keep their own time and expiry.
         let counting = values.clone().filter(|shard| is_element(part.role, shard.value));
         let newest = counting.max_by_key(|version| version.recency()).unwrap_or(newest);
         *merged =
-            values.filter_map(|version| Sum::parse(version.value?)).reduce(Sum::join)?.to_bytes();
+            values.filter_map(|version| CounterShard::parse(version.value?)).reduce(CounterShard::merge)?.to_bytes();
         Some(EntryRef { value: Some(merged), ..*newest })
     }
 
     /// Returns the state of a record that shows `entry`, and notes its time.
     #[inline]
-    fn state_for(&mut self, role: Role, entry: &EntryRef<'_>) -> SegmentState {
+    fn state_for(&mut self, role: RecordRole, entry: &EntryRef<'_>) -> SegmentState {
         if !is_element(role, entry.value) {
             return SegmentState::Reset;
         }
-        let written = entry.original().stamp.millis();
+        let written = entry.original().timestamp.millis();
         // The first member after an expiry must not mix with the old ones: the next reader would
         // have to separate them one by one.
         if self.cutoff_at(written) > self.cutoff {
@@ -421,19 +421,19 @@ impl LargeCollection {
                 self.segments.iter().all(|segment| segment.kind != PageKind::RangeTombstones)
             });
         } else if range_deletes.tombstones.insert(tombstone.to_bytes().into()) {
-            self.clear(tombstone.key, &Reach::parse(tombstone.name), range_deletes);
+            self.clear(tombstone.key, &TombstoneRange::parse(tombstone.name), range_deletes);
         }
     }
 
     /// Makes the members spare that a new marker with this reach removes. That takes constant time,
     /// unless some were written concurrently.
-    fn clear(&mut self, key: &[u8], new: &Reach, range_deletes: &mut RangeDeletes) {
+    fn clear(&mut self, key: &[u8], new: &TombstoneRange, range_deletes: &mut RangeDeletes) {
         let tombstone_range = self.tombstone_range.get_or_insert_default();
         if tombstone_range.includes(new) {
             return;
         }
-        tombstone_range.join(new);
-        let covers_all = tombstone_range.includes(&self.tally.reach());
+        tombstone_range.merge(new);
+        let covers_all = tombstone_range.includes(&self.tally.range());
         self.forget_times();
         let mut removed = Vec::new();
         for segment in self.segments.iter_mut().filter(|segment| segment.element_type().is_some()) {
@@ -563,7 +563,7 @@ impl Default for LargeCollection {
             cutoff: Millis(0),
             oldest: Millis(u64::MAX),
             newest: Millis(0),
-            tally: Tally::default(),
+            tally: OriginTally::default(),
             tombstone_range: None,
             copied: 0,
         }
@@ -707,7 +707,7 @@ pub(super) struct SegmentSummary {
     /// The members that have an [`index_order`].
     pub(super) index: Tree,
     /// The runs of a stream's entries.
-    pub(super) extents: Extents,
+    pub(super) extents: RunExtents,
     /// The sum of the members' shares.
     pub(super) fingerprint: u64,
     /// Number of members that have increments.
@@ -862,8 +862,8 @@ impl RangeDeletes {
 
 /// Returns true if `value` is that of a member which readers see, unless it is hidden.
 #[inline]
-pub(super) fn is_element(role: Role, value: Option<&[u8]>) -> bool {
-    value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
+pub(super) fn is_element(role: RecordRole, value: Option<&[u8]>) -> bool {
+    value.is_some_and(|value| !role.is_shard() || CounterShard::has_total(value))
 }
 
 /// Adds a copy of a version that a change leaves in place.

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::Millis;
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{Collection as _, Due};
+use tombolo_data::{Collection as _, DueCollection};
 use tree::Tree;
 
 /// The collections of one table.
@@ -200,7 +200,7 @@ impl Collections {
     }
 
     /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
-    pub(crate) fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+    pub(crate) fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
         self.deadlines.read().due(after, now, limit)
     }
 
@@ -247,7 +247,7 @@ impl Deadlines {
     }
 
     /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
-    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+    fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
         let rows = Rows::in_tree(PageKind::Index, &self.keys);
         let first = after.map_or(0, |(at, name)| rows.rank(SortKey { order: at.0, name }));
         let later =
@@ -266,7 +266,7 @@ impl Deadlines {
 /// its deadline.
 pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
     let Some(found) = Collection::at(record.clone(), now) else { return false };
-    let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
+    let is_ahead = found.ttl_record().is_some_and(|it| now < it.deadline);
     found.has_hidden_elements() || is_ahead && found.has_elements()
 }
 

@@ -25,7 +25,7 @@ use std::any::Any;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageRecords};
 use tombolo_data as data;
-use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::encoding::{PartKey, RecordRole};
 use tombolo_data::{Collection as _, KeyClone};
 
 /// The collection under one key while the writer has it. The key may have none yet.
@@ -59,7 +59,7 @@ impl OpenCollection {
     #[inline(always)]
     fn open_small(&mut self, record: Record) {
         let small = self.collection.insert(Collection::unsettled(record, None));
-        self.counted = Some(CollectionStats::with_ttl_record(small.parts().0, small.lifetime()));
+        self.counted = Some(CollectionStats::with_ttl_record(small.parts().0, small.ttl_record()));
     }
 
     /// Opens a reader's snapshot. The result is never closed, and the table never sees its edits.
@@ -255,7 +255,7 @@ impl OpenCollection {
         let before = self.counted?;
         let after = match large {
             None if record.is_busy() && !SmallCollection::of(record).is_empty() => {
-                CollectionStats::with_ttl_record(record, collection.lifetime())
+                CollectionStats::with_ttl_record(record, collection.ttl_record())
             }
             Some(large) if !self.has_new_slot && !large.has_copied() => {
                 SmallCollection::of_large(record.key(), large).err()?;
@@ -275,7 +275,7 @@ impl OpenCollection {
     #[inline]
     pub(crate) fn close(&mut self) -> ClosedCollection {
         let before = self.counted;
-        let ttl_record = self.collection.as_ref().and_then(Collection::lifetime);
+        let ttl_record = self.collection.as_ref().and_then(Collection::ttl_record);
         let mut closed = ClosedCollection {
             stats_change: [before, None],
             replacement: None,
@@ -414,8 +414,8 @@ impl KeyClone for ClonedCollection {
 
     fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>) {
         match (part.role, version) {
-            (Role::Cleared, Some(_)) => self.open.drop_elements(part.key),
-            (Role::Cleared, None) => {}
+            (RecordRole::RangeTombstone, Some(_)) => self.open.drop_elements(part.key),
+            (RecordRole::RangeTombstone, None) => {}
             _ => self.open.edit(part, &mut { Removal::ALL }, version, &mut RangeDeletes::default()),
         }
     }

@@ -13,7 +13,7 @@ use crate::walk::note_visits;
 use std::iter;
 use std::ops::Range;
 use tombolo_core::EntryRef;
-use tombolo_data::Part;
+use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::CollectionType;
 
 /// The members of one kind, in the order of their [`SortKey`].
@@ -136,7 +136,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the record and the event of each row, in the collection `key`.
-    pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = Part<'a>> {
+    pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = CollectionRecord<'a>> {
         self.parts_in(key, 0..usize::MAX)
     }
 
@@ -145,7 +145,7 @@ impl<'a> Rows<'a> {
         self,
         key: &'a [u8],
         ranks: Range<usize>,
-    ) -> impl Iterator<Item = Part<'a>> {
+    ) -> impl Iterator<Item = CollectionRecord<'a>> {
         let read = move |element: RowRef<'a>| {
             let further: Vec<_> = element.rows().skip(1).map(|row| row.part(key)).collect();
             iter::once(element.part(key)).chain(further)

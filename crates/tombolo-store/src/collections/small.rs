@@ -27,8 +27,8 @@ use crate::record::{Record, Removal};
 use std::iter;
 use std::ops::Range;
 use tombolo_core::{Entry, EntryRef, Millis};
-use tombolo_data::Usage;
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
+use tombolo_data::UsageLevel;
+use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey, RecordRole};
 
 /// Size limit of the members' page, in bytes.
 const MAX_PAGE_BYTES: usize = 2_048;
@@ -163,7 +163,7 @@ impl<'a> SmallCollection<'a> {
 
     /// The lifetime that counts.
     #[inline(always)]
-    pub(super) fn ttl_record(self) -> Option<Lifetime> {
+    pub(super) fn ttl_record(self) -> Option<TtlRecord> {
         if self.ttl_records.is_empty() {
             None
         } else {
@@ -176,7 +176,7 @@ impl<'a> SmallCollection<'a> {
     #[inline(always)]
     pub(super) fn hidden_prefix(
         &self,
-        ttl_record: Option<&Lifetime>,
+        ttl_record: Option<&TtlRecord>,
         now: Millis,
     ) -> Option<usize> {
         let len = elements_in(self.elements);
@@ -311,7 +311,7 @@ impl<'a> SmallCollection<'a> {
     /// has members. Fails if each reader would have to sort many members out.
     #[inline(never)]
     fn check_visibility(&self, edited: &EditInfo) -> Result<bool, NeedsLarge> {
-        let Lifetime { deadline, floor, .. } = self.ttl_record().unwrap_or_default();
+        let TtlRecord { deadline, floor, .. } = self.ttl_record().unwrap_or_default();
         let is_few = elements_in(self.elements) <= MAX_IRREGULAR;
         // The invariant covers the members that the change has not touched.
         let (is_in_time, shows_one) = match edited.change {
@@ -340,13 +340,13 @@ impl<'a> SmallCollection<'a> {
 
 /// Returns the greatest lifetime in a page of TTL records, which must have rows.
 #[inline(never)]
-fn ttl_record_in(anchor: &Anchor, bytes: &[u8]) -> Option<Lifetime> {
+fn ttl_record_in(anchor: &Anchor, bytes: &[u8]) -> Option<TtlRecord> {
     let first = Page::new(PageKind::TtlRecord, anchor, bytes).row(0);
     if first.is_alone() { first.ttl_record() } else { greatest_ttl_record(first) }
 }
 
 #[cold]
-fn greatest_ttl_record(first: RowRef<'_>) -> Option<Lifetime> {
+fn greatest_ttl_record(first: RowRef<'_>) -> Option<TtlRecord> {
     first.rows().filter_map(|row| row.ttl_record()).max()
 }
 
@@ -359,7 +359,7 @@ struct EditInfo {
 
 enum EditedRecord {
     /// The TTL record has changed. This lifetime counted before.
-    TtlRecord(Lifetime),
+    TtlRecord(TtlRecord),
     /// A member has changed. It has gained a value from this time, if any.
     Element(Option<Millis>),
 }
@@ -374,9 +374,9 @@ fn limit(of: Option<CollectionType>) -> usize {
 
 /// Returns the number of odd events among the `versions` of a record.
 #[inline(always)]
-fn irregular_versions(role: Role, versions: &[EntryRef<'_>]) -> usize {
+fn irregular_versions(role: RecordRole, versions: &[EntryRef<'_>]) -> usize {
     match versions {
-        _ if role == Role::Lifetime => 0,
+        _ if role == RecordRole::Ttl => 0,
         [only] if is_element(role, only.value) => 0,
         _ => versions.len(),
     }
@@ -465,7 +465,7 @@ fn edit_any(
             placement_of(HEAD..HEAD + ttl_records, None, elements == 0),
         ),
         of => (
-            EditedRecord::Element(new.first().map(|new| new.original().stamp.millis())),
+            EditedRecord::Element(new.first().map(|new| new.original().timestamp.millis())),
             placement_of(HEAD + ttl_records..HEAD + ttl_records + elements, of, ttl_records == 0),
         ),
     };
@@ -484,7 +484,7 @@ fn edit_any(
         true => irregular_versions(part.role, new),
         false => write_siblings(record, &placement, part, &old_versions.kept, new)?,
     };
-    irregular -= if part.role == Role::Lifetime { 0 } else { old_versions.irregular_versions() };
+    irregular -= if part.role == RecordRole::Ttl { 0 } else { old_versions.irregular_versions() };
     let ttl_records =
         if part.role.of().is_some() { ttl_records } else { record.value().len() - HEAD - elements };
     let head = [
@@ -545,7 +545,7 @@ impl OldVersions {
     }
 
     #[inline(always)]
-    fn note(&mut self, role: Role, gone: &mut Removal<'_>, version: &EntryRef<'_>) {
+    fn note(&mut self, role: RecordRole, gone: &mut Removal<'_>, version: &EntryRef<'_>) {
         self.versions += 1;
         self.is_irregular = !is_element(role, version.value);
         if !gone.removes(*version) {
@@ -556,7 +556,7 @@ impl OldVersions {
     #[inline(never)]
     fn note_rows(
         &mut self,
-        role: Role,
+        role: RecordRole,
         gone: &mut Removal<'_>,
         element: &RowRef<'_>,
         of: &RecordAddress<'_>,
@@ -575,7 +575,7 @@ impl OldVersions {
 fn may_be_small(part: PartKey<'_>, new: Option<&EntryRef<'_>>) -> bool {
     let is_long =
         |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MAX_PAGE_BYTES;
-    part.role != Role::Cleared && !new.is_some_and(is_long)
+    part.role != RecordRole::RangeTombstone && !new.is_some_and(is_long)
 }
 
 /// Gives the record `part` the versions `kept` and `new`. Returns the number of odd ones.
@@ -623,7 +623,7 @@ pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLa
     let mut record = Record::packed(key, anchor, &head, &[ttl_records, elements]);
     // The members are judged as if the TTL record had just been added to them.
     let edited =
-        EditInfo { change: EditedRecord::TtlRecord(Lifetime::default()), showed_many: false };
+        EditInfo { change: EditedRecord::TtlRecord(TtlRecord::default()), showed_many: false };
     finish(&mut record, head, &edited).map(|()| record)
 }
 
@@ -648,7 +648,7 @@ fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Resu
 /// Counts a write as a use. Eviction would otherwise prefer the keys that are written often.
 #[inline(always)]
 pub(super) fn note_write(record: &Record) {
-    record.change_usage(|usage| usage.max(Usage::ONCE));
+    record.change_usage(|usage| usage.max(UsageLevel::ONCE));
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use std::any::Any;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageChoice, Replacement};
-use tombolo_data::Part;
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::CollectionRecord;
+use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
 
 /// Bytes that a large collection takes more than a small one.
 const LARGE_EXTRA_BYTES: i64 = 1_100;
@@ -61,9 +61,9 @@ impl CollectionStats {
     #[inline]
     pub(super) fn with_ttl_record(
         record: &Record,
-        ttl_record: Option<Lifetime>,
+        ttl_record: Option<TtlRecord>,
     ) -> CollectionStats {
-        let deadline = ttl_record.and_then(Lifetime::expires);
+        let deadline = ttl_record.and_then(TtlRecord::expires);
         let bytes = record.collection_length();
         CollectionStats {
             shows: SmallCollection::of(record).shows(),
@@ -169,7 +169,7 @@ impl Attachment for LargeSlot {
 
 #[inline]
 pub(super) fn stats_of_large(key: &[u8], large: &LargeCollection) -> CollectionStats {
-    let deadline = large.ttl_record().and_then(Lifetime::expires);
+    let deadline = large.ttl_record().and_then(TtlRecord::expires);
     CollectionStats {
         shows: large.in_state(SegmentState::Shown).next().is_some(),
         is_late: deadline.is_some_and(|deadline| large.newest() >= deadline),
@@ -290,7 +290,7 @@ impl StoredCollection {
         &self,
         parts: RecordFilter,
         after: Option<PartKey<'_>>,
-        visit: impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+        visit: impl FnMut(&[u8], &[CollectionRecord<'_>]) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
         self.walk_leaves(parts, after, None, visit)
     }
@@ -311,7 +311,7 @@ impl StoredCollection {
         parts: RecordFilter,
         after: Option<PartKey<'_>>,
         mut offer: Option<PageOffer<'_, '_>>,
-        mut visit: impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], &[CollectionRecord<'_>]) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
         let record = self.record.as_ref()?;
         let after = after.map(RecordAddress::of);
@@ -363,7 +363,7 @@ fn walk<'a>(
     segments: &[Rows<'a>],
     after: Option<&RecordAddress<'_>>,
     mut offer: Option<(&Segment, PageOffer<'_, '_>)>,
-    visit: &mut impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+    visit: &mut impl FnMut(&[u8], &[CollectionRecord<'_>]) -> ControlFlow<()>,
 ) -> Option<Box<[u8]>> {
     let mut cursors: Vec<_> = segments
         .iter()

@@ -26,7 +26,7 @@ use super::tree::leaf_limit;
 use crate::page::{Anchor, Page, PageBuilder, PageKind, RecordAddress, RecordChange};
 use std::slice;
 use tombolo_core::{
-    ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords, Stamp, StoredPage,
+    ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords, Timestamp, StoredPage,
 };
 use tombolo_data::NewRows;
 use tombolo_data::encoding::PartKey;
@@ -71,7 +71,7 @@ impl StoredPage for OutgoingPage<'_> {
     }
 
     fn ttl_record(&self) -> Box<[u8]> {
-        PartKey::lifetime(self.key).to_bytes().into()
+        PartKey::ttl(self.key).to_bytes().into()
     }
 
     fn all_dots(&self, holds: &mut dyn FnMut(Dot) -> bool) -> bool {
@@ -116,7 +116,7 @@ fn split(page: &ChunkPage) -> Option<PageBytes<'_>> {
     let (numbers, rest) = page.bytes.split_at_checked(24)?;
     let [origin, seq, stamp] =
         <[_; 3]>::try_from(numbers.as_chunks().0).ok()?.map(u64::from_le_bytes);
-    let anchor = Anchor { origin: Incarnation(origin), seq, stamp: Stamp(stamp) };
+    let anchor = Anchor { origin: Incarnation(origin), seq, stamp: Timestamp(stamp) };
     let ([of, length], rest) = rest.split_first_chunk()?;
     let (ttl_records, elements) = rest.split_at_checked(usize::from(*length))?;
     Some(PageBytes { anchor, of: *TYPES.get(usize::from(*of))?, ttl_records, elements })
@@ -189,7 +189,7 @@ pub(super) fn parts_of(
 
 /// Packs `rows` into full leaves.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
-    let NewRows { key, of, origin, mark, members: elements } = rows;
+    let NewRows { key, of, origin, mark, elements: elements } = rows;
     let finish = |builder: PageBuilder| {
         let (anchor, elements) = builder.into_bytes();
         let pages = PageBytes { anchor, of, ttl_records: &[], elements: &elements };
@@ -200,11 +200,11 @@ pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
     let mut pages = Vec::new();
     let mut open: Option<PageBuilder> = None;
     for ((name, value), number) in elements.zip(0..) {
-        let address = RecordAddress::of(PartKey::member(of, key, name));
+        let address = RecordAddress::of(PartKey::element(of, key, name));
         debug_assert_eq!(address.sort_key.order, of.page_order(name), "the members are in order");
         let dot = Dot { origin, seq: number };
         let version =
-            EntryRef { dot, stamp: Stamp(number), mark, expires: None, value: Some(value) };
+            EntryRef { dot, timestamp: Timestamp(number), meta: mark, expires: None, value: Some(value) };
         let change = RecordChange::new(&address, slice::from_ref(&version));
         if !open.as_mut().is_some_and(|page| page.try_push(&change, limit)) {
             pages.extend(open.replace(PageBuilder::beginning_with(&change, limit)).map(finish));

@@ -21,7 +21,7 @@ use super::{Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageK
 use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{Lifetime, PartKey, Sum, try_take_number};
+use tombolo_data::encoding::{TtlRecord, PartKey, CounterShard, try_take_number};
 
 impl<'a> Page<'a> {
     /// Returns the number of rows in `bytes`, or `None` if the bytes are no page of records. Empty
@@ -143,8 +143,8 @@ fn check_row(bases: PageBases<'_>, row: &[u8]) -> Option<()> {
     let is_increments = has(INCREMENTS) || may_have_increments && has_numbers;
     match bases.kind {
         _ if has(VERBATIM | TOMBSTONE) => true,
-        PageKind::TtlRecord => Lifetime::is_packed(rest),
-        kind => kind != PageKind::Of(Counter) && !is_increments || Sum::is_packed(rest),
+        PageKind::TtlRecord => TtlRecord::is_packed(rest),
+        kind => kind != PageKind::Of(Counter) && !is_increments || CounterShard::is_packed(rest),
     }
     .then_some(())
 }

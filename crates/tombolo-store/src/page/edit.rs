@@ -130,7 +130,7 @@ fn edit_as(
     // A counter has one row, which stays short as its own anchor.
     let is_only_row = page.len == 1 && placement.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
-    let keeps_marks = new.mark.owner == owner && is_usual(page.bases.anchor.origin, change, new);
+    let keeps_marks = new.meta.owner == owner && is_usual(page.bases.anchor.origin, change, new);
     let shard_base = old.shard_base();
     let value = match new.value {
         Some(value) if kind != PageKind::Index && keeps_marks => {
@@ -522,7 +522,7 @@ impl PageBuilder {
     fn admit(&mut self, change: &RecordChange<'_>) {
         let origin = self.anchor.origin;
         // An owner is listed even if it is the anchor's origin, because its flag has another use.
-        let owners = change.versions.iter().filter_map(|version| version.mark.owner);
+        let owners = change.versions.iter().filter_map(|version| version.meta.owner);
         for process in change.processes(origin).filter(|it| *it != origin).chain(owners) {
             if !self.bases().processes().contains(&process.0.to_le_bytes()) {
                 self.numbers.extend_from_slice(&process.0.to_le_bytes());

@@ -47,7 +47,7 @@ use crate::prefetch::{CACHE_LINE, prefetch_line};
 use crate::record::Record;
 use row::{LONG, numbers_in};
 use std::cmp::Ordering;
-use tombolo_data::encoding::{CollectionType, Role};
+use tombolo_data::encoding::{CollectionType, RecordRole};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Length of the header of a page without processes.
@@ -272,13 +272,13 @@ impl PageKind {
     }
 }
 
-impl From<Role> for PageKind {
+impl From<RecordRole> for PageKind {
     #[inline]
-    fn from(role: Role) -> PageKind {
+    fn from(role: RecordRole) -> PageKind {
         match role {
-            Role::Lifetime => PageKind::TtlRecord,
-            Role::Cleared => PageKind::RangeTombstones,
-            Role::Member(of) | Role::Increments(of) => PageKind::Of(of),
+            RecordRole::Ttl => PageKind::TtlRecord,
+            RecordRole::RangeTombstone => PageKind::RangeTombstones,
+            RecordRole::Element(of) | RecordRole::Increments(of) => PageKind::Of(of),
         }
     }
 }

@@ -34,7 +34,7 @@
 //! | the order of an index's entry | its distance from the base, without trailing zero bits |
 //! | the value of a set's member without a position | no bytes |
 //! | a score | its bytes without trailing zeros |
-//! | a counter shard, a TTL record | [`Sum::pack`], [`Lifetime::pack`] |
+//! | a counter shard, a TTL record | [`CounterShard::pack`], [`TtlRecord::pack`] |
 //!
 //! A version is three numbers: the distance of its millisecond from the anchor's, the counter of
 //! its timestamp, and the distance of its dot. The writes of one command mostly follow the anchor
@@ -42,11 +42,11 @@
 //! is enough, and its lowest bit says so.
 
 use super::{Anchor, MAY_EXPIRE, MAY_HAVE_INCREMENTS, PageBases, PageKind, SortKey};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
-use tombolo_data::Part;
+use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
+use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
 use tombolo_data::encoding::{
-    Bytes, Lifetime, PartKey, Role, STREAM_ENTRY, SUM_NAME, Sum, as_integer, at_distance, distance,
+    Bytes, TtlRecord, PartKey, RecordRole, STREAM_ENTRY, SHARD_ID_BYTES, CounterShard, as_integer, at_distance, distance,
     take_number,
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -399,7 +399,7 @@ impl<'a> RowRef<'a> {
                 let bits = payload.iter().rfold(0, |bits, byte| bits >> 8 | u64::from(*byte) << 56);
                 Bytes::with_numbers(&[], [bits])
             }
-            _ => Sum::unpack(payload, self.shard_base()),
+            _ => CounterShard::unpack(payload, self.shard_base()),
         })
     }
 
@@ -425,11 +425,11 @@ impl<'a> RowRef<'a> {
 
     /// The value of a row in a page of lifetimes, if it is a lifetime.
     #[inline(always)]
-    pub(crate) fn ttl_record(&self) -> Option<Lifetime> {
+    pub(crate) fn ttl_record(&self) -> Option<TtlRecord> {
         let payload = self.payload();
         match self.is(VERBATIM | TOMBSTONE) {
-            false => Some(Lifetime::unpack(payload, self.bases.anchor.millis())),
-            true => Lifetime::parse(payload),
+            false => Some(TtlRecord::unpack(payload, self.bases.anchor.millis())),
+            true => TtlRecord::parse(payload),
         }
     }
 
@@ -441,7 +441,7 @@ impl<'a> RowRef<'a> {
     /// The time of the write that made the value.
     #[inline(always)]
     pub(crate) fn written(&self) -> Millis {
-        self.version().0.original().stamp.millis()
+        self.version().0.original().timestamp.millis()
     }
 
     /// Returns the version without its value, and the payload.
@@ -453,7 +453,7 @@ impl<'a> RowRef<'a> {
         let mut rest = self.rest;
         let (seq, stamp) = take_version(self.bases, &mut rest);
         let dot = Dot { origin: self.bases.anchor.origin, seq };
-        (EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: None }, rest)
+        (EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: None }, rest)
     }
 
     #[inline(always)]
@@ -476,12 +476,12 @@ impl<'a> RowRef<'a> {
 
     /// The record and the version, in the collection `key`.
     #[inline(always)]
-    pub(crate) fn part(&self, key: &'a [u8]) -> Part<'a> {
+    pub(crate) fn part(&self, key: &'a [u8]) -> CollectionRecord<'a> {
         let role = match self.bases.kind {
-            PageKind::Of(of) if self.is(INCREMENTS) => Role::Increments(of),
-            PageKind::Of(of) => Role::Member(of),
-            PageKind::TtlRecord => Role::Lifetime,
-            PageKind::RangeTombstones => Role::Cleared,
+            PageKind::Of(of) if self.is(INCREMENTS) => RecordRole::Increments(of),
+            PageKind::Of(of) => RecordRole::Element(of),
+            PageKind::TtlRecord => RecordRole::Ttl,
+            PageKind::RangeTombstones => RecordRole::RangeTombstone,
             PageKind::Index => unreachable!("an index has no records"),
         };
         let name = match self.tail() {
@@ -489,7 +489,7 @@ impl<'a> RowRef<'a> {
             None => self.name(),
         };
         let (version, payload) = self.version();
-        Part::new(role, key, name, version, self.value_of(payload))
+        CollectionRecord::new(role, key, name, version, self.value_of(payload))
     }
 }
 
@@ -510,7 +510,7 @@ fn digits_of(name: &[u8]) -> Bytes<'static> {
 
 #[inline(never)]
 fn ttl_record_value(payload: &[u8], near: Millis) -> Bytes<'static> {
-    Bytes::copied(&Lifetime::unpack(payload, near).to_bytes())
+    Bytes::copied(&TtlRecord::unpack(payload, near).to_bytes())
 }
 
 #[inline(never)]
@@ -530,14 +530,14 @@ fn take_process(bases: PageBases<'_>, rest: &mut &[u8]) -> Incarnation {
 
 /// Takes the number of the dot, and the timestamp.
 #[inline(always)]
-fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
+fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Timestamp) {
     let anchor = *bases.anchor;
     let first = take_number(rest);
     if first & 1 == 1 {
         let writes = first >> 1;
-        return (anchor.seq.wrapping_add(writes), Stamp(anchor.stamp.0.wrapping_add(writes)));
+        return (anchor.seq.wrapping_add(writes), Timestamp(anchor.stamp.0.wrapping_add(writes)));
     }
-    let stamp = Stamp(at_distance(first >> 1, anchor.millis().0) << 16 | take_number(rest));
+    let stamp = Timestamp(at_distance(first >> 1, anchor.millis().0) << 16 | take_number(rest));
     (at_distance(take_number(rest), anchor.seq), stamp)
 }
 
@@ -556,8 +556,8 @@ fn marked_version<'a>(
     let origin = process(ORIGIN, &mut rest).unwrap_or(anchor.origin);
     let owner = process(OWNER, &mut rest);
     let expires = has(EXPIRY).then(|| Millis(time(&mut rest)));
-    let original = has(ORIGINAL).then(|| Original {
-        stamp: Stamp(time(&mut rest) << 16 | take_number(&mut rest)),
+    let original = has(ORIGINAL).then(|| OriginalWrite {
+        timestamp: Timestamp(time(&mut rest) << 16 | take_number(&mut rest)),
         origin: process(ORIGINAL_ORIGIN, &mut rest).unwrap_or(anchor.origin),
     });
     let epoch = if has(CONFIG_VERSION) { take_number(&mut rest) as u8 } else { 0 };
@@ -565,8 +565,8 @@ fn marked_version<'a>(
         PageKind::Index => (0, anchor.stamp),
         _ => take_version(bases, &mut rest),
     };
-    let mark = Mark { epoch, outcome: has(RESOLUTION), owner, original };
-    (EntryRef { dot: Dot { origin, seq }, stamp, mark, expires, value: None }, rest)
+    let mark = WriteMeta { config_version: epoch, is_resolution: has(RESOLUTION), owner, original };
+    (EntryRef { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: None }, rest)
 }
 
 /// A record of a collection, as pages find it.
@@ -584,8 +584,8 @@ impl<'a> RecordAddress<'a> {
     #[inline(always)]
     pub(crate) fn of(part: PartKey<'a>) -> RecordAddress<'a> {
         let kind = PageKind::from(part.role);
-        let is_increments = matches!(part.role, Role::Increments(_));
-        let (name, tail) = match part.name.split_last_chunk::<SUM_NAME>() {
+        let is_increments = matches!(part.role, RecordRole::Increments(_));
+        let (name, tail) = match part.name.split_last_chunk::<SHARD_ID_BYTES>() {
             Some((name, tail)) if is_increments => (name, numbers_of(tail)),
             _ => (part.name, None),
         };
@@ -649,9 +649,9 @@ impl<'a> RecordChange<'a> {
     #[inline]
     pub(crate) fn index_entry(expires: Option<Millis>, value: &[u8]) -> EntryRef<'_> {
         // As the anchor of a page, it then makes the expiries of later entries short.
-        let stamp = Stamp(expires.map_or(0, |at| at.0 << 16));
+        let stamp = Timestamp(expires.map_or(0, |at| at.0 << 16));
         let dot = Dot { origin: Anchor::NONE.origin, seq: 0 };
-        EntryRef { dot, stamp, mark: Mark::default(), expires, value: Some(value) }
+        EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires, value: Some(value) }
     }
 
     /// The flags that the header of a page with these versions must have.
@@ -669,7 +669,7 @@ impl<'a> RecordChange<'a> {
     pub(super) fn processes(self, origin: Incarnation) -> impl Iterator<Item = Incarnation> {
         let RecordAddress { kind, sort_key, tail, .. } = *self.address;
         let writer = numbers_in(kind, sort_key.name, origin).or(tail).map(|it| Incarnation(it[1]));
-        let of_version = |EntryRef { dot, mark, .. }: &EntryRef<'_>| {
+        let of_version = |EntryRef { dot, meta: mark, .. }: &EntryRef<'_>| {
             [Some(dot.origin), mark.owner, mark.original.map(|original| original.origin)]
         };
         self.versions.iter().flat_map(of_version).chain([writer]).flatten()
@@ -704,7 +704,7 @@ fn unusual_flags(
     writer: u64,
 ) -> u32 {
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    let Mark { epoch, outcome, owner, original } = version.mark;
+    let WriteMeta { config_version: epoch, is_resolution: outcome, owner, original } = version.meta;
     flag(writer != origin.0, WRITER)
         | flag(version.dot.origin != origin, ORIGIN)
         | flag(owner.is_some(), OWNER)
@@ -782,7 +782,7 @@ impl<'a> PackedRow<'a> {
             None => flags = TOMBSTONE,
         }
         let is_usual = is_usual(anchor.origin, change, version)
-            && version.mark.owner.is_none()
+            && version.meta.owner.is_none()
             && writer == anchor.origin.0
             && (!address.is_increments || tail.is_some());
         if !is_usual {
@@ -873,7 +873,7 @@ impl<'a> PackedRow<'a> {
     fn push_marks(
         &mut self,
         bases: PageBases<'_>,
-        EntryRef { dot, mark, expires, .. }: &EntryRef<'_>,
+        EntryRef { dot, meta: mark, expires, .. }: &EntryRef<'_>,
         writer: u64,
         flags: u32,
     ) -> bool {
@@ -893,12 +893,12 @@ impl<'a> PackedRow<'a> {
             self.push(from_anchor(*at));
         }
         if let Some(original) = mark.original {
-            self.push(from_anchor(original.stamp.millis()));
-            self.push(original.stamp.0 & 0xffff);
+            self.push(from_anchor(original.timestamp.millis()));
+            self.push(original.timestamp.0 & 0xffff);
             push_process(self, ORIGINAL_ORIGIN, original.origin.0);
         }
-        if mark.epoch != 0 {
-            self.push(mark.epoch.into());
+        if mark.config_version != 0 {
+            self.push(mark.config_version.into());
         }
         is_complete
     }
@@ -916,7 +916,7 @@ pub(super) fn is_usual(
     change: &RecordChange<'_>,
     version: &EntryRef<'_>,
 ) -> bool {
-    matches!(version.mark, Mark { epoch: 0, outcome: false, original: None, .. })
+    matches!(version.meta, WriteMeta { config_version: 0, is_resolution: false, original: None, .. })
         && version.expires.is_none()
         && version.dot.origin == origin
         && !change.is_derived
@@ -932,8 +932,8 @@ pub(super) fn packed_value<'v>(
     near: u64,
 ) -> Option<Bytes<'v>> {
     match (bases.kind, value) {
-        _ if has_shard_values(bases.kind, address) => Sum::pack(value, near),
-        (PageKind::TtlRecord, _) => Lifetime::pack(value, bases.anchor.millis()),
+        _ if has_shard_values(bases.kind, address) => CounterShard::pack(value, near),
+        (PageKind::TtlRecord, _) => TtlRecord::pack(value, bases.anchor.millis()),
         (PageKind::Of(Set), [0]) => Some(Bytes::default()),
         (PageKind::Of(Set), []) => None,
         (PageKind::Of(SortedSet), _) => {
@@ -950,7 +950,7 @@ pub(super) fn put_version<const N: usize>(
     bytes: &mut [u8; N],
     mut at: usize,
     anchor: Anchor,
-    EntryRef { dot, stamp, .. }: &EntryRef<'_>,
+    EntryRef { dot, timestamp: stamp, .. }: &EntryRef<'_>,
 ) -> usize {
     let writes = dot.seq.wrapping_sub(anchor.seq);
     if writes <= 0xffff && writes == stamp.0.wrapping_sub(anchor.stamp.0) {

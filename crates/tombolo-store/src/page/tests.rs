@@ -1,8 +1,8 @@
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Dot, Entry, Incarnation, Mark, Millis, Original, Stamp};
-use tombolo_data::encoding::{Lifetime, PartKey, Role, Sum, Total};
+use tombolo_core::{Dot, Entry, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
+use tombolo_data::encoding::{TtlRecord, PartKey, RecordRole, CounterShard, CounterTotal};
 
 /// Numbers that are close together, far apart, and at the ends of the range.
 fn number() -> impl Strategy<Value = u64> {
@@ -27,13 +27,13 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
     let shard =
         (any::<i128>(), 0..128_u32, number(), number()).prop_map(|(whole, bits, part, version)| {
-            let total = Total { exact: i128::into(whole >> bits), part: f64::from_bits(part) };
-            let shard = Sum::default().increased(total, version.max(1), bits as u16);
-            [shard, shard.reset(), shard.sealed(2)][bits as usize % 3].to_bytes().to_vec()
+            let total = CounterTotal { exact: i128::into(whole >> bits), float: f64::from_bits(part) };
+            let shard = CounterShard::default().increased(total, version.max(1), bits as u16);
+            [shard, shard.reset(), shard.frozen(2)][bits as usize % 3].to_bytes().to_vec()
         });
     let lifetime = [number(), number(), number()].prop_map(|times| {
         let [version, deadline, floor] = times.map(Millis);
-        Lifetime { version, deadline, floor }.to_bytes().to_vec()
+        TtlRecord { version, deadline, floor }.to_bytes().to_vec()
     });
     let score = number().prop_map(|bits| bits.to_le_bytes().to_vec());
     let bytes = prop_oneof![vec(any::<u8>(), 0..2), vec(any::<u8>(), 0..300)];
@@ -44,12 +44,12 @@ fn entry() -> impl Strategy<Value = Entry> {
     let numbers = proptest::array::uniform7(number());
     (numbers, any::<[bool; 5]>(), value()).prop_map(|([a, b, c, d, e, f, g], has, value)| Entry {
         dot: Dot { origin: Incarnation(a), seq: b },
-        stamp: Stamp(c),
-        mark: Mark {
-            epoch: if has[0] { c as u8 } else { 0 },
-            outcome: has[1],
+        timestamp: Timestamp(c),
+        meta: WriteMeta {
+            config_version: if has[0] { c as u8 } else { 0 },
+            is_resolution: has[1],
             owner: has[2].then_some(Incarnation(d)),
-            original: has[3].then_some(Original { stamp: Stamp(e), origin: Incarnation(f) }),
+            original: has[3].then_some(OriginalWrite { timestamp: Timestamp(e), origin: Incarnation(f) }),
         },
         expires: has[4].then_some(Millis(g)),
         value: value.map(Into::into),
@@ -95,8 +95,8 @@ proptest! {
         names in vec(name(), 1..30),
         steps in vec((any::<usize>(), 0..3_u64, vec(entry(), 0..3)), 1..60),
     ) {
-        let kind = PageKind::from(Role::ALL[role]);
-        let increments = Role::ALL[8..].iter().find(|it| PageKind::from(**it) == kind);
+        let kind = PageKind::from(RecordRole::ALL[role]);
+        let increments = RecordRole::ALL[8..].iter().find(|it| PageKind::from(**it) == kind);
         let mut model = std::collections::BTreeMap::new();
         let mut page = empty();
         for (name, shard, mut versions) in steps {
@@ -104,8 +104,8 @@ proptest! {
             let name = &names[name % names.len()];
             let (role, name) = match increments.filter(|_| shard > 0) {
                 Some(role) if shard == 1 => (*role, name.clone()),
-                Some(role) => (*role, Sum::name(name, 1, Incarnation(2), 3).to_vec()),
-                None => (Role::ALL[role], name.clone()),
+                Some(role) => (*role, CounterShard::name(name, 1, Incarnation(2), 3).to_vec()),
+                None => (RecordRole::ALL[role], name.clone()),
             };
             let part = PartKey { role, key: b"", name: &name };
             let before = page.value().to_vec();
@@ -117,8 +117,8 @@ proptest! {
             for step in 0..repeats {
                 let Some(version) = versions.first_mut() else { break };
                 version.dot.seq = version.dot.seq.wrapping_add(1);
-                version.stamp.0 = version.stamp.0.wrapping_add(step << 16 | 1);
-                version.mark.outcome ^= step == 3;
+                version.timestamp.0 = version.timestamp.0.wrapping_add(step << 16 | 1);
+                version.meta.is_resolution ^= step == 3;
                 prop_assert!(change(&mut page, part, &versions, usize::MAX));
             }
             model.insert(part.to_bytes(), versions);
@@ -132,7 +132,7 @@ proptest! {
                 let value = row.value().as_deref().map(Vec::from);
                 prop_assert_eq!(value, part.entry().value.map(Vec::from));
                 prop_assert_eq!(row.expires(), part.entry().expires);
-                prop_assert_eq!(row.written(), part.entry().original().stamp.millis());
+                prop_assert_eq!(row.written(), part.entry().original().timestamp.millis());
             }
             let spots: Vec<_> = page.elements().map(|row| (row.order(), row.name())).collect();
             prop_assert!(spots.is_sorted_by(|one, other| one < other) && spots.len() == page.len());
@@ -158,14 +158,14 @@ proptest! {
 }
 
 /// Returns the size of a page with 100 records that one process has written in a row.
-fn size_of_run(role: Role, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> usize {
+fn size_of_run(role: RecordRole, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> usize {
     let mut page = empty();
     for seq in 1_000_000..1_000_100 {
         let (name, value) = record(seq);
         let dot = Dot { origin: Incarnation(u64::MAX / 3), seq };
-        let stamp = Stamp((1 << 56) + seq % 100);
+        let stamp = Timestamp((1 << 56) + seq % 100);
         let version =
-            Entry { dot, stamp, mark: Mark::default(), expires: None, value: Some(value.into()) };
+            Entry { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(value.into()) };
         change(&mut page, PartKey { role, key: b"", name: &name }, &[version], usize::MAX);
     }
     page.value().len()
@@ -173,24 +173,24 @@ fn size_of_run(role: Role, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> usize 
 
 #[test]
 fn stored_versions_positions_integers_and_shards_take_few_bytes() {
-    use tombolo_data::encoding::Place;
+    use tombolo_data::encoding::ListPosition;
     let writer = Incarnation(u64::MAX / 3);
-    let element = |seq| (Place::pushed(None, writer, seq, true).to_vec(), vec![7; 16]);
-    assert!(size_of_run(Role::Member(CollectionType::List), element) < 100 * 22);
+    let element = |seq| (ListPosition::pushed(None, writer, seq, true).to_vec(), vec![7; 16]);
+    assert!(size_of_run(RecordRole::Element(CollectionType::List), element) < 100 * 22);
     let integer = |seq: u64| ((seq * 1_999).to_string().into_bytes(), vec![0]);
-    assert!(size_of_run(Role::Member(CollectionType::Set), integer) < 100 * 10);
+    assert!(size_of_run(RecordRole::Element(CollectionType::Set), integer) < 100 * 10);
     let count = |seq: u64| {
-        let shard = Sum::default().increased(Total::from(5), seq, 3).to_bytes();
-        (Sum::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), shard.to_vec())
+        let shard = CounterShard::default().increased(CounterTotal::from(5), seq, 3).to_bytes();
+        (CounterShard::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), shard.to_vec())
     };
-    assert!(size_of_run(Role::Increments(CollectionType::Hash), count) < 100 * 21);
+    assert!(size_of_run(RecordRole::Increments(CollectionType::Hash), count) < 100 * 21);
 }
 
 /// Returns the version of the write with the number `seq`, in a table with 100 writes in each ms.
 fn version(seq: u64, value: &[u8]) -> Entry {
     let dot = Dot { origin: Incarnation(7), seq };
-    let stamp = Stamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
-    Entry { dot, stamp, mark: Mark::default(), expires: None, value: Some(value.into()) }
+    let stamp = Timestamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
+    Entry { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(value.into()) }
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn overwrites_rarely_move_the_page_and_a_single_row_stays_short() {
         let mut moves = 0;
         for write in 0..1_000_u64 {
             let name = [(write % fields) as u8];
-            let part = PartKey::member(CollectionType::Hash, b"", &name);
+            let part = PartKey::element(CollectionType::Hash, b"", &name);
             let before = page.value().as_ptr();
             change(&mut page, part, &[version(1 + write * pace, b"value")], usize::MAX);
             moves += usize::from(page.value().as_ptr() != before);
@@ -217,7 +217,7 @@ fn a_page_forgets_the_processes_that_no_row_names() {
         let name = [process as u8 % 2];
         let mut new = version(process, b"value");
         new.dot.origin = Incarnation(process);
-        change(&mut page, PartKey::member(CollectionType::Hash, b"", &name), &[new], usize::MAX);
+        change(&mut page, PartKey::element(CollectionType::Hash, b"", &name), &[new], usize::MAX);
         assert!(page.value().len() < 100, "{} bytes", page.value().len());
     }
 }

@@ -47,8 +47,8 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering, fence};
 use std::{iter, mem, slice};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
-use tombolo_data::Usage;
+use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
+use tombolo_data::UsageLevel;
 
 /// Flag: the event is the outcome of a conflict.
 const RESOLUTION: u8 = 1;
@@ -74,7 +74,7 @@ const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
-const USAGE_SHIFT: u32 = u32::BITS - Usage::BITS;
+const USAGE_SHIFT: u32 = u32::BITS - UsageLevel::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
 const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
@@ -110,7 +110,7 @@ impl Header {
     fn empty() -> Header {
         Header {
             version: Anchor::NONE.into(),
-            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USAGE_SHIFT),
+            count: AtomicU32::new(1 | u32::from(UsageLevel::NEW.bits()) << USAGE_SHIFT),
             value: AtomicU32::new(0),
             key: 0,
             config_version_or_slack: AtomicU8::new(0),
@@ -138,7 +138,7 @@ impl Header {
 /// Optional data between the header and the key.
 enum OptionalFields {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
-    Version { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
+    Version { expires: Option<u64>, owner: Option<u64>, original: Option<OriginalWrite> },
     /// Of a string that has no event of its own.
     Indirect(*mut Indirect),
     /// Of a collection: its content if that is not in the value, and the string under its key.
@@ -153,13 +153,13 @@ impl Record {
     /// Creates a record with one event of `key`.
     pub(crate) fn new(key: &[u8], entry: EntryRef<'_>) -> Record {
         let expires = entry.expires.map(|at| at.0);
-        let owner = entry.mark.owner.map(|owner| owner.0);
-        let original = entry.mark.original;
-        let flags = if entry.mark.outcome { RESOLUTION } else { 0 }
+        let owner = entry.meta.owner.map(|owner| owner.0);
+        let original = entry.meta.original;
+        let flags = if entry.meta.is_resolution { RESOLUTION } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
             version: Anchor::of(&entry).into(),
-            config_version_or_slack: entry.mark.epoch.into(),
+            config_version_or_slack: entry.meta.config_version.into(),
             flags,
             ..Header::empty()
         };
@@ -214,7 +214,7 @@ impl Record {
                     if let Some(owner) = owner {
                         record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
                     }
-                    if let Some(Original { stamp, origin }) = original {
+                    if let Some(OriginalWrite { timestamp: stamp, origin }) = original {
                         let target = record.add(original_at(flags)).cast::<[u64; 2]>();
                         target.write_unaligned([stamp.0, origin.0]);
                     }
@@ -377,15 +377,15 @@ impl Record {
         let original = has_original.then(|| {
             // SAFETY: With the flag these two numbers were written there.
             let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
-            Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
+            OriginalWrite { timestamp: Timestamp(stamp), origin: Incarnation(origin) }
         });
         let outcome = header.flags & RESOLUTION != 0;
         let epoch = header.config_version_or_slack.load(Ordering::Relaxed);
         let Anchor { seq, stamp, origin } = *self.anchor();
         EntryRef {
             dot: Dot { origin, seq },
-            stamp,
-            mark: Mark { epoch, outcome, owner, original },
+            timestamp: stamp,
+            meta: WriteMeta { config_version: epoch, is_resolution: outcome, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
             value: value.then(|| self.bytes(key_at + key, header.value_length())),
@@ -394,9 +394,9 @@ impl Record {
 
     /// Changes the level of use, and returns the one before.
     #[inline]
-    pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
+    pub(crate) fn change_usage(&self, change: impl FnOnce(UsageLevel) -> UsageLevel) -> UsageLevel {
         let count = self.header().count.load(Ordering::Relaxed);
-        let before = Usage::from_bits((count >> USAGE_SHIFT) as u8);
+        let before = UsageLevel::from_bits((count >> USAGE_SHIFT) as u8);
         let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
         // Without a write, the cache line of a record that is read all the time stays shared.
         if new != count {
@@ -412,7 +412,7 @@ impl Record {
     /// a use.
     #[inline]
     pub(crate) fn inherit_usage(&self, old: &Record) {
-        let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
+        let usage = old.change_usage(|usage| usage).max(UsageLevel::ONCE);
         // Nobody else has this record yet, so that it needs no atomic addition.
         self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
@@ -705,11 +705,11 @@ mod tests {
 
     fn entry(value: Option<&[u8]>, expires: Option<u64>, owner: Option<u64>) -> EntryRef<'_> {
         let owner = owner.map(Incarnation);
-        let original = value.map(|_| Original { stamp: Stamp(3 << 61), origin: Incarnation(5) });
+        let original = value.map(|_| OriginalWrite { timestamp: Timestamp(3 << 61), origin: Incarnation(5) });
         EntryRef {
             dot: Dot { origin: Incarnation(u64::MAX - 1), seq: 1 << 60 },
-            stamp: Stamp(1 << 63),
-            mark: Mark { epoch: 200, outcome: expires.is_some(), owner, original },
+            timestamp: Timestamp(1 << 63),
+            meta: WriteMeta { config_version: 200, is_resolution: expires.is_some(), owner, original },
             expires: expires.map(Millis),
             value,
         }
@@ -753,13 +753,13 @@ mod tests {
     #[test]
     fn use_is_noted_beside_the_references() {
         let record = Record::new(b"key", entry(Some(b"value"), None, None));
-        let often = Usage::from_bits(15);
-        assert_eq!(record.change_usage(|_| often), Usage::NEW);
+        let often = UsageLevel::from_bits(15);
+        assert_eq!(record.change_usage(|_| often), UsageLevel::NEW);
         let clone = record.clone();
         drop(record);
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.inherit_usage(&clone);
-        assert_eq!(new.change_usage(|_| Usage::from_bits(0)), often);
+        assert_eq!(new.change_usage(|_| UsageLevel::from_bits(0)), often);
         // Miri finds the leak if the level is taken for references.
         drop(clone);
     }

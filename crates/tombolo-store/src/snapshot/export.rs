@@ -23,7 +23,7 @@ use std::time::SystemTime;
 use tombolo_core::{ClientLease, EntryRef, LeaseId, Millis};
 use tombolo_data::encoding::composite;
 use tombolo_data::time::ClockOffset;
-use tombolo_data::{Objects, Value, stored};
+use tombolo_data::{BagFormat, Value, stored};
 
 /// The value of an exported key.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ pub struct ExportReader {
     /// True if the table shows a record only while its lease or node lives.
     hides: bool,
     /// The form of the records, if the table is a bag.
-    bag: Option<Objects>,
+    bag: Option<BagFormat>,
     /// The objects of a bag that were read and not yet exported.
     ///
     /// Invariant: once `is_sorted` is true, the objects are in descending order of their records'

@@ -22,7 +22,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tombolo_core::{ChunkPage, EntryRef, LeaseId, Millis, PageChoice, StoredPage};
-use tombolo_data::encoding::{PartKey, RESERVED};
+use tombolo_data::encoding::{PartKey, RESERVED_PREFIX};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Value, stored};
 use xxhash_rust::xxh3::xxh3_64;
@@ -233,7 +233,7 @@ impl SnapshotState {
             }
             last = position;
             let mut content = SnapshotKey::new(records, &entry);
-            if self.unit == SnapshotUnit::Keys && entry.key().starts_with(&RESERVED) {
+            if self.unit == SnapshotUnit::Keys && entry.key().starts_with(&RESERVED_PREFIX) {
                 content.record = None;
             }
             if content.key().is_some() {

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use tombolo_core::{
     BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey, VisibleOwners,
 };
-use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::encoding::{PartKey, RecordRole};
 use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
@@ -531,7 +531,7 @@ impl Journal {
 enum Undo {
     String(Option<Record>),
     Part {
-        role: Role,
+        role: RecordRole,
         name: Range<usize>,
         /// The number of the first saved version. The others follow up to those of the next edit.
         first_version: usize,

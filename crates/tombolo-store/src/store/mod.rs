@@ -33,11 +33,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{
-    BatchKind, ChunkPage, Cursor, Dot, EntryRef, Incarnation, KeyCursor, MalformedPage, Message,
-    Millis, Original, PageChoice, PageRecords, RecordKey, Replacement, SeeEntry, Store, StoredPage,
+    BatchKind, ChunkPage, WalkCursor, Dot, EntryRef, Incarnation, KeyCursor, MalformedPage, Message,
+    Millis, OriginalWrite, PageChoice, PageRecords, RecordKey, Replacement, EntryVisitor, Store, StoredPage,
     SyncBody, VersionVector, VisibleOwners,
 };
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
+use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey, TombstoneRange, RecordRole, CounterShard};
 use tombolo_data::{Announcement, Arrivals, Collection as _, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
@@ -176,23 +176,23 @@ impl ConcurrentStore {
     /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
     fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
         let part = PartKey::parse(record)?;
-        let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
+        let cutoff = hash.ttl_record().map(|ttl_record| ttl_record.cutoff(time));
         let mut counts = false;
         self.entries(record, &mut |entry| {
             counts |= entry.value.is_some_and(|value| !part.is_reset(value))
-                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().stamp.millis())
+                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().timestamp.millis())
                 && !self.is_cleared(record, &entry);
         });
-        counts.then(|| part.member_name())
+        counts.then(|| part.element_name())
     }
 
     /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
     fn walk_step(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         offer: Option<PageOffer<'_, '_>>,
         visit: &mut Visitor<'_>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         // In a batch, a step must not end within a collection.
         let mut offer = offer.filter(|_| self.batch.is_none());
         let examined = Cell::new(0);
@@ -203,7 +203,7 @@ impl ConcurrentStore {
         // No walk spans a commit, so an open key may be visited at any point of its step.
         for open in &self.open.keys {
             let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
-            if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
+            if cursor >= from.position && next.as_ref().is_none_or(|next| cursor < next.position) {
                 walk_string(open.string.as_ref(), visit);
                 let collection = StoredCollection::of(open.collection.snapshot().as_ref());
                 collection.walk(RecordFilter::All, None, |key, versions| {
@@ -216,7 +216,7 @@ impl ConcurrentStore {
     }
 
     /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
-    fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+    fn walk_records_of(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         let open = self.opened(key);
         let entry = if open.is_none() { self.writer.get(key) } else { None };
         let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
@@ -236,20 +236,20 @@ impl ConcurrentStore {
     /// Visits some entries of the map, without those of the open keys.
     fn walk_entries(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         examined: &Cell<usize>,
         mut offer: Option<PageOffer<'_, '_>>,
         visit: &mut Visitor<'_>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
-        let step = self.writer.step(walk::position(from.place)?);
+        let step = self.writer.step(walk::position(from.position)?);
         let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
         // Without collections the step is short enough as a whole, and so needs no sorting.
         if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
             examined.update(|count| count + entries.len());
             let closed = entries.iter().filter(|entry| is_closed(entry));
             closed.for_each(|entry| walk_string(entry.string(), visit));
-            return step.next.and_then(walk::next_cursor).map(Cursor::at);
+            return step.next.and_then(walk::next_cursor).map(WalkCursor::at);
         }
         walk::resume(&self.records.map, from, |entry, after| {
             if !is_closed(entry) {
@@ -444,13 +444,13 @@ impl Store for ConcurrentStore {
         runs.map(growth).chain(changes.iter().map(|change| self.bag_index_growth(change))).sum()
     }
 
-    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+    fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
         &self.range_deletes.tombstones
     }
 
-    fn reach_of(&self, tombstone: &[u8]) -> VersionVector {
+    fn tombstone_range(&self, tombstone: &[u8]) -> VersionVector {
         let range =
-            PartKey::parse(tombstone).map(|part| Reach::parse(part.name)).unwrap_or_default();
+            PartKey::parse(tombstone).map(|part| TombstoneRange::parse(part.name)).unwrap_or_default();
         range.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
@@ -464,47 +464,47 @@ impl Store for ConcurrentStore {
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
-        PartKey::parse(key).is_some_and(|part| part.role == Role::Lifetime)
+        PartKey::parse(key).is_some_and(|part| part.role == RecordRole::Ttl)
     }
 
-    fn gaining<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
+    fn key_gaining_from<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
         Subject::arrival(key, value)
     }
 
-    fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
+    fn ttl_record_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
         let element = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
-        Some(PartKey::lifetime(element.key).to_bytes().into())
+        Some(PartKey::ttl(element.key).to_bytes().into())
     }
 
-    fn lifetime_showing(
+    fn ttl_record_showing(
         &self,
         key: &[u8],
         of: &EntryRef<'_>,
         at: Millis,
-    ) -> Option<(Dot, Original)> {
+    ) -> Option<(Dot, OriginalWrite)> {
         let (value, dot, creation) =
-            Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
-        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, creation))
+            TtlRecord::effective(self, key).filter(|it| at < it.0.deadline)?;
+        (value.cutoff(at) <= of.original().timestamp.millis()).then_some((dot, creation))
     }
 
     fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
-        Lifetime::winner(self, lifetime)
+        TtlRecord::winner(self, lifetime)
     }
 
     fn reset_beside(&self, key: &[u8], value: &[u8]) -> Option<Dot> {
-        Sum::latest_reset(self, key).filter(|_| !Sum::is_sealed(value))
+        CounterShard::latest_reset(self, key).filter(|_| !CounterShard::is_frozen(value))
     }
 
-    fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
+    fn hides_elements(&self, lifetime: &[u8], time: Millis) -> bool {
         let found = PartKey::parse(lifetime).and_then(|part| self.current_collection(part.key));
         found.is_some_and(|found| collections::hides_elements(&found, time))
     }
 
-    fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
+    fn ttl_record_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
         let is_beside = || self.stored_collection(key).is_some();
         match PartKey::parse(key) {
             Some(_) => self.may_hide_others(key).then(|| key.into()),
-            None => is_beside().then(|| PartKey::lifetime(key).to_bytes().into()),
+            None => is_beside().then(|| PartKey::ttl(key).to_bytes().into()),
         }
     }
 
@@ -561,16 +561,16 @@ impl Store for ConcurrentStore {
         self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn walk(&self, from: &Cursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+    fn walk(&self, from: &WalkCursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
         self.walk_step(from, None, visit)
     }
 
     fn walk_pages(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         self.walk_step(from, Some(&mut |page| offer(page)), visit)
     }
 
@@ -582,7 +582,7 @@ impl Store for ConcurrentStore {
         IncomingPage::checked(page)?.unpack(records)
     }
 
-    fn walk_key(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+    fn walk_key(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         self.walk_records_of(key, visit)
     }
 }

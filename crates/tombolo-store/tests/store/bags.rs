@@ -4,19 +4,19 @@ use crate::common::Replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
-use tombolo_data::{BagSnapshot, Objects, Records as _};
+use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp, Store};
+use tombolo_data::{BagSnapshot, BagFormat, Records as _};
 use tombolo_store::{KeyOrder, Reader, SiblingView, TableMemory, ViewResult};
 
 const NOW: Millis = Millis(1_000);
 
 fn event(origin: u64, seq: u64, value: &[u8]) -> EntryRef<'_> {
     let dot = Dot { origin: Incarnation(origin), seq };
-    EntryRef { dot, stamp: Stamp(seq), mark: Mark::default(), expires: None, value: Some(value) }
+    EntryRef { dot, timestamp: Timestamp(seq), meta: WriteMeta::default(), expires: None, value: Some(value) }
 }
 
 fn record(number: u64) -> Vec<u8> {
-    Objects(None).place(b"room", &number.to_be_bytes()).0
+    BagFormat(None).record_of(b"room", &number.to_be_bytes()).0
 }
 
 fn snapshot(reader: &Reader) -> Box<dyn BagSnapshot> {
@@ -68,8 +68,8 @@ impl SiblingView for OldestVersion {
         ViewResult::Sibling(0)
     }
 
-    fn objects(&self) -> Option<Objects> {
-        Some(Objects(Some(Arc::new(|object: &[u8]| Some(object[..1].to_vec())))))
+    fn objects(&self) -> Option<BagFormat> {
+        Some(BagFormat(Some(Arc::new(|object: &[u8]| Some(object[..1].to_vec())))))
     }
 }
 
@@ -79,13 +79,13 @@ fn a_bag_with_a_second_key_lists_the_version_that_its_policy_chooses() {
     reader.set_view(Arc::new(OldestVersion));
     let form = OldestVersion.objects().unwrap();
     for (origin, object) in [(1, b"a1"), (2, b"a2"), (3, b"b1")] {
-        let (record, value) = form.place(b"room", object);
+        let (record, value) = form.record_of(b"room", object);
         store.replace(&record, &[], Some(event(origin, origin, value)));
     }
     let objects = snapshot(&reader).objects(b"room", NOW).unwrap();
     let listed = || objects.range(0..9).map(|it| it.name().to_vec()).collect::<Vec<_>>();
     assert_eq!(listed(), [b"a1", b"b1"]);
     assert!(objects.get(b"a1").is_some() && objects.get(b"a2").is_none());
-    store.remove_all(&form.place(b"room", b"a1").0);
+    store.remove_all(&form.record_of(b"room", b"a1").0);
     assert_eq!(listed().len(), 2, "a snapshot lists all objects that it has counted");
 }

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Writer, beside, read};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::{BatchKind, Store, VisibleOwners};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
 use tombolo_data::{OpenKeys, Records};
 use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
@@ -138,7 +138,7 @@ fn a_key_that_stays_through_batches_is_never_missed() {
 const SIZES: [usize; 2] = [2, 600];
 
 fn field(key: &[u8], name: usize) -> Vec<u8> {
-    PartKey::member(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
+    PartKey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
 }
 
 fn put_fields(writer: &mut Writer, key: &[u8], count: usize) {
@@ -174,13 +174,13 @@ fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
         // More keys than a search compares one by one.
         let keys: Vec<_> = (0..20_u8).map(|number| [number]).collect();
         put_fields(&mut writer, &keys[0], size);
-        let lifetime = PartKey::lifetime(&keys[0]).to_bytes();
-        let expiring = Lifetime { deadline: NOW, ..Lifetime::default() };
+        let lifetime = PartKey::ttl(&keys[0]).to_bytes();
+        let expiring = TtlRecord { deadline: NOW, ..TtlRecord::default() };
         writer.put(&lifetime, &expiring.to_bytes());
         writer.store.begin(kind);
         (0..size).for_each(|name| writer.remove(&field(&keys[0], name)));
         keys[1..].iter().for_each(|key| put_fields(&mut writer, key, 1));
-        assert!(!writer.store.hides_members(&lifetime, NOW));
+        assert!(!writer.store.hides_elements(&lifetime, NOW));
         assert!(writer.store.note_expiry(&lifetime, NOW), "the hash had fields at its deadline");
         let mut records = 0;
         writer.store.walk_all(&mut |_, _| records += 1);

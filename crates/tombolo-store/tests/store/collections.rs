@@ -3,9 +3,9 @@
 use crate::common::{NOW, Replace, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    BatchKind, Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store,
+    BatchKind, WalkCursor, Dot, EntryRef, Incarnation, WriteMeta, Replacement, Timestamp, Store,
 };
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
 use tombolo_data::{Collection, Records};
 use tombolo_store::{KeyOrder, Reader, visited_records};
 
@@ -13,7 +13,7 @@ use tombolo_store::{KeyOrder, Reader, visited_records};
 const MANY: usize = 400;
 
 fn field(key: &[u8], name: &[u8]) -> Vec<u8> {
-    PartKey::member(CollectionType::Hash, key, name).to_bytes()
+    PartKey::element(CollectionType::Hash, key, name).to_bytes()
 }
 
 fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
@@ -115,7 +115,7 @@ fn a_walk_misses_no_element_of_a_collection_that_outgrows_its_page() {
     let keys: Vec<[u8; 2]> = (0..2_000_u16).map(u16::to_be_bytes).collect();
     keys.iter().for_each(|key| writer.put(&field(key, b"stays"), b"value"));
     let mut seen = BTreeSet::new();
-    let mut next = Some(Cursor::START);
+    let mut next = Some(WalkCursor::START);
     let mut growing = keys.iter();
     while let Some(from) = next {
         next = writer.store.walk(&from, &mut |key, _| {
@@ -159,14 +159,14 @@ fn a_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
 fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
-    let lifetime = PartKey::lifetime(b"key").to_bytes();
-    let expiring = Lifetime { deadline: NOW, ..Lifetime::default() };
+    let lifetime = PartKey::ttl(b"key").to_bytes();
+    let expiring = TtlRecord { deadline: NOW, ..TtlRecord::default() };
     writer.put(&lifetime, &expiring.to_bytes());
     let before = visited_records();
-    writer.put(&lifetime, &expiring.renewed(NOW, None).to_bytes());
+    writer.put(&lifetime, &expiring.updated(NOW, None).to_bytes());
     let dot = Dot { origin: Incarnation(2), seq: 1 };
-    let stamp = Stamp(NOW.0 << 16);
-    let new = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: Some(b"") };
+    let stamp = Timestamp(NOW.0 << 16);
+    let new = EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(b"") };
     writer.store.replace(&field(b"key", b"new"), &[], Some(new));
     assert_eq!(reader.collections().get(b"key", NOW).unwrap().count(), 1);
     assert!(visited_records() - before < 10);
@@ -176,8 +176,8 @@ fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
 fn the_elements_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
-    let later = Lifetime { floor: NOW, ..Lifetime::default() };
-    writer.put(&PartKey::lifetime(b"key").to_bytes(), &later.to_bytes());
+    let later = TtlRecord { floor: NOW, ..TtlRecord::default() };
+    writer.put(&PartKey::ttl(b"key").to_bytes(), &later.to_bytes());
     assert_eq!(reader.collections().len(), 0);
 }
 
@@ -211,8 +211,8 @@ fn elements_change_together_with_the_other_keys_of_a_batch() {
 fn the_growth_by_several_elements_is_known_before_they_come() {
     let entry = |seq, value| EntryRef {
         dot: Dot { origin: Incarnation(2), seq },
-        stamp: Stamp(seq),
-        mark: Mark::default(),
+        timestamp: Timestamp(seq),
+        meta: WriteMeta::default(),
         expires: None,
         value: Some(value),
     };

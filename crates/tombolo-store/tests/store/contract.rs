@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    BTreeStore, BatchKind, Cursor, Dot, Entry, EntryRef, Incarnation, KeyCursor, Mark, Millis,
-    RecordKey, Stamp, Store,
+    BTreeStore, BatchKind, WalkCursor, Dot, Entry, EntryRef, Incarnation, KeyCursor, WriteMeta, Millis,
+    RecordKey, Timestamp, Store,
 };
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, KeyOrder, SHARDS, TableMemory};
@@ -43,7 +43,7 @@ impl Store for OrderedStore {
         self.0.commit();
     }
 
-    fn walk(&self, from: &Cursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+    fn walk(&self, from: &WalkCursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
         self.0.walk(from, visit)
     }
 }
@@ -58,8 +58,8 @@ fn dot(origin: u64, seq: u64) -> Dot {
 fn entry(dot: Dot, value: Option<&[u8]>) -> Entry {
     Entry {
         dot,
-        stamp: Stamp(dot.seq),
-        mark: Mark::default(),
+        timestamp: Timestamp(dot.seq),
+        meta: WriteMeta::default(),
         expires: None,
         value: value.map(Arc::from),
     }
@@ -86,7 +86,7 @@ fn held<S: Store>(store: &S, key: &[u8]) -> Vec<Entry> {
 /// relies on: a key is shown in one place, and its entries one after the other.
 fn walk_beside<S: Store>(store: &mut S, mut change: impl FnMut(&mut S)) -> Contents {
     let mut contents = Contents::new();
-    let mut next = Some(Cursor::START);
+    let mut next = Some(WalkCursor::START);
     while let Some(from) = next {
         let mut last: Option<Vec<u8>> = None;
         next = store.walk(&from, &mut |key, entry| {
@@ -97,7 +97,7 @@ fn walk_beside<S: Store>(store: &mut S, mut change: impl FnMut(&mut S)) -> Conte
             last = Some(key.to_vec());
         });
         assert!(
-            next.as_ref().is_none_or(|next| next.place >= from.place && *next != from),
+            next.as_ref().is_none_or(|next| next.position >= from.position && *next != from),
             "a step leads on"
         );
         change(store);
@@ -160,8 +160,8 @@ fn an_entry_is_returned_completely_and_under_its_key_only<S: Store + Default>() 
     let value: Arc<[u8]> = b"one".as_slice().into();
     let expiring = Entry {
         dot: dot(1, 1),
-        stamp: Stamp(77),
-        mark: Mark::default(),
+        timestamp: Timestamp(77),
+        meta: WriteMeta::default(),
         expires: Some(Millis(1_000)),
         value: Some(value),
     };
@@ -319,12 +319,12 @@ struct Step {
 fn key_of(number: u8) -> Vec<u8> {
     let part = match number {
         0..3 => return vec![number],
-        3 => PartKey::lifetime(b"key"),
-        4 => PartKey::member(CollectionType::Hash, b"key", b""),
-        5..8 => PartKey::member(CollectionType::Hash, b"key", &b"abc"[..usize::from(number - 4)]),
-        8 => PartKey::member(CollectionType::Set, b"key", b"a"),
+        3 => PartKey::ttl(b"key"),
+        4 => PartKey::element(CollectionType::Hash, b"key", b""),
+        5..8 => PartKey::element(CollectionType::Hash, b"key", &b"abc"[..usize::from(number - 4)]),
+        8 => PartKey::element(CollectionType::Set, b"key", b"a"),
         9 => PartKey::increments(CollectionType::Hash, b"other", b"a"),
-        _ => PartKey::member(CollectionType::Hash, b"other", b"a"),
+        _ => PartKey::element(CollectionType::Hash, b"other", b"a"),
     };
     part.to_bytes()
 }

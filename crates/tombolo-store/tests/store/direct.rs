@@ -3,9 +3,9 @@
 use crate::common::{NOW, Replace, beside};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use tombolo_core::{Consistency, Entry, Epochs, Incarnation, Limits, Millis, OpRef, Store};
+use tombolo_core::{Consistency, Entry, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Store};
 use tombolo_core::{Dot, EntryRef, Table, TableConfig};
-use tombolo_data::{Collection, Keyspace, Order, Outbox, Pressure, Records, Rules};
+use tombolo_data::{Collection, Keyspace, Order, Outbox, MemoryPressure, Records, TableRules};
 use tombolo_data::{End, Transaction, TransactionError, Writer};
 use tombolo_store::{ConcurrentStore, Reader};
 
@@ -50,8 +50,8 @@ impl Database {
         let config = TableConfig::database(Consistency::Eventual);
         let (store, reader) = tombolo_store::TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let table =
-            Table::new(Incarnation(1), store, Limits::default(), &config, Epochs::default());
-        Database { table, keyspace: Keyspace::new(Rules::of(&config)), reader, now: NOW }
+            Table::new(Incarnation(1), store, TableLimits::default(), &config, ConfigHistory::default());
+        Database { table, keyspace: Keyspace::new(TableRules::of(&config)), reader, now: NOW }
     }
 
     /// Returns a table with the string `text`, and with `fields` fields in `hash`.
@@ -73,8 +73,8 @@ impl Database {
             neighbours: &(),
             outbox,
             now: self.now,
-            pressure: Pressure::None,
-            room: usize::MAX,
+            pressure: MemoryPressure::None,
+            memory_limit: usize::MAX,
             has_stalled: false,
         }
     }
@@ -180,7 +180,7 @@ fn check_tombstone_range_after_rollback(fields: usize) {
     });
     assert!(undone.is_err());
     let hash = database.reader.collection(b"hash", NOW).unwrap();
-    let reach = hash.tally().expect("the hash is large").reach();
+    let reach = hash.tally().expect("the hash is large").range();
     let last: Vec<u64> = reach.dots().map(|dot| dot.seq).collect();
     assert_eq!(last, [database.table.last_written()]);
 }

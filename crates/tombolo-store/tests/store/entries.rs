@@ -3,7 +3,7 @@
 use crate::common::{NOW, Writer, read};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use tombolo_core::{BatchKind, Cursor, Store};
+use tombolo_core::{BatchKind, WalkCursor, Store};
 use tombolo_data::Records;
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::time::ClockOffset;
@@ -13,7 +13,7 @@ use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 const SIZES: [usize; 2] = [2, 600];
 
 fn field(key: &[u8], name: usize) -> Vec<u8> {
-    PartKey::member(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
+    PartKey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
 }
 
 fn put_fields(writer: &mut Writer, key: &[u8], count: usize) {
@@ -88,7 +88,7 @@ fn walks_pass_both_parts_of_a_key_once_although_they_stop_within_it() {
     expected.sort();
     for by_reader in [false, true] {
         let mut seen = Vec::new();
-        let mut next = Some(Cursor::START);
+        let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
             next = if by_reader {
                 reader.resume(&from, NOW, |key, _| {

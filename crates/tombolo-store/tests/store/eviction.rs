@@ -3,10 +3,10 @@
 use crate::writes::NoPeers;
 use std::ops::Range;
 use tombolo_core::{
-    Consistency, Epochs, Evict, Incarnation, Limits, Millis, Table, TableConfig, TableId,
+    Consistency, ConfigHistory, Evict, Incarnation, TableLimits, Millis, Table, TableConfig, TableId,
 };
 use tombolo_data::{
-    End, Keyspace, Neighbours, Order, Pressure, Refusal, Rules, Start, Transaction,
+    End, Keyspace, NeighbourTables, Order, MemoryPressure, Refusal, TableRules, TransactionContext, Transaction,
     TransactionError, Writer,
 };
 use tombolo_store::{ConcurrentStore, Reader, TableMemory};
@@ -25,7 +25,7 @@ struct Cache {
     now: Millis,
 }
 
-impl Neighbours for Cache {
+impl NeighbourTables for Cache {
     fn for_each(&self, visit: &mut dyn FnMut(TableId, Evict, &dyn tombolo_data::Records)) {
         visit(TableId(1), self.keyspace.rules().evict, &self.reader);
     }
@@ -41,17 +41,17 @@ impl Cache {
             TableConfig { evict, max_memory, ..TableConfig::database(Consistency::Eventual) };
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         reader.set_tracks_usage(evict.goes_by_use());
-        let limits = Limits::default();
-        let table = Table::new(Incarnation(1), store, limits, &declaration, Epochs::default());
-        let keyspace = Keyspace::new(Rules::of(&declaration));
+        let limits = TableLimits::default();
+        let table = Table::new(Incarnation(1), store, limits, &declaration, ConfigHistory::default());
+        let keyspace = Keyspace::new(TableRules::of(&declaration));
         Cache { table, reader, keyspace, now: Millis(1_800_000_000_000) }
     }
 
     /// Calls `step` a millisecond after the last one.
     fn with<R>(
         &mut self,
-        pressure: Pressure,
-        neighbours: &dyn Neighbours,
+        pressure: MemoryPressure,
+        neighbours: &dyn NeighbourTables,
         step: impl FnOnce(&mut Writer<'_, '_, ConcurrentStore>) -> R,
     ) -> R {
         self.now = self.now.plus(1);
@@ -67,12 +67,12 @@ impl Cache {
             outbox,
             now: *now,
             pressure,
-            room,
+            memory_limit: room,
         })
     }
 
     fn write(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) {
-        self.with(Pressure::None, &(), |writer| {
+        self.with(MemoryPressure::None, &(), |writer| {
             let mut transaction = writer.begin();
             run(&mut transaction).unwrap();
             writer.commit(transaction.finish(), Order::Table).unwrap();
@@ -86,15 +86,15 @@ impl Cache {
     /// Writes a string while the node's memory is full, and evicts what it displaces.
     fn put_beside(&mut self, other: &mut Cache, key: &[u8]) -> Result<(), Refusal> {
         let string = [(key, Some(VALUE))].into_iter();
-        let put = self.with(Pressure::Full, other, |writer| writer.put(string, None).unwrap());
+        let put = self.with(MemoryPressure::Full, other, |writer| writer.put(string, None).unwrap());
         let victims: Vec<_> = self.keyspace.take_displaced().into_iter().map(|it| it.1).collect();
-        other.with(Pressure::Full, &(), |writer| writer.evict_victims(&victims));
+        other.with(MemoryPressure::Full, &(), |writer| writer.evict_victims(&victims));
         put.map(drop)
     }
 
     /// Reads keys as a client does. Returns the number of those that exist.
     fn read(&self, kind: u8, numbers: Range<u32>) -> usize {
-        let start = Start::reading(self.keyspace.rules(), self.now, 0);
+        let start = TransactionContext::read_only(self.keyspace.rules(), self.now, 0);
         let mut transaction = Transaction::new(&self.reader, start);
         numbers.filter(|number| transaction.exists(&key(kind, *number))).count()
     }
@@ -118,7 +118,7 @@ impl Cache {
     /// Puts a string as a command does. Returns true if the transaction has stayed direct.
     fn transact(&mut self, key: &[u8]) -> Result<bool, Refusal> {
         let put = |at: &mut Transaction<'_>| at.put(key, VALUE, None).map(|()| at.is_direct());
-        let done = self.with(Pressure::None, &(), |writer| writer.transact(Order::Table, put));
+        let done = self.with(MemoryPressure::None, &(), |writer| writer.transact(Order::Table, put));
         done.unwrap().map(|(is_direct, _)| is_direct)
     }
 }
@@ -206,7 +206,7 @@ fn a_walk_over_the_keys_is_no_use_of_them() {
     let mut cache = Cache::new(Evict::AllKeysLru, None);
     cache.fill_hot();
     cache.reader.take_uses();
-    let start = Start::reading(cache.keyspace.rules(), cache.now, 0);
+    let start = TransactionContext::read_only(cache.keyspace.rules(), cache.now, 0);
     Transaction::new(&cache.reader, start).for_each_key(|_| {});
     assert_eq!(cache.reader.take_uses(), []);
 }

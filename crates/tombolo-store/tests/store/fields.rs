@@ -24,7 +24,7 @@ const LASTING: Step = |at| at.hash_mut(b"k")?.add(b"other", 1).map(drop);
 fn story(before: &[Step], next: Step) -> String {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
-    database.table.tell_expiries(START, Announcement::RECORD);
+    database.table.publish_expiries(START, Announcement::RECORD);
     let crowd = |at: &mut Transaction<'_>| {
         (0..2_000_u16).try_for_each(|key| at.put(&key.to_be_bytes(), b"", Some(moment(DEADLINE))))
     };
@@ -32,7 +32,7 @@ fn story(before: &[Step], next: Step) -> String {
     before.iter().for_each(|step| database.write(START, step).unwrap());
     let head = database.table.watch();
     database.write(DEADLINE, next).unwrap();
-    while database.table.tell_expiries(DEADLINE, Announcement::RECORD) {}
+    while database.table.publish_expiries(DEADLINE, Announcement::RECORD) {}
     let mut told = Vec::new();
     let changes = database.table.changes_since(head, usize::MAX).unwrap();
     for change in changes.iter().filter(|change| !change.is_announced) {
@@ -74,11 +74,11 @@ fn fields_expire_before_a_transaction_that_names_their_key_without_writing_it() 
 fn fields_that_arrive_expired_are_not_announced_one_by_one() {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
-    database.table.tell_expiries(DEADLINE, Announcement::RECORD);
-    let records = [b"a", b"b"].map(|it| PartKey::member(CollectionType::Hash, b"k", it).to_bytes());
+    database.table.publish_expiries(DEADLINE, Announcement::RECORD);
+    let records = [b"a", b"b"].map(|it| PartKey::element(CollectionType::Hash, b"k", it).to_bytes());
     let late = Change::Put { value: b"", expires: Some(DEADLINE), owner: None };
     database.table.write_batch(DEADLINE, records.iter().map(|it| (&it[..], late)), |_, _, _| ());
-    database.table.tell_expiries(DEADLINE, Announcement::RECORD);
+    database.table.publish_expiries(DEADLINE, Announcement::RECORD);
     let changes = database.table.changes_since(0, usize::MAX).unwrap();
     assert_eq!(changes.iter().map(|it| it.key.to_vec()).collect::<Vec<_>>(), records);
 }

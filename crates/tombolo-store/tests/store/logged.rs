@@ -5,10 +5,10 @@
 use crate::writes::Database;
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, Cursor, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody, TableConfig,
+    Consistency, WalkCursor, Incarnation, Millis, Refused, RequestId, SweepScope, SyncBody, TableConfig,
 };
 use tombolo_data::time::moment;
-use tombolo_data::{Call, End, Entry, Start, Transaction, TransactionError, Value};
+use tombolo_data::{Call, End, LogEntry, TransactionContext, Transaction, TransactionError, Value};
 use tombolo_store::SnapshotStream;
 
 const START: Millis = Millis(1_800_000_000_000);
@@ -72,7 +72,7 @@ fn answer(at: &mut Transaction<'_>, request: &[u8]) -> Result<Vec<u8>, Refused> 
 }
 
 fn content(database: &Database, time: Millis) -> Vec<String> {
-    let start = Start::reading(database.keyspace.rules(), time, 0);
+    let start = TransactionContext::read_only(database.keyspace.rules(), time, 0);
     let mut at = Transaction::new(&database.reader, start);
     (0..KEYS).map(|key| at.value(&[key], show)).collect()
 }
@@ -87,7 +87,7 @@ impl Node {
     fn catch_up(&mut self, log: &[Vec<u8>]) -> Vec<(u64, Vec<u8>)> {
         let mut answers = Vec::new();
         for entry in &log[std::mem::replace(&mut self.applied, log.len())..] {
-            let entry = Entry::parse(entry).unwrap();
+            let entry = LogEntry::parse(entry).unwrap();
             let answered = |id: RequestId, it: &[u8], _| answers.push((id.number, it.to_vec()));
             self.database.at(entry.time).apply(entry, answered).unwrap();
         }
@@ -107,7 +107,7 @@ impl Node {
                 table.install(&mut installed, &found.key, found.entries[0].as_ref());
             }
         }
-        std::iter::successors(Some(Cursor::START), |next| table.uninstall(&installed, next))
+        std::iter::successors(Some(WalkCursor::START), |next| table.uninstall(&installed, next))
             .for_each(drop);
         self.database.at(START).resume_at(from.database.at(START).position());
         self.applied = from.applied;
@@ -148,7 +148,7 @@ fn lead(
     let reader = leader.database.reader.clone();
     let mut writer = tombolo_data::Writer { records: &reader, ..leader.database.at(clock) };
     let mut pass = writer.begin_entry(clock, Vec::new());
-    writer.clean_in(&mut pass);
+    writer.collect_garbage_into(&mut pass);
     let mut answers = Vec::new();
     let mut expected = Vec::new();
     for (number, request) in (0..).zip(requests) {
@@ -185,7 +185,7 @@ proptest! {
                 Event::CatchUp(at) => drop(nodes[at].catch_up(&log)),
                 Event::Upkeep(at) => {
                     let time = nodes[at].time();
-                    while nodes[at].database.table.upkeep(time, time, Sweep::Nothing) {}
+                    while nodes[at].database.table.gc(time, time, SweepScope::Nothing) {}
                 }
                 Event::Install(at, from) => {
                     let [node, from] = nodes.get_disjoint_mut([at, from]).unwrap();
@@ -199,8 +199,8 @@ proptest! {
             let time = node.time();
             prop_assert_eq!(content(&node.database, time), content(&oracle, time));
             let table = &mut node.database.table;
-            (0..32).for_each(|_| while table.upkeep(time, time, Sweep::Nothing) {});
-            fingerprints.push((table.logged(), table.last_stamp(), table.fingerprint()));
+            (0..32).for_each(|_| while table.gc(time, time, SweepScope::Nothing) {});
+            fingerprints.push((table.last_log_seq(), table.last_timestamp(), table.fingerprint()));
         }
         prop_assert_eq!(&fingerprints[1..], &fingerprints[..2]);
     }

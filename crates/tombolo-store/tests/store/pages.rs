@@ -3,13 +3,13 @@
 use crate::common::{NOW, Replace};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tombolo_core::{Aim, Answered, ChunkPage, Consistency, Cursor, Dot, Entry, Epochs, Finished};
-use tombolo_core::{Change, Incarnation, KeyCursor, Limits, Mark, Millis, Original, PageChoice};
+use tombolo_core::{SyncGoal, ResponseStep, ChunkPage, Consistency, WalkCursor, Dot, Entry, ConfigHistory, FinishStep};
+use tombolo_core::{Change, Incarnation, KeyCursor, TableLimits, WriteMeta, Millis, OriginalWrite, PageChoice};
 use tombolo_core::{Chunk, MalformedPage, Message, TableId};
-use tombolo_core::{PageRecords, Replayed, Stamp, Store, StoredPage, SyncBody, Table, TableConfig};
+use tombolo_core::{PageRecords, ReplayStep, Timestamp, Store, StoredPage, SyncBody, Table, TableConfig};
 use tombolo_data::Collection;
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{Lifetime, PartKey, STREAM_ENTRY, Sum, Total};
+use tombolo_data::encoding::{TtlRecord, PartKey, STREAM_ENTRY, CounterShard, CounterTotal};
 use tombolo_store::{
     ConcurrentStore, KeyOrder, Reader, SnapshotStream, TableMemory, visited_records,
 };
@@ -25,7 +25,7 @@ fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8
     let numbers = |numbers: &[u64]| numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
     let text = vec![b'v'; usize::from(random % 40)];
     let shard =
-        || Sum::default().increased(Total::from(i64::from(random)), 1, 3).to_bytes().to_vec();
+        || CounterShard::default().increased(CounterTotal::from(i64::from(random)), 1, 3).to_bytes().to_vec();
     let digits = number.to_string().into_bytes();
     let (name, value): (Vec<u8>, Vec<u8>) = match of {
         Hash | SortedSet if random.is_multiple_of(7) => {
@@ -38,7 +38,7 @@ fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8
         SortedSet => (digits, f64::from(random).to_be_bytes().to_vec()),
         Hash | Set => (digits, of.stored(0, if of == Set { &[] } else { &text }).to_vec()),
     };
-    (PartKey::member(of, KEY, &name).to_bytes(), value)
+    (PartKey::element(of, KEY, &name).to_bytes(), value)
 }
 
 /// Returns elements with these numbers. The `random` give some of them other writers and marks.
@@ -46,29 +46,29 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
     let entries = numbers.iter().zip(1..).map(|(&(number, random), seq)| {
         let sometimes = |divisor: u16| random % divisor == 1;
         let origin = Incarnation(1 + u64::from(sometimes(5)));
-        let stamp = Stamp((500 + u64::from(random % 3)) << 16 | seq);
-        let mark = Mark {
+        let stamp = Timestamp((500 + u64::from(random % 3)) << 16 | seq);
+        let mark = WriteMeta {
             owner: sometimes(11).then_some(Incarnation(3)),
-            original: sometimes(13).then_some(Original { stamp, origin: Incarnation(4) }),
-            epoch: sometimes(17).into(),
-            outcome: sometimes(19),
+            original: sometimes(13).then_some(OriginalWrite { timestamp: stamp, origin: Incarnation(4) }),
+            config_version: sometimes(17).into(),
+            is_resolution: sometimes(19),
         };
         let expires = (of == Hash && sometimes(23)).then_some(Millis(5_000));
         let (record, value) = element(of, number, origin.0, random);
         (
             record,
-            Entry { dot: Dot { origin, seq }, stamp, mark, expires, value: Some(value.into()) },
+            Entry { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: Some(value.into()) },
         )
     });
     entries.collect()
 }
 
 fn ttl_record(deadline: u64) -> (Vec<u8>, Entry) {
-    let lifetime = Lifetime::default().renewed(Millis(600), Some(Millis(deadline)));
+    let lifetime = TtlRecord::default().updated(Millis(600), Some(Millis(deadline)));
     let dot = Dot { origin: Incarnation(5), seq: 1 };
     let value = Some(lifetime.to_bytes()[..].into());
-    let entry = Entry { dot, stamp: Stamp(600 << 16), mark: Mark::default(), expires: None, value };
-    (PartKey::lifetime(KEY).to_bytes(), entry)
+    let entry = Entry { dot, timestamp: Timestamp(600 << 16), meta: WriteMeta::default(), expires: None, value };
+    (PartKey::ttl(KEY).to_bytes(), entry)
 }
 
 struct TestStore {
@@ -87,7 +87,7 @@ impl TestStore {
     fn pages(&self) -> (Vec<ChunkPage>, Entries) {
         let mut pages = Vec::new();
         let mut others = Entries::new();
-        let mut next = Some(Cursor::START);
+        let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
             let offer = &mut |page: &dyn StoredPage| {
                 pages.push(page.to_chunk_page());
@@ -186,7 +186,7 @@ proptest! {
 
     #[test]
     fn an_empty_store_adopts_all_pages_of_a_key_without_a_ttl(mut all in collections(1_500)) {
-        all.remove(&PartKey::lifetime(KEY).to_bytes());
+        all.remove(&PartKey::ttl(KEY).to_bytes());
         let sender = TestStore::with(&all);
         let (pages, others) = sender.pages();
         prop_assert!(others.is_empty());
@@ -233,7 +233,7 @@ fn a_page_with_a_sibling_in_its_range_is_not_offered() {
     sender.store.replace(key, &[], Some(sibling.as_ref()));
     let mut in_pages = 0;
     let mut versions = 0;
-    let mut next = Some(Cursor::START);
+    let mut next = Some(WalkCursor::START);
     while let Some(from) = next {
         let offer = &mut |page: &dyn StoredPage| {
             in_pages += usize::from(page.to_chunk_page().records);
@@ -266,7 +266,7 @@ const LENGTH: u64 = 100_000;
 fn table(me: u64) -> Table<ConcurrentStore> {
     let config = TableConfig::database(Consistency::Eventual);
     let store = ConcurrentStore::default();
-    Table::new(Incarnation(me), store, Limits::default(), &config, Epochs::default())
+    Table::new(Incarnation(me), store, TableLimits::default(), &config, ConfigHistory::default())
 }
 
 /// Returns a table with a large list, and with a thousand small hashes.
@@ -278,7 +278,7 @@ fn full_table() -> Table<ConcurrentStore> {
     }
     for number in 0..5_000_u32 {
         let key = (number / 5).to_be_bytes();
-        table.write(NOW, &PartKey::member(Hash, &key, &[number as u8]).to_bytes(), put(b"\0value"));
+        table.write(NOW, &PartKey::element(Hash, &key, &[number as u8]).to_bytes(), put(b"\0value"));
     }
     table
 }
@@ -288,26 +288,26 @@ fn sync(
     requester: &mut Table<ConcurrentStore>,
     responder: &mut Table<ConcurrentStore>,
     mut change: impl FnMut(&mut SyncBody),
-) -> Finished {
+) -> FinishStep {
     let peer = responder.me();
-    let (session, SyncBody::Ask(ask)) = requester.ask(peer, Aim::Join, Vec::new(), NOW) else {
+    let (session, SyncBody::Request(ask)) = requester.request_sync(peer, SyncGoal::Merge, Vec::new(), NOW) else {
         unreachable!("a sync begins with a request")
     };
-    let mut next = Some(responder.answer(requester.me(), session, ask));
-    while next.is_some() || responder.is_answering(requester.me()) {
+    let mut next = Some(responder.begin_response(requester.me(), session, ask));
+    while next.is_some() || responder.is_responding(requester.me()) {
         next.iter_mut().for_each(&mut change);
         match next.take() {
             Some(SyncBody::Begin(begin)) => requester.on_begin(peer, session, &begin, NOW),
             Some(SyncBody::Chunk(chunk)) => _ = requester.on_chunk(peer, session, &chunk, NOW),
-            Some(SyncBody::Done(end)) => requester.on_done(peer, session, end, NOW),
+            Some(SyncBody::End(end)) => requester.on_done(peer, session, end, NOW),
             _ => {}
         }
-        if let Answered::Send(_, body) = responder.answer_step(requester.me()) {
+        if let ResponseStep::Send(_, body) = responder.response_step(requester.me()) {
             next = Some(body);
         }
     }
     let steps = std::iter::repeat_with(|| requester.finish_step(peer));
-    { steps }.find(|step| *step != Finished::Walked).expect("the steps are endless")
+    { steps }.find(|step| *step != FinishStep::Walked).expect("the steps are endless")
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn an_initial_sync_moves_pages_and_no_single_records() {
             single_records += chunk.keys.len();
         }
     });
-    assert!(matches!(finished, Finished::Complete(report) if report.brought == LENGTH + 5_000));
+    assert!(matches!(finished, FinishStep::Complete(report) if report.brought == LENGTH + 5_000));
     assert_eq!(single_records, 0);
     assert!(
         visited_records() - before < LENGTH as usize / 4,
@@ -336,12 +336,12 @@ fn an_initial_sync_moves_pages_and_no_single_records() {
 fn a_snapshot_has_pages_and_restores_the_same_table() {
     let mut recorded = full_table();
     let mut restored = table(2);
-    let mut last = Replayed::More;
+    let mut last = ReplayStep::More;
     for body in SnapshotStream::begin(&mut recorded, usize::MAX).map(Result::unwrap) {
         assert!(!matches!(&body, SyncBody::Chunk(chunk) if !chunk.keys.is_empty()));
         last = restored.replay(NOW, body);
     }
-    assert!(matches!(last, Replayed::Complete(_)));
+    assert!(matches!(last, ReplayStep::Complete(_)));
     assert_eq!(restored.fingerprint(), recorded.fingerprint());
     assert_eq!(restored.seen(), recorded.seen());
 }
@@ -356,9 +356,9 @@ fn a_malformed_page_ends_its_sync_without_a_claim_and_the_next_sync_completes() 
         chunks += 1;
         chunk.pages[0].records += u16::from(chunks == 20);
     });
-    assert_eq!(finished, Finished::Nothing);
-    assert_eq!(requester.seen().reach(responder.me()), 0);
-    assert!(matches!(sync(&mut requester, &mut responder, |_| ()), Finished::Complete(_)));
+    assert_eq!(finished, FinishStep::Nothing);
+    assert_eq!(requester.seen().seq_of(responder.me()), 0);
+    assert!(matches!(sync(&mut requester, &mut responder, |_| ()), FinishStep::Complete(_)));
     assert_eq!(requester.fingerprint(), responder.fingerprint());
 }
 
@@ -373,7 +373,7 @@ fn an_element_that_was_deleted_during_a_sync_does_not_return_with_its_page() {
     let delete = deleter.write(NOW, &record, Change::Delete).expect("the element exists");
     requester.attach(Incarnation(3));
     requester.on_attach(Incarnation(3), 0);
-    requester.take_in(Incarnation(3), &delete.op(&record, None, None));
+    requester.apply_op(Incarnation(3), &delete.op(&record, None, None));
     sync(&mut requester, &mut responder, |_| ());
     requester.store().entries(&record, &mut |entry| panic!("{entry:?} has returned"));
     assert_eq!(requester.fingerprint(), deleter.fingerprint());

@@ -1,11 +1,11 @@
 //! Transactions that build their pages before the commit, beside the same ones that are replayed.
 
 use crate::writes::Database;
-use tombolo_core::{BatchKind, Consistency, Entry, Epochs, Incarnation, Limits, Mark, Millis};
+use tombolo_core::{BatchKind, Consistency, Entry, ConfigHistory, Incarnation, TableLimits, WriteMeta, Millis};
 use tombolo_core::{OpRef, PrebuiltPages, Store, Table, TableConfig};
 use tombolo_data::encoding::PartKey;
 use tombolo_data::time::moment;
-use tombolo_data::{CollectionType, Draft, NewRows, Order, Outbox, Records as _, StreamId};
+use tombolo_data::{CollectionType, ReadWriteSet, NewRows, Order, Outbox, Records as _, StreamId};
 use tombolo_data::{Transaction, TransactionError, Writer};
 use tombolo_store::TableMemory;
 
@@ -29,8 +29,8 @@ impl Peer {
     fn new() -> Peer {
         let mut peer = Database::new(&config());
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
-        let limits = Limits::default();
-        peer.table = Table::new(Incarnation(2), store, limits, &config(), Epochs::default());
+        let limits = TableLimits::default();
+        peer.table = Table::new(Incarnation(2), store, limits, &config(), ConfigHistory::default());
         peer.reader = reader;
         peer.table.attach(ME);
         peer.table.on_attach(ME, 0);
@@ -40,7 +40,7 @@ impl Peer {
 
 impl Outbox for Peer {
     fn add(&mut self, op: &OpRef<'_>) {
-        self.0.table.take_in(ME, op);
+        self.0.table.apply_op(ME, op);
     }
 
     fn send(&mut self, _: u64, _: bool) {}
@@ -87,7 +87,7 @@ fn load(
 fn draft(
     database: &mut Database,
     run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
-) -> (Draft, usize) {
+) -> (ReadWriteSet, usize) {
     let start = database.at(NOW).start();
     let mut transaction = Transaction::optimistic(&database.reader, start);
     run(&mut transaction).unwrap();
@@ -136,7 +136,7 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
             write(&mut replayed, |at| load(at, of, numbers));
             assert!(state(&paged) == state(&replayed), "{of:?}");
             assert!(state(&paged) == state(&peer.0), "{of:?}");
-            assert_eq!(paged.table.last_stamp(), replayed.table.last_stamp());
+            assert_eq!(paged.table.last_timestamp(), replayed.table.last_timestamp());
         }
         // The range tombstone must cover the dots of the pages.
         write(&mut paged, |at| at.delete(KEY).map(drop));
@@ -148,14 +148,14 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
 
 /// Offers the table pages with the elements `numbers` of a list, which were built for `mark`.
 /// Returns the number of records that it has adopted.
-fn offer(database: &mut Database, numbers: std::ops::Range<u32>, mark: Mark, owner: u64) -> usize {
+fn offer(database: &mut Database, numbers: std::ops::Range<u32>, mark: WriteMeta, owner: u64) -> usize {
     let names: Vec<_> = numbers.map(u32::to_be_bytes).collect();
     let records: Vec<_> =
-        names.iter().map(|it| PartKey::member(List, KEY, it).to_bytes()).collect();
+        names.iter().map(|it| PartKey::element(List, KEY, it).to_bytes()).collect();
     let members = &mut names.iter().map(|name| (&name[..], &b"value"[..]));
     let pages =
-        database.reader.build_pages(NewRows { key: KEY, of: List, origin: ME, mark, members });
-    let built = PrebuiltPages { origin: ME, mark, pages };
+        database.reader.build_pages(NewRows { key: KEY, of: List, origin: ME, mark, elements: members });
+    let built = PrebuiltPages { origin: ME, meta: mark, pages };
     let records = records.iter().map(|record| (&record[..], &b"value"[..]));
     let mut ops = 0;
     database.table.begin_batch(BatchKind::Long);
@@ -168,11 +168,11 @@ fn offer(database: &mut Database, numbers: std::ops::Range<u32>, mark: Mark, own
 #[test]
 fn pages_are_adopted_until_one_meets_a_stored_element_or_has_the_wrong_mark() {
     let mut database = Database::new(&config());
-    let own = Mark::default();
-    let forwarded = Mark { owner: Some(Incarnation(7)), ..own };
+    let own = WriteMeta::default();
+    let forwarded = WriteMeta { owner: Some(Incarnation(7)), ..own };
     assert_eq!(offer(&mut database, 10_000..20_000, own, 1), 10_000);
     assert_eq!(offer(&mut database, 20_000..30_000, own, 7), 0);
-    assert_eq!(offer(&mut database, 20_000..30_000, Mark { epoch: 1, ..own }, 1), 0);
+    assert_eq!(offer(&mut database, 20_000..30_000, WriteMeta { config_version: 1, ..own }, 1), 0);
     assert_eq!(offer(&mut database, 20_000..30_000, forwarded, 7), 10_000);
     let before_the_overlap = offer(&mut database, 0..11_000, own, 1);
     assert!((9_000..=10_000).contains(&before_the_overlap), "{before_the_overlap}");

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp};
 use tombolo_store::{KeyOrder, OwnedRecord, Reader, TableMemory};
 
 /// Scans the whole table. Returns how often each key was passed.
@@ -98,8 +98,8 @@ fn the_newest_sibling_is_read_even_beside_a_tombstone() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
     let event = |origin, stamp, value| EntryRef {
         dot: Dot { origin: Incarnation(origin), seq: 1 },
-        stamp: Stamp(stamp),
-        mark: Mark::default(),
+        timestamp: Timestamp(stamp),
+        meta: WriteMeta::default(),
         expires: None,
         value,
     };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{BatchKind, EntryRef, Incarnation, Store, VisibleOwners};
-use tombolo_data::encoding::{Objects, PartKey};
+use tombolo_data::encoding::{BagFormat, PartKey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
 use tombolo_store::{
@@ -18,7 +18,7 @@ type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn member(key: u16, name: u16) -> Vec<u8> {
     let [key, name] = [key, name].map(u16::to_be_bytes);
-    PartKey::member(CollectionType::List, &key, &name).to_bytes()
+    PartKey::element(CollectionType::List, &key, &name).to_bytes()
 }
 
 fn string(key: u16) -> Vec<u8> {
@@ -36,7 +36,7 @@ fn add(snapshot: &CowSnapshot, key: SnapshotKey, content: &mut Content) {
         Value::String(text) => add(key.into(), text.bytes()),
         list => {
             for element in list.members().unwrap().iter() {
-                let part = PartKey::member(CollectionType::List, key, element.name());
+                let part = PartKey::element(CollectionType::List, key, element.name());
                 add(part.to_bytes(), element.value());
             }
         }
@@ -187,8 +187,8 @@ impl SiblingView for BagView {
         ViewResult::Sibling(siblings.len() - 1)
     }
 
-    fn objects(&self) -> Option<Objects> {
-        Some(Objects(None))
+    fn objects(&self) -> Option<BagFormat> {
+        Some(BagFormat(None))
     }
 }
 
@@ -197,7 +197,7 @@ fn the_export_of_a_bag_fails_when_writers_replace_too_much_of_what_it_has_read()
     for (removed, expected) in [(50, Ok(999)), (1_000, Err(SnapshotOverrun))] {
         let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
         reader.set_view(Arc::new(BagView));
-        let object = |key: u16| Objects(None).place(&key.to_be_bytes(), &[7; 1_000]).0;
+        let object = |key: u16| BagFormat(None).record_of(&key.to_be_bytes(), &[7; 1_000]).0;
         (0..1_000).for_each(|key| writer.put(&object(key), b""));
         let snapshot = begin(&mut writer, SnapshotUnit::Records, 100_000);
         let mut export = snapshot.into_export(NOW, ClockOffset::NONE);

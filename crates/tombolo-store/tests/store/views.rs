@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tombolo_core::{
-    Consistency, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store, TableConfig, VisibleOwners,
+    Consistency, Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp, Store, TableConfig, VisibleOwners,
 };
-use tombolo_data::{Rules, Start, Transaction};
+use tombolo_data::{TableRules, TransactionContext, Transaction};
 use tombolo_store::{
     ConcurrentStore, KeyOrder, NewestSibling, Reader, SiblingView, TableMemory, ViewResult,
 };
@@ -42,7 +42,7 @@ impl SiblingView for Always {
 
 fn event(origin: u64, stamp: u64, value: Option<&[u8]>) -> EntryRef<'_> {
     let dot = Dot { origin: Incarnation(origin), seq: stamp };
-    EntryRef { dot, stamp: Stamp(stamp), mark: Mark::default(), expires: None, value }
+    EntryRef { dot, timestamp: Timestamp(stamp), meta: WriteMeta::default(), expires: None, value }
 }
 
 fn add(store: &mut ConcurrentStore, key: &[u8], new: EntryRef<'_>) {
@@ -151,8 +151,8 @@ fn every_read_returns_the_result_of_the_view() {
     }
     // An entry made by the view has the rank of the newest sibling.
     reader.set_view(Always::new(made(None)));
-    let dot = other.read(b"a", || NOW, |entry| entry.map(|entry| (entry.dot, entry.stamp)));
-    assert_eq!(dot, Some((event(2, 2, None).dot, Stamp(2))));
+    let dot = other.read(b"a", || NOW, |entry| entry.map(|entry| (entry.dot, entry.timestamp)));
+    assert_eq!(dot, Some((event(2, 2, None).dot, Timestamp(2))));
     assert_eq!(reader.siblings(b"a", NOW).len(), 2);
     reader.set_view(Arc::new(NewestSibling));
     assert_shown(&other, Some(b"new"));
@@ -249,16 +249,16 @@ fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
         let bytes = number.to_be_bytes();
         let value = Some(&bytes[..]);
         let entry =
-            EntryRef { dot, stamp: Stamp(number), mark: Mark::default(), expires: None, value };
+            EntryRef { dot, timestamp: Timestamp(number), meta: WriteMeta::default(), expires: None, value };
         store.replace(b"key", &[], Some(entry));
     };
     add(3);
     add(2);
-    let rules = Rules::of(&TableConfig::database(Consistency::Eventual));
-    let mut transaction = Transaction::optimistic(&reader, Start::reading(rules, NOW, 0));
+    let rules = TableRules::of(&TableConfig::database(Consistency::Eventual));
+    let mut transaction = Transaction::optimistic(&reader, TransactionContext::read_only(rules, NOW, 0));
     assert_eq!(transaction.get(b"key"), Ok(Some(vec![2])));
     let draft = transaction.finish();
-    assert!(draft.holds(&reader));
+    assert!(draft.is_valid(&reader));
     add(1);
-    assert!(!draft.holds(&reader));
+    assert!(!draft.is_valid(&reader));
 }

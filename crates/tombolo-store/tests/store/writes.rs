@@ -2,11 +2,11 @@
 
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, Epochs, Incarnation, Limits, Millis, OpRef, Resolved, Table, TableConfig,
+    Consistency, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Resolution, Table, TableConfig,
 };
 use tombolo_data::time::moment;
 use tombolo_data::{
-    Call, Draft, Keyspace, NewId, Order, Outbox, Pressure, Rules, StreamId, Transaction,
+    Call, ReadWriteSet, Keyspace, NewId, Order, Outbox, MemoryPressure, TableRules, StreamId, Transaction,
     TransactionError, Writer,
 };
 use tombolo_store::{ConcurrentStore, Reader, TableMemory};
@@ -34,9 +34,9 @@ pub struct Database {
 impl Database {
     pub fn new(declaration: &TableConfig) -> Database {
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
-        let limits = Limits::default();
-        let table = Table::new(Incarnation(1), store, limits, declaration, Epochs::default());
-        Database { table, reader, keyspace: Keyspace::new(Rules::of(declaration)), outbox: NoPeers }
+        let limits = TableLimits::default();
+        let table = Table::new(Incarnation(1), store, limits, declaration, ConfigHistory::default());
+        Database { table, reader, keyspace: Keyspace::new(TableRules::of(declaration)), outbox: NoPeers }
     }
 
     pub fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
@@ -49,8 +49,8 @@ impl Database {
             neighbours: &(),
             outbox,
             now,
-            pressure: Pressure::None,
-            room: usize::MAX,
+            pressure: MemoryPressure::None,
+            memory_limit: usize::MAX,
         }
     }
 
@@ -67,18 +67,18 @@ impl Database {
     }
 
     /// Runs a transaction without the lock, and leaves its commit to the caller.
-    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> Draft {
+    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> ReadWriteSet {
         let start = self.at(START).start();
         let mut transaction = Transaction::optimistic(&self.reader, start);
         run(&mut transaction).unwrap();
         transaction.finish()
     }
 
-    fn commit_late(&mut self, draft: Draft) {
+    fn commit_late(&mut self, draft: ReadWriteSet) {
         self.at(DEADLINE).commit(draft, Order::Table).unwrap();
     }
 
-    fn propose_late(&mut self, draft: Draft) {
+    fn propose_late(&mut self, draft: ReadWriteSet) {
         let mut argument = Vec::new();
         let call = Call::of_proposal(draft, &mut argument);
         let serve = |at: &mut Transaction<'_>| {
@@ -198,7 +198,7 @@ fn a_commit_whose_last_timestamps_pass_the_deadline_revives_no_collection() {
 #[test]
 fn a_late_commit_replaces_a_field_until_the_deadline() {
     // The larger hash is deleted by a clear marker.
-    for (fields, deletes) in [(1, false), (1, true), (Limits::default().step + 1, true)] {
+    for (fields, deletes) in [(1, false), (1, true), (TableLimits::default().step + 1, true)] {
         let write = |at: &mut Transaction<'_>, fields: usize, value: &[u8]| {
             for field in 0..fields {
                 at.hash_mut(b"hash")?.insert(field.to_string().as_bytes(), value, None)?;
@@ -237,7 +237,7 @@ fn fill_stream(at: &mut Transaction<'_>, ms: u64) -> WriteResult {
 #[test]
 fn a_late_commit_removes_from_a_stream_only_what_it_has_deleted() {
     for finish in [Database::commit_late, Database::propose_late] {
-        for (entries, deletes) in [(1, false), (1, true), (Limits::default().step as u64, true)] {
+        for (entries, deletes) in [(1, false), (1, true), (TableLimits::default().step as u64, true)] {
             let mut database = Database::new(&database());
             database
                 .write(START, |at| (1..=entries).try_for_each(|ms| fill_stream(at, ms)))
@@ -265,7 +265,7 @@ struct Peer(Database);
 
 impl Outbox for Peer {
     fn add(&mut self, op: &OpRef<'_>) {
-        self.0.table.take_in(Incarnation(2), op);
+        self.0.table.apply_op(Incarnation(2), op);
     }
 
     fn send(&mut self, _: u64, _: bool) {}
@@ -280,7 +280,7 @@ fn with_peer() -> (Database, Peer) {
     let mut own = Database::new(&declaration);
     let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
     own.table =
-        Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
+        Table::new(Incarnation(2), store, TableLimits::default(), &declaration, ConfigHistory::default());
     own.reader = reader;
     (own, peer)
 }
@@ -290,7 +290,7 @@ fn the_newest_sibling_wins_although_an_older_one_has_a_later_config_version() {
     let (mut own, mut peer) = with_peer();
     let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
     let before = TableConfig::database(Consistency::Eventual);
-    let epochs = Epochs::default().after(&before).unwrap();
+    let epochs = ConfigHistory::default().after(&before).unwrap();
     peer.0.table.adopt(&TableConfig { max_memory: Some(1 << 30), ..before }, epochs);
     peer.0.write(START, add).unwrap();
     let mut writer = Writer { outbox: &mut peer, ..own.at(DEADLINE) };
@@ -300,8 +300,8 @@ fn the_newest_sibling_wins_although_an_older_one_has_a_later_config_version() {
 
     let conflict = peer.0.table.resolvable(DEADLINE, 9).pop().unwrap();
     let newest = conflict.siblings.last().unwrap();
-    assert_eq!(newest.stamp.millis(), DEADLINE);
-    peer.0.at(DEADLINE).resolve(&conflict, Resolved::Keep(newest));
+    assert_eq!(newest.timestamp.millis(), DEADLINE);
+    peer.0.at(DEADLINE).resolve(&conflict, Resolution::Keep(newest));
     assert_eq!(peer.0.table.sibling_keys(), 0);
 }
 

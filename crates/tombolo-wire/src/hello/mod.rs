@@ -53,7 +53,7 @@ use crate::framing::{MAX_HELLO_FRAME, framed, split_frame};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::ops::RangeInclusive;
-use tombolo_core::{Member, Millis, NodeId};
+use tombolo_core::{NodeInfo, Millis, NodeId};
 
 /// The first bytes that each side sends on a connection. They identify the protocol.
 pub const MAGIC: [u8; 4] = *b"TMBL";
@@ -192,12 +192,12 @@ pub enum Handshake {
     /// The acceptor agrees to the link.
     Accepted {
         /// Members that the acceptor knows.
-        nodes: Vec<Member>,
+        nodes: Vec<NodeInfo>,
     },
     /// End of the handshake. The connection is a lane from here on.
     Confirm {
         /// The members that the dialer knows.
-        nodes: Vec<Member>,
+        nodes: Vec<NodeInfo>,
     },
     /// A refusal, after which the connection is closed.
     Refuse(Refusal),

@@ -21,7 +21,7 @@ use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
 use crate::framing::MAX_FRAME;
 use crate::leader::read_executed_request;
 use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
+use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OpRef, Timestamp, TableId};
 
 /// Bytes that each record counts for the limit of [`decode_ops`], besides its key, value and dots.
 const RECORD_BYTES: usize = 48;
@@ -208,7 +208,7 @@ struct FrameDecoder<'a, 'b> {
     /// The size of the records so far, as [`decode_ops`] counts it.
     expanded: usize,
     next_dot: Dot,
-    last_timestamp: Stamp,
+    last_timestamp: Timestamp,
     last_config_version: u8,
     /// The [`BEGINS`] bits of the previous record.
     last_begins: u8,
@@ -232,7 +232,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
             limit,
             expanded: 0,
             next_dot: Dot { origin: frame.relayed_for.unwrap_or(from), seq: frame.first_seq },
-            last_timestamp: Stamp(0),
+            last_timestamp: Timestamp(0),
             last_config_version: 0,
             last_begins: SAME_OP,
             op_key: &[],
@@ -269,7 +269,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let begins = flags & BEGINS;
         let key_end = keys.len();
         extents.push(RecordExtent { key_end, after_end, replaces_end: dots.len(), begins });
-        let entry = EntryRef { dot: self.next_dot, stamp, mark, expires, value };
+        let entry = EntryRef { dot: self.next_dot, timestamp: stamp, meta: mark, expires, value };
         self.next_dot.seq += 1;
         Ok(OpRef { key: self.op_key, entry, replaces: &[], after: &[], request })
     }
@@ -330,18 +330,18 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     }
 
     #[inline]
-    fn read_timestamp(&mut self, flags: u8) -> DecodeResult<Stamp> {
+    fn read_timestamp(&mut self, flags: u8) -> DecodeResult<Timestamp> {
         let usual = self.last_timestamp.0.wrapping_add(1);
         let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("stamp"))?;
         if sent == Some(usual) {
             return Err(self.reader.error("stamp", DecodeProblem::Redundant));
         }
-        self.last_timestamp = Stamp(sent.unwrap_or(usual));
+        self.last_timestamp = Timestamp(sent.unwrap_or(usual));
         Ok(self.last_timestamp)
     }
 
     #[inline]
-    fn read_mark(&mut self, rare: u8) -> DecodeResult<Mark> {
+    fn read_mark(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
         if let Some(epoch) = self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
             && epoch == std::mem::replace(&mut self.last_config_version, epoch)
         {
@@ -350,9 +350,9 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let owner = self.optional(rare & OWNER, |reader| reader.u64("owner").map(Incarnation))?;
         let original =
             self.optional(rare & ORIGINAL, |reader| read_original(reader, "original"))?;
-        Ok(Mark {
-            epoch: self.last_config_version,
-            outcome: rare & RESOLUTION != 0,
+        Ok(WriteMeta {
+            config_version: self.last_config_version,
+            is_resolution: rare & RESOLUTION != 0,
             owner,
             original,
         })

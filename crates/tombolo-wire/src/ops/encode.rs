@@ -22,7 +22,7 @@ use crate::leader::write_executed_request;
 use crate::write;
 use std::borrow::Cow;
 use std::ops::Range;
-use tombolo_core::{Dot, Incarnation, OpRef, Stamp, TableId};
+use tombolo_core::{Dot, Incarnation, OpRef, Timestamp, TableId};
 
 /// Number of records from which a frame takes no further commit.
 const FULL_RECORDS: u64 = 256;
@@ -39,7 +39,7 @@ const COUNT_AT: usize = PACKET_HEAD + LENGTH_BYTES + 1 + 8;
 ///
 /// Call [`add`](Self::add) for each record, and [`end_commit`](Self::end_commit) after each
 /// transaction. Call [`finish`](Self::finish) at the end, and whenever
-/// [`can_append`](Self::has_room_for) refuses a record.
+/// [`can_append`](Self::can_append) refuses a record.
 #[derive(Debug)]
 pub struct OpsEncoder {
     table: TableId,
@@ -49,7 +49,7 @@ pub struct OpsEncoder {
     /// Number of records in `bytes`. While it is 0, only `table` and `kind` have a meaning.
     records: u64,
     next_dot: Dot,
-    last_timestamp: Stamp,
+    last_timestamp: Timestamp,
     last_config_version: u8,
     /// Offset of the flags of the open commit's first record.
     commit_start: usize,
@@ -76,7 +76,7 @@ impl OpsEncoder {
             bytes: Vec::new(),
             records: 0,
             next_dot: Dot { origin: Incarnation::NOBODY, seq: 0 },
-            last_timestamp: Stamp(0),
+            last_timestamp: Timestamp(0),
             last_config_version: 0,
             commit_start: 0,
             commit_records: 0,
@@ -128,7 +128,7 @@ impl OpsEncoder {
         let start = self.bytes.len();
         let begins = self.boundary_before(key);
         let rare = self.rare_flags(record);
-        let has_timestamp = entry.stamp.0 != self.last_timestamp.0.wrapping_add(1);
+        let has_timestamp = entry.timestamp.0 != self.last_timestamp.0.wrapping_add(1);
         let flags = begins
             | flag(HAS_VALUE, entry.value.is_some())
             | flag(PART, part.is_some())
@@ -151,7 +151,7 @@ impl OpsEncoder {
             write::bytes(out, part.name);
         }
         if has_timestamp {
-            write::u64(out, entry.stamp.0);
+            write::u64(out, entry.timestamp.0);
         }
         if let Some(expires) = entry.expires {
             write::u64(out, expires.0);
@@ -171,8 +171,8 @@ impl OpsEncoder {
         self.commit_records += 1;
         self.last_op.records += 1;
         self.next_dot.seq += 1;
-        self.last_timestamp = entry.stamp;
-        self.last_config_version = entry.mark.epoch;
+        self.last_timestamp = entry.timestamp;
+        self.last_config_version = entry.meta.config_version;
     }
 
     fn begin_frame(&mut self, first: Dot) {
@@ -186,7 +186,7 @@ impl OpsEncoder {
             write::u64(&mut self.bytes, first.origin.0);
         }
         self.next_dot = first;
-        self.last_timestamp = Stamp(0);
+        self.last_timestamp = Timestamp(0);
         self.last_config_version = 0;
     }
 
@@ -204,9 +204,9 @@ impl OpsEncoder {
 
     #[inline]
     fn rare_flags(&self, record: &OpRef<'_>) -> u8 {
-        let mark = &record.entry.mark;
-        flag(RESOLUTION, mark.outcome)
-            | flag(CONFIG_VERSION, mark.epoch != self.last_config_version)
+        let mark = &record.entry.meta;
+        flag(RESOLUTION, mark.is_resolution)
+            | flag(CONFIG_VERSION, mark.config_version != self.last_config_version)
             | flag(OWNER, mark.owner.is_some())
             | flag(ORIGINAL, mark.original.is_some())
             | flag(REQUEST, record.request.is_some())
@@ -252,9 +252,9 @@ fn flag(bit: u8, is_set: bool) -> u8 {
 }
 
 fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
-    let mark = &record.entry.mark;
+    let mark = &record.entry.meta;
     if rare & CONFIG_VERSION != 0 {
-        out.push(mark.epoch);
+        out.push(mark.config_version);
     }
     if let Some(owner) = mark.owner {
         write::u64(out, owner.0);

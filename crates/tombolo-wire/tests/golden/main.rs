@@ -12,10 +12,10 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Done, Dot, DotSet, Dots, Dropped, Entry, Epochs,
-    Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
-    NodeId, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request, RequestId,
-    Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
+    SyncRequest, AtomicMessage, SyncBegin, Chunk, ChunkKey, ExecutedReply, Dot, DotSet, Dots, Dropped, Entry, ConfigHistory,
+    Evict, Following, Incarnation, JoinState, Kind, LiveSet, WriteMeta, NodeInfo, Merge, Message, Millis,
+    NodeId, OriginalWrite, OwnerDown, PastConfig, Policy, SyncPurpose, ExecutedRequest, Reply, Request, RequestId,
+    OriginDigest, Route, Timestamp, LeaderPriority, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
     Versioned,
 };
 use tombolo_wire::{
@@ -27,7 +27,7 @@ use tombolo_wire::{
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
-const ORIGINAL: Original = Original { stamp: Stamp(0x63), origin: Incarnation(0x64) };
+const ORIGINAL: OriginalWrite = OriginalWrite { stamp: Timestamp(0x63), origin: Incarnation(0x64) };
 
 /// Parses hexadecimal digits. Spaces are ignored.
 fn hex(text: &str) -> Vec<u8> {
@@ -57,8 +57,8 @@ fn vector() -> VersionVector {
     [(SENDER, 5), (OTHER, 300)].into_iter().collect()
 }
 
-fn member() -> Member {
-    Member {
+fn member() -> NodeInfo {
+    NodeInfo {
         id: NodeId { name: "n1".to_owned(), started: 0x0102 },
         address: "h:1".to_owned(),
         left: false,
@@ -70,9 +70,9 @@ fn member() -> Member {
 
 const MEMBER: &str = "02 6e31 0201000000000000 03 683a31 00 03 01 5200000000000000";
 
-fn remembered() -> Remembered {
+fn remembered() -> ExecutedRequest {
     let id = RequestId { origin: OTHER, number: 4 };
-    Remembered {
+    ExecutedRequest {
         id,
         floor: 3,
         dot: Dot { origin: SENDER, seq: 9 },
@@ -82,8 +82,8 @@ fn remembered() -> Remembered {
     }
 }
 
-fn declare(declaration: TableConfig, past: Vec<Past>) -> Message {
-    let epochs = Epochs::from_past(past, true).unwrap();
+fn declare(declaration: TableConfig, past: Vec<PastConfig>) -> Message {
+    let epochs = ConfigHistory::from_past(past, true).unwrap();
     Message::Declare { name: "users".to_owned(), declaration, epochs }
 }
 
@@ -108,8 +108,8 @@ fn declare_with_everything() {
         encoding: tombolo_core::Encoding::Typed,
     };
     let past = vec![
-        Past { declaration: 0x0807_0605_0403_0201, last_writer_wins: true },
-        Past { declaration: 0x0a, last_writer_wins: false },
+        PastConfig { declaration: 0x0807_0605_0403_0201, last_writer_wins: true },
+        PastConfig { declaration: 0x0a, last_writer_wins: false },
     ];
     check(
         declare(declaration, past),
@@ -201,16 +201,16 @@ fn declare_zonal() {
 
 #[test]
 fn sync_request() {
-    let ask = Ask {
+    let ask = SyncRequest {
         seen: vector(),
         rest: None,
         live_beyond: [(OTHER, DotSet::from_iter([301, 1 << 32]))].into_iter().collect(),
         sums: [(SENDER, 0x0807_0605_0403_0201)].into_iter().collect(),
         reclaimed: Dots::new(),
-        purpose: Purpose::Join,
+        purpose: SyncPurpose::Merge,
     };
     check(
-        sync(SyncBody::Ask(ask)),
+        sync(SyncBody::Request(ask)),
         "70000000 05 a100000000000000 02 01 00 \
          02 5100000000000000 05 5200000000000000 ac02 00 \
          01 5200000000000000 0200000000000000 \
@@ -222,24 +222,24 @@ fn sync_request() {
 
 #[test]
 fn sync_request_with_every_purpose() {
-    let ask = |purpose| Ask { purpose, ..Ask::default() };
+    let ask = |purpose| SyncRequest { purpose, ..SyncRequest::default() };
     check(
-        sync(SyncBody::Ask(ask(Purpose::Fill { index: 1, of: 0x0203 }))),
+        sync(SyncBody::Request(ask(SyncPurpose::InitialSync { index: 1, of: 0x0203 }))),
         "19000000 05 a100000000000000 02 01 00 00 00 00 00 02 01000000 03020000",
     );
     check(
-        sync(SyncBody::Ask(ask(Purpose::Look))),
+        sync(SyncBody::Request(ask(SyncPurpose::Preview))),
         "11000000 05 a100000000000000 02 01 00 00 00 00 00 03",
     );
 }
 
 #[test]
 fn sync_request_with_a_rest() {
-    let rest = Rest { whole: vec![3, 255], sums: (0..256).collect() };
-    let ask = Ask { rest: Some(rest), ..Ask::default() };
+    let rest = OriginDigest { whole: vec![3, 255], sums: (0..256).collect() };
+    let ask = SyncRequest { rest: Some(rest), ..SyncRequest::default() };
     let sums: String = (0..=255).map(|sum| format!("{sum:02x}00000000000000")).collect();
     check(
-        sync(SyncBody::Ask(ask)),
+        sync(SyncBody::Request(ask)),
         &format!("14080000 05 a100000000000000 02 01 00 00 01 02 03ff {sums} 00 00 01"),
     );
 }
@@ -247,16 +247,16 @@ fn sync_request_with_a_rest() {
 #[test]
 fn sync_request_more() {
     check(
-        sync(SyncBody::AskMore { parts: vec![7, 200] }),
+        sync(SyncBody::NeedOrigins { parts: vec![7, 200] }),
         "0e000000 05 a100000000000000 02 05 02 07c8",
     );
 }
 
 #[test]
 fn sync_begin() {
-    let begin = Begin {
+    let begin = SyncBegin {
         seen: [(SENDER, 0), (OTHER, 300)].into_iter().collect(),
-        clock: Stamp(7),
+        clock: Timestamp(7),
         fingerprint: 0x0807_0605_0403_0201,
         lacking: 300,
     };
@@ -271,15 +271,15 @@ fn sync_begin() {
 fn sync_chunk() {
     let value = Entry {
         dot: Dot { origin: SENDER, seq: 6 },
-        stamp: Stamp(7),
-        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
+        stamp: Timestamp(7),
+        mark: WriteMeta { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
         expires: Some(Millis(300)),
         value: Some(Arc::from(&b"v"[..])),
     };
     let tombstone = Entry {
         dot: Dot { origin: OTHER, seq: 8 },
-        stamp: Stamp(9),
-        mark: Mark::default(),
+        stamp: Timestamp(9),
+        mark: WriteMeta::default(),
         expires: None,
         value: None,
     };
@@ -314,7 +314,7 @@ fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
-        sync(SyncBody::Done(SyncEnd { live, removed_ahead, ..SyncEnd::default() })),
+        sync(SyncBody::End(SyncEnd { live, removed_ahead, ..SyncEnd::default() })),
         "5e000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \
@@ -341,7 +341,7 @@ fn report() {
 #[test]
 fn node_list() {
     check(Message::Members(vec![member()]), &format!("1c000000 07 01 {MEMBER}"));
-    let forgotten = Member { left: true, forgotten: 5, ..member() };
+    let forgotten = NodeInfo { left: true, forgotten: 5, ..member() };
     let bytes = MEMBER.replace(" 00 03 01 ", " 03 05 03 01 ");
     check(Message::Members(vec![forgotten]), &format!("1d000000 07 01 {bytes}"));
 }
@@ -441,7 +441,7 @@ fn lease_messages() {
     let caught_up = AtomicMessage::CaughtUp { wants_reply: true };
     check(serial(caught_up), "0b000000 0d a100000000000000 09 01");
     let leader = NodeId { name: "a".into(), started: 1 };
-    let route = Route { leader, standing: Standing::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
+    let route = Route { leader, standing: LeaderPriority::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
     check(
         serial(AtomicMessage::Following(Following { route: Some(route), serial: 5, lease: true })),
         "26000000 0d a100000000000000 02 01 01 61 0100000000000000 02 03 01 5200000000000000 \
@@ -449,7 +449,7 @@ fn lease_messages() {
     );
     let probe = AtomicMessage::Probe { serial: 300 };
     check(serial(probe.clone()), "0c000000 0d a100000000000000 03 ac02");
-    let echo = AtomicMessage::Echo { serial: 300, serves: true };
+    let echo = AtomicMessage::ProbeReply { serial: 300, serves: true };
     check(serial(echo), "0d000000 0d a100000000000000 04 ac02 01");
     check(
         serial(AtomicMessage::Relayed { path: vec![OTHER], serial: 5, body: probe.into() }),
@@ -475,7 +475,7 @@ fn atomic_request_and_reply() {
         "29000000 0d a100000000000000 06 5200000000000000 04 03 02 01 07 08 617267756d656e74 \
          01 02000000 05000000",
     );
-    let done = Done {
+    let done = ExecutedReply {
         dot: Some(Dot { origin: SENDER, seq: 9 }),
         read: None,
         told: Some(b"old".as_slice().into()),

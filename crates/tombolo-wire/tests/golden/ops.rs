@@ -1,13 +1,13 @@
 //! Frames of ops.
 
 use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, RequestId, RequestRef, Stamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OpRef, RequestId, RequestRef, Timestamp};
 use tombolo_wire::{Commit, OpsBuffer, OpsEncoder, OpsFrame, decode_ops, split_packet};
 
 fn record<'a>(seq: u64, key: &'a [u8], value: Option<&'a [u8]>) -> OpRef<'a> {
     let dot = Dot { origin: SENDER, seq };
-    let stamp = Stamp(0x0003_0000 + seq);
-    let entry = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value };
+    let stamp = Timestamp(0x0003_0000 + seq);
+    let entry = EntryRef { dot, stamp, mark: WriteMeta::default(), expires: None, value };
     OpRef { key, entry, replaces: &[], after: &[], request: None }
 }
 
@@ -38,7 +38,7 @@ fn check_record(record: OpRef<'_>, golden: &str) {
 fn a_record_with_everything() {
     let mut record = record(9, b"key", Some(b"value"));
     record.entry.mark =
-        Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) };
+        WriteMeta { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) };
     record.entry.expires = Some(Millis(0x0405));
     let id = RequestId { origin: OTHER, number: 4 };
     record.request = Some(RequestRef { id, floor: 3, told: Some(b"was"), lost: false });

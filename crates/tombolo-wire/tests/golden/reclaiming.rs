@@ -1,7 +1,7 @@
 //! The frames that reclaim expired collections (rule 18) and make room for a sync (rule 19).
 
 use super::{OTHER, SENDER, check, sync};
-use tombolo_core::{Ask, Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd};
+use tombolo_core::{SyncRequest, Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd};
 
 /// A set of one small number, without that number.
 const SET: &str = "0100000000000000 00000000 3a300000 01000000 0000 0000 10000000";
@@ -14,7 +14,7 @@ fn dots(origin: Incarnation, seq: u64) -> Dots {
 fn sync_steps_with_reclaimed_dots() {
     let reclaimed = format!("01 5200000000000000 {SET} 0700");
     check(
-        sync(SyncBody::Ask(Ask { reclaimed: dots(OTHER, 7), ..Ask::default() })),
+        sync(SyncBody::Request(SyncRequest { reclaimed: dots(OTHER, 7), ..SyncRequest::default() })),
         &format!("37000000 05 a100000000000000 02 01 {reclaimed} 00 00 00 00 01"),
     );
     check(
@@ -29,7 +29,7 @@ fn sync_steps_with_reclaimed_dots() {
         ..SyncEnd::default()
     };
     check(
-        sync(SyncBody::Done(end)),
+        sync(SyncBody::End(end)),
         &format!(
             "80000000 05 a100000000000000 02 04 01 5100000000000000 {SET} 0500 \
              01 5100000000000000 {SET} 0600 {reclaimed}"
@@ -39,7 +39,7 @@ fn sync_steps_with_reclaimed_dots() {
 
 #[test]
 fn sync_done_with_lease_notes() {
-    let member = tombolo_core::ForgottenMember {
+    let member = tombolo_core::ForgottenNode {
         process: SENDER,
         since: tombolo_core::Millis(3),
         confirmed: tombolo_core::VersionVector::default(),
@@ -48,7 +48,7 @@ fn sync_done_with_lease_notes() {
     let loss = (tombolo_core::LeaseId::new(5), tombolo_core::Dot { origin: OTHER, seq: 7 });
     let leases = tombolo_core::LeaseNotes { losses: vec![loss], forgotten: vec![member] };
     check(
-        sync(SyncBody::Done(SyncEnd { leases, ..SyncEnd::default() })),
+        sync(SyncBody::End(SyncEnd { leases, ..SyncEnd::default() })),
         "33000000 05 a100000000000000 02 09 00 00 00 01 0500000000e0a51e 5200000000000000 07 \
          01 5100000000000000 0300000000000000 00 01",
     );
@@ -63,7 +63,7 @@ fn sync_cancel() {
 fn sync_offer_and_full() {
     check(sync(SyncBody::Offer), "0b000000 05 a100000000000000 02 06");
     check(
-        sync(SyncBody::Full { missing: 0x0102 }),
+        sync(SyncBody::OutOfMemory { missing: 0x0102 }),
         "13000000 05 a100000000000000 02 07 0201000000000000",
     );
 }

@@ -1,6 +1,6 @@
 //! All decoders of what other nodes send, for random bytes. `fuzz/` runs the same code.
 
-use tombolo_core::{Ask, Epochs, Incarnation, Message, Purpose, SyncBody, TableConfig};
+use tombolo_core::{SyncRequest, ConfigHistory, Incarnation, Message, SyncPurpose, SyncBody, TableConfig};
 use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops,
@@ -99,10 +99,10 @@ fn assert_sense(message: &Message) {
     match message {
         Message::Declare { declaration: TableConfig { policy, .. }, epochs, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
-            assert!(epochs.past().len() <= Epochs::MOST);
+            assert!(epochs.past().len() <= ConfigHistory::MAX_ALTERATIONS);
         }
-        Message::Sync { body: SyncBody::Ask(Ask { purpose, .. }), .. } => {
-            assert!(!matches!(purpose, Purpose::Fill { index, of } if index >= of));
+        Message::Sync { body: SyncBody::Request(SyncRequest { purpose, .. }), .. } => {
+            assert!(!matches!(purpose, SyncPurpose::InitialSync { index, of } if index >= of));
         }
         _ => {}
     }

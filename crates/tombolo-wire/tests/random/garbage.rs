@@ -5,7 +5,7 @@ use crate::decoders::{decode_all, decode_frames};
 use crate::strategies::{SENDER, bytes, dump_part, dump_request, handshake, message, sent_ops};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Epochs, Message, Policy, TableConfig, Versioned};
+use tombolo_core::{ConfigHistory, Message, Policy, TableConfig, Versioned};
 use tombolo_wire::hello::{Handshake, PROTOCOLS, decode_handshake, encode_handshake};
 use tombolo_wire::{
     DecodeError, DecodeProblem, Frame, OpsBuffer, Subscribers, decode_frame, decode_ops,
@@ -127,7 +127,7 @@ proptest! {
         let good = policy.to_string().parse::<Policy>().as_ref() == Ok(&policy);
         let declaration = TableConfig { policy, ..TableConfig::default() };
         let name = "t".to_owned();
-        let epochs = Epochs::default();
+        let epochs = ConfigHistory::default();
         let mut out = Vec::new();
         encode_message(&mut out, &Message::Declare { name, declaration, epochs });
         prop_assert_eq!(decode_frame(&out[4..]).is_ok(), good);

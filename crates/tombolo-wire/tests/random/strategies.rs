@@ -6,11 +6,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
-    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Done, Dot,
-    DotSet, Dots, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation, JoinState, Kind,
-    LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
-    OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
-    Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
+    Arguments, SyncRequest, AtomicMessage, SyncBegin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, ExecutedReply, Dot,
+    DotSet, Dots, Dropped, Encoding, Entry, ConfigHistory, Evict, Following, Incarnation, JoinState, Kind,
+    LATEST_START, LiveSet, WriteMeta, NodeInfo, Merge, Message, Millis, NodeId, OpRef, OriginalWrite,
+    OwnerDown, PastConfig, Policy, SyncPurpose, Refused, ExecutedRequest, Reply, Request, RequestId, RequestRef,
+    OriginDigest, Route, Timestamp, LeaderPriority, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
 };
 use tombolo_wire::hello::{
     ConnectionKind, Handshake, Hello, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome,
@@ -24,7 +24,7 @@ pub struct Op {
     pub entry: Entry,
     pub replaces: Vec<Dot>,
     pub after: Vec<Dot>,
-    pub request: Option<Remembered>,
+    pub request: Option<ExecutedRequest>,
 }
 
 impl Op {
@@ -50,10 +50,10 @@ fn told() -> impl Strategy<Value = Option<Arc<[u8]>>> {
     option::of(bytes().prop_map(Arc::from))
 }
 
-fn remembered() -> impl Strategy<Value = Remembered> {
+fn remembered() -> impl Strategy<Value = ExecutedRequest> {
     let told = prop_oneof![told().prop_map(|told| (told, false)), Just((None, true))];
     let parts = (request_id(), number(), dot(), told, any::<bool>());
-    parts.prop_map(|(id, floor, dot, (told, lost), old)| Remembered {
+    parts.prop_map(|(id, floor, dot, (told, lost), old)| ExecutedRequest {
         old,
         id,
         floor,
@@ -82,7 +82,7 @@ fn request() -> impl Strategy<Value = Request> {
 fn reply() -> impl Strategy<Value = Reply> {
     let names = || vec(r"\PC{0,20}", 0..3);
     let done = (option::of(dot()), option::of(dot()), told(), any::<bool>(), names(), names())
-        .prop_map(|(dot, read, told, lost, by, missing)| Done {
+        .prop_map(|(dot, read, told, lost, by, missing)| ExecutedReply {
             dot,
             read,
             told,
@@ -113,7 +113,7 @@ fn path() -> impl Strategy<Value = Vec<Incarnation>> {
 }
 
 fn following() -> impl Strategy<Value = Following> {
-    let standings = [Standing::Preferred, Standing::Ordinary, Standing::Leaving];
+    let standings = [LeaderPriority::Preferred, LeaderPriority::Ordinary, LeaderPriority::Leaving];
     let route = (r"\PC{0,20}", 0..1u64 << 50, 0..3usize, number(), path(), any::<u32>()).prop_map(
         move |(name, started, standing, term, path, cost)| {
             let leader = NodeId { name, started };
@@ -144,7 +144,7 @@ fn relayable() -> impl Strategy<Value = AtomicMessage> {
     prop_oneof![
         number().prop_map(|serial| AtomicMessage::Probe { serial }),
         (number(), any::<bool>())
-            .prop_map(|(serial, serves)| AtomicMessage::Echo { serial, serves }),
+            .prop_map(|(serial, serves)| AtomicMessage::ProbeReply { serial, serves }),
         request().prop_map(AtomicMessage::Request),
         (request_id(), any::<u32>(), reply())
             .prop_map(|(id, attempt, reply)| AtomicMessage::Reply { id, attempt, reply }),
@@ -176,17 +176,17 @@ pub fn bytes() -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>(), 0..200)
 }
 
-fn mark() -> impl Strategy<Value = Mark> {
-    let of = |(stamp, origin)| Original { stamp: Stamp(stamp), origin };
+fn mark() -> impl Strategy<Value = WriteMeta> {
+    let of = |(stamp, origin)| OriginalWrite { stamp: Timestamp(stamp), origin };
     let original = option::of((any::<u64>(), incarnation()).prop_map(of));
     (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
-        .prop_map(|(epoch, outcome, owner, original)| Mark { epoch, outcome, owner, original })
+        .prop_map(|(epoch, outcome, owner, original)| WriteMeta { epoch, outcome, owner, original })
 }
 
 pub fn entry() -> impl Strategy<Value = Entry> {
     let value = option::of(bytes().prop_map(Arc::from));
     let expires = option::of(number().prop_map(Millis));
-    (dot(), number().prop_map(Stamp), mark(), expires, value)
+    (dot(), number().prop_map(Timestamp), mark(), expires, value)
         .prop_map(|(dot, stamp, mark, expires, value)| Entry { dot, stamp, mark, expires, value })
 }
 
@@ -303,7 +303,7 @@ pub fn sent_ops() -> impl Strategy<Value = SentOps> {
             for record in records {
                 record.entry.dot = Dot { origin: SENDER, seq };
                 if has_usual_stamps {
-                    record.entry.stamp = Stamp(seq);
+                    record.entry.stamp = Timestamp(seq);
                 }
                 encoder.add(&record.as_ref());
                 seq += 1;
@@ -314,15 +314,15 @@ pub fn sent_ops() -> impl Strategy<Value = SentOps> {
     })
 }
 
-fn purpose() -> impl Strategy<Value = Purpose> {
-    let part = |(of, index): (u32, prop::sample::Index)| Purpose::Fill {
+fn purpose() -> impl Strategy<Value = SyncPurpose> {
+    let part = |(of, index): (u32, prop::sample::Index)| SyncPurpose::InitialSync {
         index: index.index(of as usize) as u32,
         of,
     };
     prop_oneof![
-        Just(Purpose::Join),
+        Just(SyncPurpose::Merge),
         (prop_oneof![1u32..9, 1..=u32::MAX], any::<prop::sample::Index>()).prop_map(part),
-        Just(Purpose::Look),
+        Just(SyncPurpose::Preview),
     ]
 }
 
@@ -330,13 +330,13 @@ fn dots() -> impl Strategy<Value = Dots> {
     btree_map(incarnation(), dot_set(), 0..4)
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn ask() -> impl Strategy<Value = SyncRequest> {
     let sums = btree_map(incarnation(), any::<u64>(), 0..4);
     let whole = vec(any::<u8>(), 0..9);
     let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
-    let rest = option::of(rest.prop_map(|(whole, sums)| Rest { whole, sums }));
+    let rest = option::of(rest.prop_map(|(whole, sums)| OriginDigest { whole, sums }));
     (vector(), rest, dots(), sums, dots(), purpose()).prop_map(
-        |(seen, rest, live_beyond, sums, reclaimed, purpose)| Ask {
+        |(seen, rest, live_beyond, sums, reclaimed, purpose)| SyncRequest {
             seen,
             rest,
             live_beyond,
@@ -348,10 +348,10 @@ fn ask() -> impl Strategy<Value = Ask> {
 }
 
 /// The beginning of a response. Unlike in a version vector, an origin may have the number 0.
-fn begin() -> impl Strategy<Value = Begin> {
+fn begin() -> impl Strategy<Value = SyncBegin> {
     let seen = btree_map(incarnation(), prop_oneof![Just(0), seq()], 0..8);
-    (seen, number().prop_map(Stamp), any::<u64>(), number())
-        .prop_map(|(seen, clock, fingerprint, lacking)| Begin { seen, clock, fingerprint, lacking })
+    (seen, number().prop_map(Timestamp), any::<u64>(), number())
+        .prop_map(|(seen, clock, fingerprint, lacking)| SyncBegin { seen, clock, fingerprint, lacking })
 }
 
 fn sync_body() -> impl Strategy<Value = SyncBody> {
@@ -362,17 +362,17 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
             for dot in removed {
                 removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
             }
-            SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed, ..SyncEnd::default() })
+            SyncBody::End(SyncEnd { live, removed_ahead, reclaimed, ..SyncEnd::default() })
         });
     prop_oneof![
-        ask().prop_map(SyncBody::Ask),
-        vec(any::<u8>(), 0..9).prop_map(|parts| SyncBody::AskMore { parts }),
+        ask().prop_map(SyncBody::Request),
+        vec(any::<u8>(), 0..9).prop_map(|parts| SyncBody::NeedOrigins { parts }),
         begin().prop_map(SyncBody::Begin),
         chunk().prop_map(SyncBody::Chunk),
         done,
         Just(SyncBody::Offer),
         Just(SyncBody::Cancel),
-        any::<u64>().prop_map(|missing| SyncBody::Full { missing }),
+        any::<u64>().prop_map(|missing| SyncBody::OutOfMemory { missing }),
     ]
 }
 
@@ -380,10 +380,10 @@ fn node_id() -> impl Strategy<Value = NodeId> {
     (r"\PC{0,20}", 0..=LATEST_START).prop_map(|(name, started)| NodeId { name, started })
 }
 
-fn member() -> impl Strategy<Value = Member> {
+fn member() -> impl Strategy<Value = NodeInfo> {
     let links = vec(incarnation(), 0..6);
     (node_id(), r"\PC{0,30}", any::<(bool, u32)>(), links, number()).prop_map(
-        |(id, address, (left, forgotten), linked_to, links_version)| Member {
+        |(id, address, (left, forgotten), linked_to, links_version)| NodeInfo {
             id,
             address,
             left,
@@ -394,7 +394,7 @@ fn member() -> impl Strategy<Value = Member> {
     )
 }
 
-pub fn members() -> impl Strategy<Value = Vec<Member>> {
+pub fn members() -> impl Strategy<Value = Vec<NodeInfo>> {
     vec(member(), 0..5)
 }
 
@@ -446,11 +446,11 @@ fn declaration() -> impl Strategy<Value = TableConfig> {
     })
 }
 
-fn epochs() -> impl Strategy<Value = Epochs> {
+fn epochs() -> impl Strategy<Value = ConfigHistory> {
     let past = any::<(u64, bool)>()
-        .prop_map(|(declaration, last_writer_wins)| Past { declaration, last_writer_wins });
-    let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=Epochs::MOST)];
-    (past, any::<bool>()).prop_map(|(past, settled)| Epochs::from_past(past, settled).unwrap())
+        .prop_map(|(declaration, last_writer_wins)| PastConfig { declaration, last_writer_wins });
+    let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=ConfigHistory::MAX_ALTERATIONS)];
+    (past, any::<bool>()).prop_map(|(past, settled)| ConfigHistory::from_past(past, settled).unwrap())
 }
 
 pub fn message() -> impl Strategy<Value = Message> {

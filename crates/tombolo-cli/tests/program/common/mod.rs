@@ -12,7 +12,7 @@ use tombolo::status::{ClusterState, NodeState};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
-use tombolo_cli::client::{Answer, Api, Client, Reply, request};
+use tombolo_cli::client::{HttpResponse, Api, Client, Reply, request};
 
 /// Time limit of every wait. Generous, for a machine that is busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(40);
@@ -167,7 +167,7 @@ impl Node {
         format!("127.0.0.1:{}", self.ports + 2)
     }
 
-    pub fn request(&self, method: &str, path: &str) -> Answer {
+    pub fn request(&self, method: &str, path: &str) -> HttpResponse {
         request(&self.http(), method, path, PATIENCE).unwrap()
     }
 

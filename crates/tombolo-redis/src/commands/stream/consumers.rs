@@ -4,7 +4,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use tombolo_data::{
-    Claimed, CollectionType, Group, Pending, Stream, StreamEntry, StreamId, StreamMut, Transaction,
+    ClaimResult, CollectionType, Group, PendingEntry, Stream, StreamEntry, StreamId, StreamMut, Transaction,
     TransactionError,
 };
 
@@ -558,7 +558,7 @@ pub(super) fn xnack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     let counted: fn(u64) -> u64 = match args.at(3).to_ascii_lowercase().as_slice() {
         b"silent" => |deliveries| deliveries.saturating_sub(1),
         b"fail" => |deliveries| deliveries,
-        b"fatal" => |_| Pending::MOST_DELIVERIES,
+        b"fatal" => |_| PendingEntry::MAX_DELIVERIES,
         _ => return Err(Failure::other("ERR mode must be SILENT, FAIL, or FATAL")),
     };
     let XnackOptions { ids, deliveries, is_forced } = XnackOptions::parse(args)?;
@@ -566,7 +566,7 @@ pub(super) fn xnack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     for id in ids {
         let forced = (is_forced && group.entry(id, |_| ())?.is_some()).then_some(0);
         if let Some(before) = group.last_delivery(id, |it| it.deliveries)?.or(forced) {
-            group.set_pending(Pending::released(id, deliveries.unwrap_or(counted(before))))?;
+            group.set_pending(PendingEntry::released(id, deliveries.unwrap_or(counted(before))))?;
             released += 1;
         }
     }
@@ -598,7 +598,7 @@ impl<'a> XpendingFilter<'a> {
         })
     }
 
-    fn write<'p>(&self, all: impl Iterator<Item = Pending<'p>>, now: u64, reply: &mut Reply) {
+    fn write<'p>(&self, all: impl Iterator<Item = PendingEntry<'p>>, now: u64, reply: &mut Reply) {
         let idle = all.filter(|pending| pending.is_idle(now, self.idle));
         write_all(reply, idle.take(self.count), |reply, pending| {
             reply.array(4);
@@ -739,7 +739,7 @@ pub(super) fn xclaim(
         };
         let counted = before.saturating_add((!claim.shows_only_ids).into());
         let deliveries = claim.deliveries.unwrap_or(counted);
-        group.set_pending(Pending { id, consumer, delivered: claim.delivered, deliveries })?;
+        group.set_pending(PendingEntry { id, consumer, delivered: claim.delivered, deliveries })?;
         group.entry(id, |entry| write_claimed(reply, entry, claim.shows_only_ids))?;
         claimed += 1;
     }
@@ -778,7 +778,7 @@ pub(super) fn xautoclaim(
         write_claimed(reply, entry, shows_only_ids);
         claimed += 1;
     };
-    let Claimed { next, missing } =
+    let ClaimResult { next, missing } =
         group.claim_idle(consumer, (from, idle), count as usize, !shows_only_ids, visit)?;
     reply.put_before(start, |reply| {
         reply.array(3);

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use itoa::Buffer;
 use tombolo_data::{
-    Keep, Message, NewId, References, Remembering, Stream, StreamEntry, StreamId, StreamMut,
+    Keep, Message, NewId, References, DedupLimits, Stream, StreamEntry, StreamId, StreamMut,
     Transaction, TransactionError,
 };
 use xxhash_rust::xxh3::Xxh3Default;
@@ -221,7 +221,7 @@ impl<'a> AddOrTrimOptions<'a> {
 
     fn trim(&self, stream: &mut StreamMut<'_, '_>) -> Result<usize, Failure> {
         let Some(keep) = self.keep else { return Ok(0) };
-        Ok(stream.trim_heeding(
+        Ok(stream.trim_with_references(
             keep,
             self.approximate_limit(),
             self.references.unwrap_or_default(),
@@ -556,7 +556,7 @@ impl<'a> IdempotencyOption<'a> {
 }
 
 fn xcfgset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let before = existing_stream(txn, args.at(1))?.remembering();
+    let before = existing_stream(txn, args.at(1))?.dedup_limits();
     let limits = [("IDMP-DURATION", 86_400, "seconds"), ("IDMP-MAXSIZE", 10_000, "entries")];
     let mut given = [None; 2];
     let mut remaining = args.from(2);
@@ -578,7 +578,7 @@ fn xcfgset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     }
     let seconds = given[0].unwrap_or(before.seconds);
     let messages = given[1].unwrap_or(before.messages);
-    txn.stream_mut(args.at(1))?.set_remembering(Remembering { seconds, messages })?;
+    txn.stream_mut(args.at(1))?.set_dedup_limits(DedupLimits { seconds, messages })?;
     reply.ok();
     Ok(())
 }
@@ -620,10 +620,10 @@ fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     };
     let first = stream.first();
     let nodes = stream.len().div_ceil(RADIX_NODE_ENTRIES);
-    let remembering = stream.remembering();
+    let remembering = stream.dedup_limits();
     let [added, repeated] = stream.message_counts();
     // Clients from before Redis 8.6 refuse a reply with further fields.
-    let has_producers = added > 0 || remembering != Remembering::default();
+    let has_producers = added > 0 || remembering != DedupLimits::default();
     reply.map(if listed.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
     reply.field("length").count(stream.len());
     reply.field("radix-tree-keys").count(nodes);

@@ -17,7 +17,7 @@ use tombolo::raw::{RawTable, cluster_time};
 use tombolo::{Ack, Node, Receipt};
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::{CommandTable, Manners};
+use tombolo_redis::{CommandTable, ClientContext};
 
 use super::failure;
 use super::internal_tables::internal_table;
@@ -223,7 +223,7 @@ impl Users {
             if changes.iter().any(Option::is_some) {
                 let [credentials, permissions] =
                     changes.map(|it| it.map_or(&*user, |(_, part)| part));
-                *user = Arc::new(user.with_credentials_and_rights(credentials, permissions));
+                *user = Arc::new(user.with_credentials_and_permissions(credentials, permissions));
             }
         }
         users
@@ -350,7 +350,7 @@ impl Users {
             if old.is_none() {
                 writes.push(UserWrite::put(name.clone(), format!("{ID}{id}").into()));
             }
-            let parts = [User::describe_credentials, User::describe_rights];
+            let parts = [User::describe_credentials, User::describe_permissions];
             for (key, describe) in change_keys(name, id).into_iter().zip(parts) {
                 if old.is_none_or(|old| describe(old) != describe(new)) {
                     writes.push(UserWrite::put(key, describe(new)));
@@ -469,7 +469,7 @@ fn unrestricted() -> Arc<User> {
 
 /// Returns the number of the user with this name and id. It is the same on every node.
 pub(crate) fn user_number(name: &str, id: u64) -> u64 {
-    if name == DEFAULT_USER { 0 } else { (Manners::number_of(name) & !ID_BITS) | (id & ID_BITS) }
+    if name == DEFAULT_USER { 0 } else { (ClientContext::number_of(name) & !ID_BITS) | (id & ID_BITS) }
 }
 
 /// The users that are known to have been deleted.

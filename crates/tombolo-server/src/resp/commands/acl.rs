@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tombolo_platform::task;
 use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
-use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, boxed, help, later, now};
 use crate::databases::USERS;
@@ -51,24 +51,24 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("acl|help", Group::Server)),
 ];
 
-fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.text(session.login().name());
     Ok(())
 }
 
-fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let users = session.server().users().all();
     reply.each(users.keys(), |reply, name| reply.text(name));
     Ok(())
 }
 
-fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let users = session.server().users().all();
     reply.each(users.iter(), |reply, (name, user)| reply.bulk(&line(name, user)));
     Ok(())
 }
 
-fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let Some(user) = session.server().users().find(&String::from_utf8_lossy(args.at(2))) else {
         reply.null();
         return Ok(());
@@ -105,7 +105,7 @@ fn describe(selector: &Selector, reply: &mut Reply) {
     }
 }
 
-fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Other(format!(
             "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
@@ -129,7 +129,7 @@ fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 /// Maximum size of an ACL GENPASS password, in bits.
 const MAX_PASSWORD_BITS: i64 = 4096;
 
-fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let bits = args.get(2).map_or(Some(256), parse_i64).ok_or(Failure::NotInteger)?;
     if !(1..=MAX_PASSWORD_BITS).contains(&bits) {
         return Err(Failure::Other(format!(
@@ -146,7 +146,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let log = &session.server().settings().refusals;
     if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"reset")) {
         log.clear();
@@ -173,7 +173,7 @@ fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let name = quoted(args.at(2), 256);
     let user = session.server().users().find(&name);
     let user = user.ok_or_else(|| Failure::Other(format!("ERR User '{name}' not found")))?;
@@ -205,7 +205,7 @@ fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let name = std::str::from_utf8(args.at(2)).ok().filter(|name| !has_spaces(name.as_bytes()));
     let text = "ERR Usernames can't contain spaces or null characters";
     let name = name.ok_or_else(|| Failure::other(text))?;
@@ -215,7 +215,7 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 }
 
 /// Changes a user on every node, or creates the user.
-pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
+pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> CommandResult {
     if name == DEFAULT_USER && session.server().users().would_revoke_configured_password(rules) {
         return Err(Failure::other(
             "ERR nothing was changed, because the password from --password would stay valid; \
@@ -233,7 +233,7 @@ pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8
     change_users(session, set).await
 }
 
-async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT_USER.as_bytes()) {
         return Err(Failure::other("ERR The 'default' user cannot be removed"));
     }
@@ -259,7 +259,7 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
                        node with --acl-file, or change users with ACL SETUSER, which is replicated \
                        to all nodes";
 
-async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let file = session.server().users().file().ok_or_else(|| Failure::other(NO_FILE))?;
     let path = file.path().to_owned();
     let commands = session.server().commands();
@@ -277,7 +277,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let server = Arc::clone(session.server());
     let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // At a start the snapshot overrules the file, so it must not be the older one.

@@ -6,9 +6,9 @@ use tombolo::Policy;
 use tombolo::status::{
     LinkStatus, NodeStatus, PendingMerge, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
-use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
-use tombolo_redis::{DATABASES, LEASE_ROWS};
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, name_from_arg};
+use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Scope, Spec, WHILE_JOINING};
+use tombolo_redis::{DATABASES, LEASE_COMMANDS};
 
 use super::config::parse_memory;
 use super::entry::{CommandEntry, boxed, data_command, help, later, now};
@@ -63,12 +63,12 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         "Returns a checksum of a table, which is equal on nodes with equal content.")
         .listed_in(&[Category::Read])
         .scope(|args| if args.len() > 2 { Scope::Named(2) } else { Scope::Selected })),
-    data_command(LEASE_ROWS[0]),
-    data_command(LEASE_ROWS[1]),
+    data_command(LEASE_COMMANDS[0]),
+    data_command(LEASE_COMMANDS[1]),
     help(Spec::help("tombolo|help", Group::Server)),
 ];
 
-fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut status = databases::status(session.server().node());
     session.record_permissions().redact_previews(&mut status.tables);
     reply.map(12);
@@ -113,7 +113,7 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
     });
 }
 
-fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut tables = databases::status(session.server().node()).tables;
     session.record_permissions().redact_previews(&mut tables);
     reply.each(&tables, table);
@@ -186,7 +186,7 @@ fn preview(reply: &mut Reply, preview: &PreviewStatus) {
     }
 }
 
-fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let tables = session.server().node().status().tables;
     let open: Vec<_> =
         // A table can be incomplete without progress: it then waits for a peer to sync with.
@@ -207,7 +207,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let name = args.get(2).map(whole_name);
     let tables = admin::tables(session.server().node(), name.as_deref())?;
     reply.map(tables.len());
@@ -229,43 +229,43 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = whole_name(args.at(2));
+fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let name = name_from_arg(args.at(2));
     session.server().node().admin().approve(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = whole_name(args.at(2));
+fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let name = name_from_arg(args.at(2));
     session.server().node().admin().forget(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    admin::remove(session.server().node(), &whole_name(args.at(2))).await?;
+async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    admin::remove(session.server().node(), &name_from_arg(args.at(2))).await?;
     reply.integer(1);
     Ok(())
 }
 
-fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = whole_name(args.at(2));
+fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let name = name_from_arg(args.at(2));
     session.server().node().admin().choose_side(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = match args.get(2) {
         None => session.table().clone(),
-        Some(name) => admin::table(session.server().node(), &whole_name(name))?,
+        Some(name) => admin::table(session.server().node(), &name_from_arg(name))?,
     };
     reply.text(&format!("{:016x}", table.fingerprint()));
     Ok(())
 }
 
-async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let spec = parse_create(args)?;
     check_may_choose(session, spec.name(), &spec.config().policy)?;
     let server = session.server();
@@ -284,12 +284,12 @@ fn parse_create(args: Args<'_>) -> Result<TableSpec, Failure> {
     spec.map_err(|text| Failure::Other(format!("ERR {text}")))
 }
 
-async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (mut changes, index) = parse_changes(args)?;
     if index.is_some() {
         return Err(Failure::Other(format!("ERR {}", table_spec::INDEX_NOT_ALTERED)));
     }
-    let name = whole_name(args.at(2));
+    let name = name_from_arg(args.at(2));
     if let Some(policy) = &mut changes.policy {
         admin::table(session.server().node(), &name)?;
         check_may_choose(session, &name, policy)?;
@@ -300,15 +300,15 @@ async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     Ok(())
 }
 
-fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> Done {
+fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> CommandResult {
     if !conflict_functions::may_choose(session.record_permissions(), table, policy) {
         return Err(Failure::NoPermission(conflict_functions::LUA_PERMISSIONS_NEEDED.to_owned()));
     }
     Ok(())
 }
 
-async fn drop_table(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    admin::drop(session.server().node(), &whole_name(args.at(2))).await?;
+async fn drop_table(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    admin::drop(session.server().node(), &name_from_arg(args.at(2))).await?;
     reply.ok();
     Ok(())
 }
@@ -384,8 +384,8 @@ pub(super) const PAUSE_COMMANDS: &[CommandEntry] = &[
 /// Limit of the pauses that one connection holds.
 const MAX_PAUSES: usize = 1024;
 
-fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let table = admin::table(session.server().node(), &whole_name(args.at(2)))?;
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let table = admin::table(session.server().node(), &name_from_arg(args.at(2)))?;
     if table.is_strict() {
         let text = "ERR a strict table cannot be paused on one node; use CLIENT PAUSE to suspend \
                     the clients of this node";
@@ -418,8 +418,8 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = whole_name(args.at(2));
+fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    let name = name_from_arg(args.at(2));
     let Some(index) = session.pauses_mut().iter().rposition(|pause| pause.blocks(&name)) else {
         return Err(Failure::Other(format!(
             "ERR this connection has not paused table {name:?}; a pause ends when it times out, or \
@@ -447,9 +447,9 @@ pub(super) const LEASE_COMMANDS: &[CommandEntry] = &[
         .scope(|_| Scope::Named(2))).takes_mib(2),
 ];
 
-async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let options = parse_options(args)?;
-    let table = leases::table(session.server().node(), &whole_name(args.at(2)))?;
+    let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
     let user_names = session.server().users().names_by_number();
     let page = leases::list(&table, options, &user_names).await?;
     reply.map(2);
@@ -487,9 +487,9 @@ fn lease(reply: &mut Reply, lease: &LeaseView) {
     reply.field("records").count(lease.records);
 }
 
-async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let ids = args.from(3).map(leases::parse_id).collect::<Result<Vec<_>, _>>()?;
-    let table = leases::table(session.server().node(), &whole_name(args.at(2)))?;
+    let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();
     let (revoked, receipt) = leases::revoke(&table, &ids, ack, ack_timeout).await?;
     session.writes_mut().settled(&table, receipt);

@@ -2,7 +2,7 @@
 
 use tombolo_redis::check_flush_mode;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec::{ADMIN, AT_ONCE, Access, Category, Done, Group, Scope, Spec, WRITE};
+use tombolo_redis::spec::{ADMIN, NOT_QUEUED, Access, Category, CommandResult, Group, Scope, Spec, WRITE};
 
 use super::entry::{CommandEntry, boxed, later, now};
 use crate::resp::execute::flush;
@@ -18,7 +18,7 @@ pub(super) const FLUSH_COMMANDS: &[CommandEntry] = &[
 
 /// Empties the selected table and all tables with a database number, each in one transaction. Other
 /// tables stay, because they may belong to programs that do not use the Redis protocol.
-async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     check_flush_mode(args)?;
     session.server().databases_known().await?;
     let others =
@@ -65,12 +65,12 @@ pub(super) fn is_mode(word: &[u8]) -> bool {
 pub(super) const SYNC_COMMANDS: &[CommandEntry] = &[
     now(replconf, Spec::server("replconf", -1, ADMIN, Group::Server, "[option value ...]",
         "Sets the options of SYNC.")),
-    later(boxed!(sync), Spec::server("sync", 1, ADMIN | AT_ONCE, Group::Server, "",
+    later(boxed!(sync), Spec::server("sync", 1, ADMIN | NOT_QUEUED, Group::Server, "",
         "Sends the numbered databases and the functions as an RDB file, and disconnects.")
         .scope(|_| Scope::All).needs_on_all(|_| Some(Access::READ))),
 ];
 
-fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Syntax);
     }
@@ -96,7 +96,7 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Begins an export. The connection sends it in place of a reply.
-async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
+async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
     if session.queue().is_some() {
         return Err(Failure::NotInside("sync"));
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
-use tombolo_redis::spec::{ADMIN, Done, Group, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{ADMIN, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
 use crate::resp::clients::pauses::MAX_PAUSE_MILLIS;
@@ -62,12 +62,12 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("client|help", Group::Connection)),
 ];
 
-fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.integer(session.client().id as i64);
     Ok(())
 }
 
-fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let details = session.client().details();
     match details.name.as_str() {
         // As in Redis, an empty name is reported as null.
@@ -77,14 +77,14 @@ fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.client().details().name =
         check_name(args.at(2), "Client names").map(|()| to_text(args.at(2)))?;
     reply.ok();
     Ok(())
 }
 
-fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let attribute = args.at(2);
     let value = args.at(3);
     if attribute.eq_ignore_ascii_case(b"lib-name") {
@@ -101,7 +101,7 @@ fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn capa(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn capa(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.ok();
     Ok(())
 }
@@ -126,7 +126,7 @@ fn to_text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     // The last command is recorded only once per batch, so record this one before printing it.
     session.touch();
     reply.verbatim(&format!("{}\n", session.describe()));
@@ -134,7 +134,7 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Executes CLIENT REPLY.
-fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     *session.reply_mode_mut() = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => ReplyMode::All,
         b"off" => ReplyMode::None,
@@ -148,7 +148,7 @@ fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Executes CLIENT UNBLOCK.
-fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let id = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
     let reason = args.get(3).unwrap_or(b"timeout").to_ascii_lowercase();
     let unblock = match reason.as_slice() {
@@ -168,7 +168,7 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// NO-EVICT and NO-TOUCH: accepted without effect. The budget of clients spares nobody, and every
 /// read counts as a use of its key.
-fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
         return Err(Failure::Syntax);
     }
@@ -177,7 +177,7 @@ fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Executes CLIENT PAUSE.
-fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let text = "ERR timeout is not an integer or out of range";
     let time = parse_i64(args.at(2)).ok_or_else(|| Failure::other(text))?;
     let time = u64::try_from(time).map_err(|_| Failure::other("ERR timeout is negative"))?;
@@ -192,7 +192,7 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.server().clients().pause().end();
     reply.ok();
     Ok(())
@@ -334,14 +334,14 @@ fn wrong_id() -> Failure {
     Failure::other("ERR client-id should be greater than 0")
 }
 
-pub(super) fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.touch();
     let clients = ClientFilter::parse(args)?.apply(session)?;
     reply.verbatim(&clients.into_iter().map(|(_, line)| line + "\n").collect::<String>());
     Ok(())
 }
 
-pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     // The old syntax takes a single address, and fails if no client has that address.
     let is_old = args.len() == 3;
     let mut filter = match is_old {
@@ -374,7 +374,7 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 
 // MERGED: Commands for the caches of clients: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
-pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.at(2).eq_ignore_ascii_case(b"off") {
         session.stop_tracking();
         session.client().details().cache = None;
@@ -412,7 +412,7 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let tracking = session.tracking_mut();
     let Some(tracking) = tracking.filter(|it| it.options.opt_in || it.options.opt_out) else {
         return Err(Failure::other(
@@ -446,12 +446,12 @@ fn redirect(session: &Session) -> i64 {
     }
 }
 
-fn getredir(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn getredir(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.integer(redirect(session));
     Ok(())
 }
 
-fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut flags = Vec::new();
     let mut prefixes: &[Vec<u8>] = &[];
     match session.tracking() {

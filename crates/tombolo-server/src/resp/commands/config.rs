@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tombolo::{Evict, TableConfig};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
-use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{ADMIN, CommandResult, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
 
 use super::acl::apply_rules;
@@ -195,7 +195,7 @@ fn between(value: &[u8], range: RangeInclusive<u64>) -> Result<u64, String> {
     number.ok_or_else(|| format!("argument must be between {least} and {max} inclusive"))
 }
 
-fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_wanted = |name: &str| {
         args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
     };
@@ -210,7 +210,7 @@ fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Executes CONFIG SET. Changes all named settings, or none if one of them is refused.
-async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !args.len().is_multiple_of(2) {
         return Err(Failure::Arity("config|set"));
     }
@@ -271,7 +271,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
-async fn set_policy(session: &mut Session, evict: Evict) -> Done {
+async fn set_policy(session: &mut Session, evict: Evict) -> CommandResult {
     if session.number().is_none() {
         let config = TableConfig { evict, ..session.table().declaration() };
         let altered = session.server().node().admin().alter(session.table().name(), config);
@@ -287,7 +287,7 @@ const PASSWORD: &str = "requirepass";
 
 /// Changes the password of the user `default` on every node. An empty password turns authentication
 /// off.
-async fn set_password(session: &mut Session, args: Args<'_>) -> Done {
+async fn set_password(session: &mut Session, args: Args<'_>) -> CommandResult {
     if args.len() > 4 {
         return Err(refusal(PASSWORD, "set this parameter in a separate CONFIG SET command"));
     }
@@ -318,7 +318,7 @@ fn refusal(name: &str, why: &str) -> Failure {
 }
 
 /// Executes CONFIG RESETSTAT.
-fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.server().counters().reset();
     session.server().statistics().reset();
     session.server().settings().refusals.reset_totals();
@@ -327,12 +327,12 @@ fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done
 }
 
 /// Refuses CLUSTER with the error that clients expect from a Redis without cluster mode.
-fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
+fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
     Err(Failure::other("ERR This instance has cluster support disabled"))
 }
 
 /// Answers MODULE LIST with an empty list.
-fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.array(0);
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 use tombolo::raw::Choice;
 use tombolo::status::{Conflict, KeyEvent, Unresolved};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
-use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
+use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, name_from_arg};
+use tombolo_redis::spec::{Access, Category, CommandResult, Group, Keys, READ, Scope, Spec};
 
 use super::entry::{CommandEntry, boxed, later, now};
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
@@ -45,7 +45,7 @@ fn listed_table(args: Args<'_>) -> Scope {
     keyword.map_or(Scope::All, |at| Scope::Named(at + 1))
 }
 
-async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let options = ListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login().is_unrestricted();
@@ -74,7 +74,7 @@ impl ListOptions {
             let wrong = || Failure::option(word, "TABLE table or LIMIT count");
             let value = words.next().ok_or_else(wrong)?;
             match word.to_ascii_lowercase().as_slice() {
-                b"table" => options.table = Some(whole_name(value)),
+                b"table" => options.table = Some(name_from_arg(value)),
                 b"limit" => {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
                     let limit = limit.filter(|limit| (1..=MAX_LIST_LIMIT).contains(limit));
@@ -125,7 +125,7 @@ fn version(reply: &mut Reply, version: &KeyEvent) {
     reply.field("outcome").boolean(version.outcome);
 }
 
-fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.authorize_record(session.table(), args.at(2))?;
     reply.each(&session.table().siblings(args.at(2)), version);
     Ok(())
@@ -151,9 +151,9 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
     parse().ok_or_else(|| Failure::other(text))
 }
 
-async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (choice, expected) = parse_choice(args)?;
-    let table = admin::table(session.server().node(), &whole_name(args.at(2)))?;
+    let table = admin::table(session.server().node(), &name_from_arg(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
@@ -169,7 +169,7 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
     Ok(())
 }
 
-async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_unrestricted = session.login().is_unrestricted();
     let tables = admin::tables_in_conflict(session.server().node(), None, is_unrestricted)?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();

@@ -2,7 +2,7 @@
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{
-    ADMIN, AT_ONCE, Done, FAST, Group, LISTENING, NO_AUTH, Spec, WHILE_JOINING,
+    ADMIN, NOT_QUEUED, CommandResult, FAST, Group, WHILE_SUBSCRIBED, NO_AUTH, Spec, WHILE_JOINING,
 };
 use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
 
@@ -21,15 +21,15 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     later(boxed!(auth), Spec::server("auth", -2, FAST | NO_AUTH | WHILE_JOINING,
         Group::Connection, "[username] password", "Authenticates the connection."))
         .secret_from(|_| Some(1)),
-    now(quit, Spec::server("quit", -1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+    now(quit, Spec::server("quit", -1, FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
         Group::Connection, "", "Closes the connection.")),
-    now(reset, Spec::server("reset", 1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
+    now(reset, Spec::server("reset", 1, FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
         Group::Connection, "", "Resets the connection to its initial state.")),
     now(role, Spec::server("role", 1, FAST | ADMIN | WHILE_JOINING, Group::Server, "",
         "Always returns master, because every node accepts writes.")),
 ];
 
-pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if session.subscriptions().restricts(reply.protocol) && args.len() <= 2 {
         // A subscribed RESP2 client expects the reply to PING in the form of a message.
         reply.array(2);
@@ -41,7 +41,7 @@ pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Replies as a master without replicas, because every node takes writes.
-fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     if let Some(sentinel) = session.sentinel() {
         reply.array(2);
         reply.text("sentinel");
@@ -55,20 +55,20 @@ fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.ok();
     session.close_after_reply();
     Ok(())
 }
 
-fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.reset();
     reply.protocol = Protocol::Resp2;
     reply.simple("RESET");
     Ok(())
 }
 
-async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (user, password) = match args.len() {
         2 if session.server().users().default_user().needs_no_password() => {
             return Err(Failure::other(
@@ -87,7 +87,7 @@ async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 }
 
 /// Authenticates the client. A wrong password is logged, and refused after a delay.
-async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> Done {
+async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> CommandResult {
     let done = session.log_in(command, user, password);
     if let Err(Failure::WrongPassword) = done {
         session.server().settings().refusals.warn_of_wrong_password(session.client().address);
@@ -122,7 +122,7 @@ impl<'a> HelloOptions<'a> {
     }
 }
 
-async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let protocol = match args.get(1).map(parse_i64) {
         None => None,
         Some(Some(2)) => Some(Protocol::Resp2),
@@ -177,7 +177,7 @@ fn write_hello_reply(session: &Session, reply: &mut Reply) {
 }
 
 /// Selects a table by its name, or by its number. A numbered table is created if it is missing.
-pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let server = session.server();
     let number = parse_i64(args.at(1)).map(|number| {
         let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
-use tombolo_redis::spec::{ADMIN, Done, Group, Scope, Spec};
+use tombolo_redis::spec::{ADMIN, CommandResult, Group, Scope, Spec};
 
 use super::entry::{CommandEntry, help, now};
 use crate::resp::session::Session;
@@ -40,7 +40,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// Number of entries that SLOWLOG GET returns by default.
 const DEFAULT_SLOW_LOG_COUNT: i64 = 10;
 
-fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let count = match args.get(2) {
         None => Some(DEFAULT_SLOW_LOG_COUNT),
         Some(count) => parse_i64(count).filter(|count| *count >= -1),
@@ -60,18 +60,18 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.count(session.server().statistics().slow_log.len());
     Ok(())
 }
 
-fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.server().statistics().slow_log.clear();
     reply.ok();
     Ok(())
 }
 
-fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let events = session.server().statistics().monitor.events();
     reply.array(events.len());
     for (name, samples) in events {
@@ -83,7 +83,7 @@ fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let events = session.server().statistics().monitor.events();
     // An unknown event gives an empty history, not an error.
     let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
@@ -98,13 +98,13 @@ fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let names: Vec<&[u8]> = args.from(2).collect();
     reply.count(session.server().statistics().monitor.reset(&names));
     Ok(())
 }
 
-fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let monitor = &session.server().statistics().monitor;
     let mut text = String::new();
     for (name, samples) in monitor.events() {
@@ -130,7 +130,7 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_wanted = |name: &str| {
         // The name of a command stands for its subcommands, too.
         let command = name.split('|').next().unwrap_or_default();
@@ -160,7 +160,7 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.start_monitoring();
     reply.ok();
     Ok(())

@@ -4,16 +4,16 @@ use std::pin::Pin;
 
 use tombolo_redis::glob::Matcher;
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::spec::{CommandResult, Spec};
 
 use crate::resp::session::Session;
 
 /// A command that is done when it returns.
-pub(crate) type SyncHandler = fn(&mut Session, Args<'_>, &mut Reply) -> Done;
+pub(crate) type SyncHandler = fn(&mut Session, Args<'_>, &mut Reply) -> CommandResult;
 /// A command that has to wait.
 pub(crate) type AsyncHandler =
     for<'a> fn(&'a mut Session, Args<'a>, &'a mut Reply) -> BoxedResult<'a>;
-pub(crate) type BoxedResult<'a> = Pin<Box<dyn Future<Output = Done> + Send + 'a>>;
+pub(crate) type BoxedResult<'a> = Pin<Box<dyn Future<Output = CommandResult> + Send + 'a>>;
 
 /// Makes a [`AsyncHandler`] of an `async fn`.
 macro_rules! boxed {
@@ -92,7 +92,7 @@ pub(super) const fn exec(spec: Spec) -> CommandEntry {
 }
 
 /// HELP of a command with subcommands.
-pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.server().commands().help(session.spec(), reply);
     Ok(())
 }
@@ -122,7 +122,7 @@ impl CommandEntry {
 /// Calls `look` with the words of a command line.
 #[cfg(test)]
 pub(crate) fn with_args<R>(line: &str, check: impl FnOnce(Args<'_>) -> R) -> R {
-    let words = tombolo_redis::protocol::words(line.as_bytes()).expect("the quotes are balanced");
+    let words = tombolo_redis::protocol::split_inline(line.as_bytes()).expect("the quotes are balanced");
     let command: tombolo_redis::protocol::Command = words.iter().map(Vec::as_slice).collect();
     check(command.args())
 }
@@ -138,7 +138,7 @@ pub(super) fn keep_matching<T, N: AsRef<[u8]>>(
     items: &mut Vec<T>,
     pattern: Option<&[u8]>,
     name: impl Fn(&T) -> N,
-) -> Done {
+) -> CommandResult {
     let Some(mut matcher) = pattern.map(Matcher::new) else { return Ok(()) };
     items.retain(|item| matcher.matches(name(item).as_ref()));
     if matcher.gave_up() { Err(Failure::Pattern) } else { Ok(()) }

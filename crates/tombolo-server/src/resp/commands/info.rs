@@ -11,7 +11,7 @@ use tombolo::status::StrictStatus;
 use tombolo_platform::disk;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
-use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{Category, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, now};
 use super::sentinel;
@@ -55,7 +55,7 @@ const SECTIONS: [(&str, SectionGroup, Section); 13] = [
     ("Keyspace", SectionGroup::Default, keyspace),
 ];
 
-fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_wanted = |name: &str, group: SectionGroup| {
         let means = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
             b"default" => group == SectionGroup::Default,

@@ -3,7 +3,7 @@
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, Failure, Reply};
 use tombolo_redis::spec::{
-    ADMIN, Category, Done, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
+    ADMIN, Category, CommandResult, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
 };
 
 use super::entry::{CommandEntry, help, keep_matching, now};
@@ -30,20 +30,20 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// First version of Tombolo with these commands.
 const SINCE: &str = "0.1.0";
 
-fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     reply.array(table.commands().count());
     table.commands().for_each(|spec| describe(table, spec, reply));
     Ok(())
 }
 
-fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     reply.count(table.commands().count());
     Ok(())
 }
 
-fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     if args.len() == 2 {
         return command(session, args, reply);
@@ -60,7 +60,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     let found: Vec<_> = match args.len() {
         2 => table.commands().collect(),
@@ -75,7 +75,7 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     let mut names: Vec<&Spec> = table.all().iter().collect();
     match (args.get(2), args.get(3), args.len()) {
@@ -100,7 +100,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 /// Executes COMMAND GETKEYS.
-fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.server().commands();
     let command: Command = args.from(2).collect();
     let args = command.args();

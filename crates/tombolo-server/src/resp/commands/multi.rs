@@ -1,20 +1,20 @@
 //! DISCARD, WATCH and UNWATCH. The dispatch runs MULTI and EXEC, and queues the commands between.
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{NOT_QUEUED, Access, CommandResult, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
-    multi(Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+    multi(Spec::server("multi", 1, FAST | NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",
         "Starts a transaction.")).keeps_caching(),
-    exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
+    exec(Spec::server("exec", 1, NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",
         "Executes the commands that were queued since MULTI.")),
-    now(discard, Spec::server("discard", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions,
+    now(discard, Spec::server("discard", 1, FAST | NOT_QUEUED | WHILE_JOINING, Group::Transactions,
         "", "Discards the commands that were queued since MULTI.")),
-    now(watch, Spec::server("watch", -2, READ | FAST | AT_ONCE | WHILE_JOINING,
+    now(watch, Spec::server("watch", -2, READ | FAST | NOT_QUEUED | WHILE_JOINING,
         Group::Transactions, "key [key ...]",
         "Aborts the next EXEC if one of the keys changes before it.").keys(Keys(1, -1, 1))
         .needs(Access::NEITHER, Access::NEITHER)).takes_mib(16),
@@ -22,14 +22,14 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         "Stops watching all keys.")),
 ];
 
-fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (queue, _) =
         session.take_multi().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
     session.select(queue.home);
     unwatch(session, args, reply)
 }
 
-fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if session.queue().is_some() {
         return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
     }
@@ -39,7 +39,7 @@ fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.unwatch();
     reply.ok();
     Ok(())

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{self, Channels, Done, Group, Keys, LISTENING, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{self, Channels, CommandResult, Group, Keys, WHILE_SUBSCRIBED, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, keep_matching, now};
 use crate::resp::session::Session;
@@ -13,29 +13,29 @@ use crate::resp::session::subscriptions::{SubscriptionKind, check_channel};
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
     now(|session, args, reply| listen(SubscriptionKind::Channel, session, args, reply),
-        Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("subscribe", -2, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "channel [channel ...]", "Subscribes to channels.").channels(Channels::All))
         .takes_mib(16),
     now(|session, args, reply| listen(SubscriptionKind::Pattern, session, args, reply),
-        Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("psubscribe", -2, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "pattern [pattern ...]", "Subscribes to all channels that match patterns.")
             .channels(Channels::Patterns))
         .takes_mib(16),
     now(|session, args, reply| listen(SubscriptionKind::Shard, session, args, reply),
-        Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("ssubscribe", -2, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "shardchannel [shardchannel ...]", "Subscribes to shard channels.").keys(Keys(1, -1, 1))
             .channels(Channels::All))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(SubscriptionKind::Channel, session, args, reply),
-        Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("unsubscribe", -1, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "[channel [channel ...]]", "Unsubscribes from channels."))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(SubscriptionKind::Pattern, session, args, reply),
-        Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("punsubscribe", -1, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "[pattern [pattern ...]]", "Unsubscribes from patterns."))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(SubscriptionKind::Shard, session, args, reply),
-        Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
+        Spec::server("sunsubscribe", -1, WHILE_SUBSCRIBED | WHILE_JOINING, Group::Pubsub,
             "[shardchannel [shardchannel ...]]", "Unsubscribes from shard channels.")
             .keys(Keys(1, -1, 1)))
         .takes_mib(16),
@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 /// PUBLISH and SPUBLISH.
-pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_shard = matches!(session.spec().run, spec::Run::Publish { is_shard: true });
     reply.count(session.publish(is_shard, args.at(1), args.at(2))?);
     Ok(())
@@ -73,7 +73,7 @@ fn listen(
     session: &mut Session,
     args: Args<'_>,
     reply: &mut Reply,
-) -> Done {
+) -> CommandResult {
     // Another node may just have turned notifications on.
     session.server().notifier().refresh();
     // The subscriber must not hear of writes that came before.
@@ -105,7 +105,7 @@ fn stop_listening(
     session: &mut Session,
     args: Args<'_>,
     reply: &mut Reply,
-) -> Done {
+) -> CommandResult {
     let names = match args.len() {
         1 => session.subscriptions().names(kind),
         _ => args.from(1).map(<[u8]>::to_vec).collect(),
@@ -155,7 +155,7 @@ fn confirm(
 }
 
 /// Lists the channels that have subscribers on any linked node.
-fn list(kind: SubscriptionKind, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn list(kind: SubscriptionKind, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
@@ -172,7 +172,7 @@ fn count_each(
     session: &mut Session,
     args: Args<'_>,
     reply: &mut Reply,
-) -> Done {
+) -> CommandResult {
     reply.array(2 * (args.len() - 2));
     for name in args.from(2) {
         reply.bulk(name);
@@ -181,7 +181,7 @@ fn count_each(
     Ok(())
 }
 
-fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.count(BTreeMap::len(&session.server().node().topic_patterns()));
     Ok(())
 }

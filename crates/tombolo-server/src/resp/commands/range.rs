@@ -5,7 +5,7 @@ use std::ops::{Bound, ControlFlow};
 use tombolo::ReadError;
 use tombolo::raw::RawRecord;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
-use tombolo_redis::spec::{Access, Done, Group, READ, Spec};
+use tombolo_redis::spec::{Access, CommandResult, Group, READ, Spec};
 
 use super::entry::{CommandEntry, boxed, later, now};
 use crate::resp::session::Session;
@@ -92,7 +92,7 @@ fn parse_end(word: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
 
 /// Reads a range in steps and serves other connections in between. The result is no snapshot:
 /// writes made meanwhile may show in it.
-async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut range = parse(args)?;
     // Probe the table, so that an unordered table also fails for an empty range.
     session.table().first(|_, _| ()).map_err(not_ordered)?;
@@ -156,27 +156,27 @@ fn pair(key: &[u8], record: RawRecord<'_>, reply: &mut Reply) {
     reply.bulk(record.value);
 }
 
-fn first(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn first(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let shown = session.table().first(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn last(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn last(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let shown = session.table().last(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn next(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn next(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let shown = session.table().next(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn previous(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn previous(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let shown = session.table().previous(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> Done {
+fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> CommandResult {
     if shown.map_err(not_ordered)?.is_none() {
         reply.null();
     }

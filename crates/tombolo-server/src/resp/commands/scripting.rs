@@ -8,7 +8,7 @@ use tombolo_data::{Allowance, Meter};
 use tombolo_redis::lua::{self, Library, LibraryFunction};
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::rdb;
-use tombolo_redis::spec::{Category, Done, Group, Spec};
+use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 
 use super::all_databases::is_mode;
 use super::entry::{CommandEntry, boxed, help, keep_matching, later, now};
@@ -32,13 +32,13 @@ pub(super) const SCRIPT_COMMANDS: &[CommandEntry] = &[
     help(Spec::help("script|help", Group::Scripting)),
 ];
 
-async fn script_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn script_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     scripts::load(session, args.at(2)).await?;
     reply.text(&lua::sha1_of(args.at(2)));
     Ok(())
 }
 
-fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.array(args.len() - 2);
     for sha1 in args.from(2) {
         reply.integer(ScriptStore(session.server().node()).find(sha1).is_some().into());
@@ -46,12 +46,12 @@ fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
     Ok(())
 }
 
-fn script_show(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn script_show(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.bulk(&ScriptStore(session.server().node()).find(args.at(2)).ok_or(Failure::NoScript)?);
     Ok(())
 }
 
-pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !kill_scripts(session.server().node()) {
         return Err(Failure::other("NOTBUSY No scripts in execution right now."));
     }
@@ -59,7 +59,7 @@ pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Don
     Ok(())
 }
 
-fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len() > 3 || args.get(2).is_some_and(|word| !is_mode(word)) {
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
@@ -122,7 +122,7 @@ impl LibraryChange {
     }
 }
 
-async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let options = args.len() - 3;
     let mut replaces = false;
     for word in args.from(2).take(options) {
@@ -137,14 +137,14 @@ async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     apply(session, change, reply).await
 }
 
-async fn function_delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let libraries = session.server().libraries().all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
     apply(session, LibraryChange::deleting(vec![found.library.name.clone()]), reply).await
 }
 
-async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len() > 3 {
         return Err(wrong_arguments(args));
     }
@@ -160,7 +160,7 @@ async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply
     .await
 }
 
-async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.len() > 4 {
         return Err(wrong_arguments(args));
     }
@@ -251,7 +251,7 @@ async fn load_all(
         .ok_or(Failure::Loading)?
 }
 
-fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut pattern = None;
     let mut with_code = false;
     let mut words = args.from(2);
@@ -295,13 +295,13 @@ fn describe(reply: &mut Reply, function: &LibraryFunction) {
     function.flags.iter().for_each(|flag| reply.simple(flag));
 }
 
-fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let libraries = session.server().libraries().all()?;
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }
 
-fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     session.server().libraries().check_synced()?;
     let (libraries, functions) = session.server().libraries().counts();
     reply.map(2);

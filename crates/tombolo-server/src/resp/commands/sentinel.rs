@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec::{Done, Group, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
 use crate::resp::failover::{Address, Sentinel, SentinelCandidate};
@@ -51,7 +51,7 @@ const OTHER_SENTINEL_COMMANDS: &[&str] = &[
 ];
 
 /// Refuses a command that the Sentinel port does not have.
-pub(crate) fn check_on_sentinel(spec: &Spec) -> Done {
+pub(crate) fn check_on_sentinel(spec: &Spec) -> CommandResult {
     if spec.name.starts_with("sentinel") || OTHER_SENTINEL_COMMANDS.contains(&spec.name) {
         return Ok(());
     }
@@ -82,7 +82,7 @@ fn named<'s>(session: &'s Session, args: Args<'_>) -> Result<(&'s Sentinel, &'s 
     Ok((sentinel, name))
 }
 
-fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     sentinel_of(session)?;
     // Some clients try the next Sentinel after a null, but not after an error.
     match named(session, args).ok().and_then(|(sentinel, _)| sentinel.master().ok()) {
@@ -94,7 +94,7 @@ fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn master(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn master(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (sentinel, name) = named(session, args)?;
     let master =
         sentinel.master().map_err(|why| Failure::Other(format!("ERR no master: {why}")))?;
@@ -102,7 +102,7 @@ fn master(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let sentinel = sentinel_of(session)?;
     match sentinel.master() {
         Ok(master) => reply.each(sentinel.names.iter(), |reply, name| {
@@ -146,7 +146,7 @@ fn describe(
     }
 }
 
-fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (sentinel, _) = named(session, args)?;
     let mut others = sentinel.sentinel_candidates();
     others.retain(|other| other.node != sentinel.own.node);
@@ -156,13 +156,13 @@ fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn replicas(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn replicas(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     named(session, args)?;
     reply.array(0);
     Ok(())
 }
 
-fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     named(session, args)?;
     if let Some(why) = session.server().node().lacks_majority() {
         return Err(Failure::Other(format!("NOQUORUM {why}")));

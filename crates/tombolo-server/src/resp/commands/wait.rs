@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::{Ack, Node};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
-use tombolo_redis::spec::{Category, Done, Group, Spec};
+use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 
 use super::entry::{CommandEntry, boxed, now, waits};
 use crate::resp::failure;
@@ -43,7 +43,7 @@ fn parse_timeout(word: &[u8]) -> Result<Duration, Failure> {
 
 /// Replies with the number of peers that have all of this connection's writes. For a connection
 /// without writes, this is the number of linked peers.
-async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (peers, timeout) = parse(args)?;
     let deadline = Instant::now() + timeout;
     let mut fewest = None;
@@ -65,7 +65,7 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 }
 
 /// Replies that no peer has the script's writes: they are sent when it has ended.
-fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
+fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
     parse(args).map(|_| reply.integer(0))
 }
 
@@ -91,7 +91,7 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
 
 /// Executes WAITAOF. Only strict tables write to disks at once. One disk of their majority counts
 /// as the local one.
-async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_on_disk = has_durable_writes(session.table())
         && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
@@ -104,7 +104,7 @@ async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
+fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
     parse_for_disks(args, false).map(|_| reply.each([0, 0], Reply::count))
 }
 
@@ -127,7 +127,7 @@ pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
 
 /// Replies with the receipt of the latest write: the process that made it, as 16 hexadecimal digits
 /// like in `/api/v1/digest`, and its sequence number.
-fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     reply.or_null(session.writes().latest(), |reply, (_, receipt)| {
         reply.array(2);
         reply.text(&format!("{:016x}", receipt.origin()));
@@ -157,7 +157,7 @@ fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
 }
 
 /// Waits for the latest write of this connection, and replies with the linked peers that have it.
-async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (ack, timeout) = parse_waitfor(args)?;
     let Some((table, receipt)) = session.writes().latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));

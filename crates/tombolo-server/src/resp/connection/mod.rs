@@ -26,11 +26,11 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::{aside, has_stayed_busy};
 use tombolo_platform::current;
-use tombolo_redis::Answer;
+use tombolo_redis::CallResponse;
 use tombolo_redis::protocol::{
-    Advance, Args, Command, Failure, Limits, Outcome, Parser, Protocol, Reply, RequestBatch,
+    ParseStep, Args, Command, Failure, Limits, ParseOutcome, Parser, Protocol, Reply, RequestBatch,
 };
-use tombolo_redis::spec::Done;
+use tombolo_redis::spec::CommandResult;
 
 use super::clients::BlockedClients;
 use super::clients::ClientInfo;
@@ -418,13 +418,13 @@ impl Connection {
             }
         };
         let end = match advance.outcome {
-            Outcome::Incomplete => Some(BatchEnd::Drained),
-            Outcome::Empty => None,
-            Outcome::Oversize { size, limit } => {
+            ParseOutcome::Incomplete => Some(BatchEnd::Drained),
+            ParseOutcome::Empty => None,
+            ParseOutcome::Oversize { size, limit } => {
                 dispatch::refuse_unread(session, Failure::RequestTooLarge { size, limit }, reply);
                 None
             }
-            Outcome::Command => {
+            ParseOutcome::Command => {
                 match block_in_place_if_large(advance.used, || {
                     dispatch::begin(session, parser.args(input), reply)
                 }) {
@@ -606,7 +606,7 @@ impl Connection {
         self.stream.shutdown().await
     }
 
-    fn finish_attempt(&mut self, done: Done, start: usize) -> Step {
+    fn finish_attempt(&mut self, done: CommandResult, start: usize) -> Step {
         dispatch::finish_attempt(
             &mut self.session,
             done.map(|()| Step::Done),
@@ -788,7 +788,7 @@ impl Connection {
                         )
                         .await;
                 }
-                Err(failure) if failure.asks_for_long_run() && length == RunLength::Short => {
+                Err(failure) if failure.needs_long_run() && length == RunLength::Short => {
                     pipeline.restore_transaction(&mut self.session);
                     self.parse_again();
                     return Step::Long;
@@ -799,7 +799,7 @@ impl Connection {
                     return Step::BehindWaiters;
                 }
                 // The commands behind the one that failed have not run, and may still succeed.
-                Err(failure) if Answer::has_failed(&result) => {
+                Err(failure) if CallResponse::has_failed(&result) => {
                     return self
                         .end_forwarded_commands(pipeline, CallResults::First(Some(failure)))
                         .await;
@@ -1103,7 +1103,7 @@ fn block_in_place_if_large<R>(size: usize, step: impl FnOnce() -> R) -> R {
 /// Offers the complete commands in `input` to a pipeline, until it refuses one.
 fn gather(pipeline: &mut Pipeline, session: &Session, parser: &mut Parser, mut input: &[u8]) {
     // Parse as authenticated, because the pipeline's first command has passed its checks.
-    while let Ok(Advance { used, outcome: Outcome::Command }) = parser.advance(input, true) {
+    while let Ok(ParseStep { used, outcome: ParseOutcome::Command }) = parser.advance(input, true) {
         let (bytes, rest) = input.split_at(used);
         if !pipeline.offer(session, ReceivedCommand { args: parser.args(bytes), bytes }) {
             return;

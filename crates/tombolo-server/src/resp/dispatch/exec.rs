@@ -10,8 +10,8 @@ use std::mem::take;
 
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{self, Done, FLUSHES, Spec, WRITE};
-use tombolo_redis::{Answer, Call, Ended, Header, Notes};
+use tombolo_redis::spec::{self, CommandResult, FLUSHES, Spec, WRITE};
+use tombolo_redis::{CallResponse, Call, CommandOutcome, CallHeader, SideEffects};
 
 use super::pipeline::CallResults;
 use super::{check, reads_strict_table, replace_if_failed};
@@ -64,7 +64,7 @@ impl ExecState {
             let rights = session.encoded_permissions();
             let header =
                 script_header(session, protocol, &rights, stored.iter().map(StoredScript::source));
-            let mut call = Call::new(&Header { manners: session.manners(), ..header }.for_exec());
+            let mut call = Call::new(&CallHeader { manners: session.manners(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
             let table = session.table().clone();
             let result = match self.queue.writes {
@@ -74,11 +74,11 @@ impl ExecState {
                 false => read(session, &table, call, length).await?,
             };
             match parse_call_result(session, &result) {
-                Ok(Answer { replies, notes }) => {
+                Ok(CallResponse { replies, notes }) => {
                     self.apply_notes(session, &notes).await;
                     let replied = replies.filter_map(|ended| match ended {
-                        Ended::Replied(bytes) => Some(bytes.to_vec()),
-                        Ended::Nothing => None,
+                        CommandOutcome::Replied(bytes) => Some(bytes.to_vec()),
+                        CommandOutcome::WouldBlock => None,
                     });
                     return Ok(replied.collect());
                 }
@@ -177,7 +177,7 @@ impl ExecState {
     }
 
     /// Does what the commands on data have left to this node.
-    pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
+    pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &SideEffects) {
         // The keys are tracked in the transaction's table, which is still selected.
         take(&mut self.declared).track(session, notes);
         session.flush_outbox().await;
@@ -190,7 +190,7 @@ impl ExecState {
         session: &mut Session,
         results: &mut CallResults<'_>,
         reply: &mut Reply,
-    ) -> Done {
+    ) -> CommandResult {
         let MultiQueue { home, order, later, .. } = *self.queue;
         session.select(home);
         results.check()?;
@@ -308,7 +308,7 @@ async fn execute_server_command(
                     batch.execute(session, spec, None, args, reply)
                 });
                 match executed {
-                    Err(failure) if failure.asks_for_long_run() => {
+                    Err(failure) if failure.needs_long_run() => {
                         execute_long(session, args, reply).await.map(drop)
                     }
                     executed => executed.map(drop),

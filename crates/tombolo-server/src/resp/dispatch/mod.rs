@@ -18,10 +18,10 @@ use tombolo::raw::RawTable;
 use tombolo_data::Order;
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, Requests, quoted};
 use tombolo_redis::spec::{
-    self, ADMIN, AT_ONCE, Done, FAST, FLUSHES, Group, LISTENING, NO_AUTH, READ, READS_TIME, Route,
+    self, ADMIN, NOT_QUEUED, CommandResult, FAST, FLUSHES, Group, WHILE_SUBSCRIBED, NO_AUTH, READ, READS_TIME, Route,
     Run, ScriptKind, Spec, WRITE,
 };
-use tombolo_redis::{Executed, Header, Manners};
+use tombolo_redis::{Executed, CallHeader, ClientContext};
 
 use super::commands::entry::{AsyncHandler, Handler, boxed};
 use super::commands::{check_on_sentinel, entry_of, handler_of, select};
@@ -277,7 +277,7 @@ fn first_attempt(
     if let Ok(spec) = checked {
         observe(session, spec, args);
     }
-    if session.queue().is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
+    if session.queue().is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(NOT_QUEUED)) {
         return queue_command(session, checked, args, reply);
     }
     let spec = checked?;
@@ -384,9 +384,9 @@ fn execute_with_own_header(
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
     let has_manners = order.is_some() || session.server().notifier().publisher.classes().has(b'm');
-    let manners = if has_manners { session.manners() } else { Manners::default() };
+    let manners = if has_manners { session.manners() } else { ClientContext::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
-        let header = Header { manners, ..header(session, reply.protocol) };
+        let header = CallHeader { manners, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
     let stored = StoredScript::named_by(session.server(), spec, args);
@@ -394,7 +394,7 @@ fn execute_with_own_header(
     let rights = session.encoded_permissions();
     let header =
         script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::reference));
-    batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
+    batch.execute_with_header(session, &CallHeader { manners, ..header }, spec, order, args, reply)
 }
 
 /// Returns the step in which a command tries again after a failure, or else that failure.
@@ -405,7 +405,7 @@ fn step_after_failure(
     failure: Failure,
 ) -> Result<Step, Failure> {
     match failure {
-        _ if failure.asks_for_long_run() => Ok(Step::Long),
+        _ if failure.needs_long_run() => Ok(Step::Long),
         // The table was paused after the checks.
         Failure::Paused => {
             batch.unlock();
@@ -456,7 +456,7 @@ fn alternative(name: &[u8]) -> &'static str {
 
 /// Checks that this connection may send a command.
 #[inline]
-fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> Done {
+fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> CommandResult {
     if session.client().is_sentinel {
         check_on_sentinel(spec)?;
     }
@@ -474,7 +474,7 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
             "ERR the arguments of '{name}' can have at most {limit} bytes; send less at a time"
         )));
     }
-    if !spec.has(LISTENING) && session.subscriptions().restricts(protocol) {
+    if !spec.has(WHILE_SUBSCRIBED) && session.subscriptions().restricts(protocol) {
         return Err(Failure::Listening(spec.name));
     }
     if spec.has(READ | WRITE) {
@@ -491,7 +491,7 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
 #[inline]
 fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let never_waits = || {
-        session.client().is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE)
+        session.client().is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(NOT_QUEUED)
     };
     session.server().clients().pause().blocks(|| counts_as_write(session, spec, args))
         && !never_waits()
@@ -523,7 +523,7 @@ fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<boo
 }
 
 /// True if a command, and a transaction that has it, skips its short run. All others begin short,
-/// and begin again if their failure [asks for that](Failure::asks_for_long_run).
+/// and begin again if their failure [asks for that](Failure::needs_long_run).
 #[inline]
 fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let is_large = |queue: &MultiQueue| {
@@ -623,7 +623,7 @@ fn queue_command(
     Ok(Step::Done)
 }
 
-async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     select(session, args, reply).await.inspect_err(|_| mark_failed(session))
 }
 
@@ -633,7 +633,7 @@ fn mark_failed(session: &mut Session) {
     }
 }
 
-fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
+fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> CommandResult {
     let is_transfer = spec.has(WRITE) && matches!(spec.route(args), Route::Transfer(_));
     let is_server_command = !matches!(handler_of(spec), Handler::Data);
     let spans_tables = is_transfer || is_server_command && spec.name == "flushall";
@@ -703,7 +703,7 @@ impl From<Executed> for Step {
     fn from(executed: Executed) -> Step {
         match executed {
             Executed::Replied => Step::Done,
-            Executed::Nothing => Step::NoElement,
+            Executed::WouldBlock => Step::NoElement,
         }
     }
 }
@@ -759,7 +759,7 @@ fn finish_unusual_attempt(
 }
 
 /// Replaces the reply from `start` on by an error, if the command has failed or said too much.
-fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
+fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply: &mut Reply) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
         Ok(()) => Failure::ReplyTooLarge(reply.limit()),

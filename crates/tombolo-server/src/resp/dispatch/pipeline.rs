@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{self, AT_ONCE, Done, READ, Route, Spec, WRITE};
-use tombolo_redis::{Call, Ended, Header, Notes, Replies};
+use tombolo_redis::spec::{self, NOT_QUEUED, CommandResult, READ, Route, Spec, WRITE};
+use tombolo_redis::{Call, CommandOutcome, CallHeader, SideEffects, CommandOutcomes};
 
 use super::exec::ExecState;
 use super::{
@@ -354,7 +354,7 @@ impl Pipeline {
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
-        let header = Header { execs, manners: session.manners(), ..header };
+        let header = CallHeader { execs, manners: session.manners(), ..header };
         let mut call = Call::with_capacity(&header, shift + self.forwarded.bytes);
         call.push_raw(queued.unwrap_or_default());
         call.push_raw(&self.commands[..self.forwarded.bytes]);
@@ -362,7 +362,7 @@ impl Pipeline {
     }
 
     /// Does what the commands of the session's transaction have left to this node.
-    pub(crate) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
+    pub(crate) async fn apply_notes(&mut self, session: &mut Session, notes: &SideEffects) {
         if let Some(exec) = &mut self.exec {
             exec.apply_notes(session, notes).await;
         }
@@ -397,7 +397,7 @@ impl Pipeline {
         if index > 0 {
             session.receive_command(Some(spec));
             risky_use.into_iter().for_each(|found| session.report_use(found));
-            let is_queued = session.queue().is_some() && !spec.has(AT_ONCE);
+            let is_queued = session.queue().is_some() && !spec.has(NOT_QUEUED);
             if is_queued || session.server().clients().monitors().is_active() {
                 let args = parse();
                 show_to_monitors(session, spec, args);
@@ -429,7 +429,7 @@ impl Pipeline {
 /// The results that no command has taken yet.
 pub(crate) enum CallResults<'a> {
     /// The replies of the commands that have run.
-    Replies(Peekable<Replies<'a>>),
+    Replies(Peekable<CommandOutcomes<'a>>),
     /// The failure of the first command or transaction, if any. Those behind it have not run.
     First(Option<Failure>),
     /// The error that each command gets, because the client expects one reply for each.
@@ -438,7 +438,7 @@ pub(crate) enum CallResults<'a> {
 
 impl<'a> CallResults<'a> {
     /// Takes the failure of the next command or transaction, if it has failed as a whole.
-    pub(super) fn check(&mut self) -> Done {
+    pub(super) fn check(&mut self) -> CommandResult {
         match self {
             CallResults::Replies(_) => Ok(()),
             CallResults::First(failure) => failure.take().map_or(Ok(()), Err),
@@ -450,8 +450,8 @@ impl<'a> CallResults<'a> {
     pub(super) fn take(&mut self) -> Option<&'a [u8]> {
         let CallResults::Replies(replies) = self else { return None };
         match replies.next()? {
-            Ended::Replied(replied) => Some(replied),
-            Ended::Nothing => None,
+            CommandOutcome::Replied(replied) => Some(replied),
+            CommandOutcome::WouldBlock => None,
         }
     }
 
@@ -459,7 +459,7 @@ impl<'a> CallResults<'a> {
     /// own, and waits then.
     pub(super) fn has_more(&mut self) -> bool {
         match self {
-            CallResults::Replies(replies) => matches!(replies.peek(), Some(Ended::Replied(_))),
+            CallResults::Replies(replies) => matches!(replies.peek(), Some(CommandOutcome::Replied(_))),
             CallResults::First(_) => false,
             CallResults::All(_) => true,
         }

@@ -15,7 +15,7 @@ use tombolo_data::Transaction;
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::{ClaimWait, Wait};
-use tombolo_redis::{Errand, Manners, Ticket};
+use tombolo_redis::{WaitQueueUpdate, ClientContext, WaitTicket};
 
 use crate::resp::clients::Unblock;
 use crate::resp::failure::{dropped, of_call};
@@ -98,8 +98,8 @@ impl BlockedCommand {
     }
 
     /// Takes the ticket of an attempt that has found nothing.
-    pub(crate) fn keep_ticket(&mut self, ticket: Option<Ticket>) {
-        if let Some(ticket @ Ticket { rank: Some(rank), .. }) = ticket {
+    pub(crate) fn keep_ticket(&mut self, ticket: Option<WaitTicket>) {
+        if let Some(ticket @ WaitTicket { rank: Some(rank), .. }) = ticket {
             self.watch.set_rank(rank);
             self.ticket_guard = Some(TicketGuard::new(self.table.clone(), ticket));
         }
@@ -189,25 +189,25 @@ impl BlockedCommand {
 pub(super) struct TicketGuard {
     table: RawTable,
     /// `None` once the ticket has left by itself.
-    ticket: Option<Ticket>,
+    ticket: Option<WaitTicket>,
 }
 
-async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, WriteError> {
+async fn send_ticket_request(table: &RawTable, errand: &WaitQueueUpdate) -> Result<bool, WriteError> {
     let argument = &errand.encode();
-    let call = Call { procedure: Errand::PROCEDURE, argument, ..Call::default() };
-    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *Errand::BUSY)
+    let call = Call { procedure: WaitQueueUpdate::PROCEDURE, argument, ..Call::default() };
+    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *WaitQueueUpdate::BUSY)
 }
 
 impl TicketGuard {
     /// Takes charge of a ticket with which a command has found nothing.
-    pub(super) fn new(table: RawTable, ticket: Ticket) -> TicketGuard {
+    pub(super) fn new(table: RawTable, ticket: WaitTicket) -> TicketGuard {
         TicketGuard { table, ticket: Some(ticket) }
     }
 
     /// Makes the other writers of `key` wait. `None` if another move holds it.
     pub(super) async fn lock_key(
         table: RawTable,
-        ticket: Ticket,
+        ticket: WaitTicket,
         key: &[u8],
     ) -> Result<Option<TicketGuard>, WriteError> {
         let ticket_guard = TicketGuard::new(table, ticket);
@@ -217,7 +217,7 @@ impl TicketGuard {
     /// Keeps the other writers of `key` waiting, however long the move takes.
     pub(super) async fn keep_key_locked(&self, key: &[u8]) -> Infallible {
         loop {
-            tokio::time::sleep(Errand::HOLD / 4).await;
+            tokio::time::sleep(WaitQueueUpdate::KEY_LOCK_TTL / 4).await;
             // Without the hold, the move still deletes only what it has copied.
             let _ = self.request_key_lock(key).await;
         }
@@ -225,18 +225,18 @@ impl TicketGuard {
 
     async fn request_key_lock(&self, key: &[u8]) -> Result<bool, WriteError> {
         let Some(ticket) = self.ticket else { return Ok(false) };
-        let table = Manners::number_of(self.table.name());
-        send_ticket_request(&self.table, &Errand::Hold { table, ticket, key: key.to_vec() }).await
+        let table = ClientContext::number_of(self.table.name());
+        send_ticket_request(&self.table, &WaitQueueUpdate::LockKey { table, ticket, key: key.to_vec() }).await
     }
 
     /// Keeps the ticket in the `line` of some keys.
     async fn keep(&self, keys: impl Fn() -> Vec<Vec<u8>>, line: &[u8]) -> Infallible {
-        let table = Manners::number_of(self.table.name());
+        let table = ClientContext::number_of(self.table.name());
         loop {
-            tokio::time::sleep(Errand::RENEWAL).await;
+            tokio::time::sleep(WaitQueueUpdate::RENEWAL_INTERVAL).await;
             if let Some(ticket) = self.ticket {
                 // Without a leader the client goes on waiting. It only may lose its place.
-                let errand = Errand::Renew { table, ticket, keys: keys(), line: line.to_vec() };
+                let errand = WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
             }
@@ -251,10 +251,10 @@ impl TicketGuard {
 
 impl Drop for TicketGuard {
     fn drop(&mut self) {
-        if let Some(Ticket { id, .. }) = self.ticket {
+        if let Some(WaitTicket { id, .. }) = self.ticket {
             let table = self.table.clone();
             // If this fails, the leader ends the ticket when it has waited for it in vain.
-            task::spawn(async move { _ = send_ticket_request(&table, &Errand::Leave(id)).await });
+            task::spawn(async move { _ = send_ticket_request(&table, &WaitQueueUpdate::Leave(id)).await });
         }
     }
 }

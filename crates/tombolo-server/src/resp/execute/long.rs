@@ -5,9 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use tombolo::raw::{self, KeyWatch, RawTable};
 use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{self, Done, FLUSHES, READ, Run, ScriptKind, Spec, WRITE};
+use tombolo_redis::spec::{self, CommandResult, FLUSHES, READ, Run, ScriptKind, Spec, WRITE};
 use tombolo_redis::{
-    Announces, Answer, Call, Ended, Executed, Header, Notes, Portions, check_flush_mode,
+    NotificationMode, CallResponse, Call, CommandOutcome, Executed, CallHeader, SideEffects, ChunkedRemoval, check_flush_mode,
 };
 
 use super::{
@@ -73,7 +73,7 @@ async fn attempt_long(
     let rights = session.encoded_permissions();
     let header =
         script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::source));
-    let mut call = Call::new(&Header { selected, manners: session.manners(), ..header });
+    let mut call = Call::new(&CallHeader { selected, manners: session.manners(), ..header });
     call.push(args);
     let mut declared = ScriptKeyWatches::default();
     declared.add(session, spec, args)?;
@@ -81,27 +81,27 @@ async fn attempt_long(
     let result = if writes(spec, args, stored.as_ref()) {
         let result = forward_call(session, &table, &call, RunLength::Long, &[]).await;
         let is_too_large = matches!(result, Err(WriteError::Refused(Refused::TooLarge)));
-        if is_too_large && spec.has_portions() && may_split_deletes(&table) {
+        if is_too_large && spec.is_chunkable() && may_split_deletes(&table) {
             return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
         }
         result.map_err(|error| session.server().failure_of(error))?
     } else {
         read(session, &table, call, RunLength::Long).await?
     };
-    let Answer { mut replies, notes } = parse_call_result(session, &result)?;
+    let CallResponse { mut replies, notes } = parse_call_result(session, &result)?;
     declared.track(session, &notes);
-    let Some(Ended::Replied(replied)) = replies.next() else { return Ok(Executed::Nothing) };
+    let Some(CommandOutcome::Replied(replied)) = replies.next() else { return Ok(Executed::WouldBlock) };
     relay_reply(session, spec, replied, reply);
     Ok(Executed::Replied)
 }
 
 /// Executes a removal as several transactions. A node that lacks the memory for one needs it most.
-async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = session.table().clone();
-    let mut portions = Portions::new(args);
+    let mut portions = ChunkedRemoval::new(args);
     let mut has_begun = false;
     while let Some(argument) = portions.next_call() {
-        let procedure = Portions::PROCEDURE;
+        let procedure = ChunkedRemoval::PROCEDURE;
         let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
         let done = match call_leader(session, &table, call).await {
             Ok(result) => portions.answered(&result, reply),
@@ -124,12 +124,12 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
 
 /// Deletes all keys in one transaction. A node that lacks the memory for it needs the flush most,
 /// so the keys then go in portions. Those of a strict table never do.
-pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
+pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandResult {
     session.server().notifier().flushes(table);
     if let Some(tracking) = session.tracking_mut() {
         tracking.command.flushes = true;
     }
-    match execute_at_leader(session, table, &[b"flushdb"], Announces::Nothing, &[]).await {
+    match execute_at_leader(session, table, &[b"flushdb"], NotificationMode::Nothing, &[]).await {
         Err(WriteError::Refused(Refused::TooLarge | Refused::Memory))
             if may_split_deletes(table) => {}
         flushed => return flushed.map_err(|error| session.server().failure_of(error))?,
@@ -153,7 +153,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
                 words.push(key);
             }
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let deleted = execute_at_leader(session, table, &words, Announces::Nothing, &[]).await;
+            let deleted = execute_at_leader(session, table, &words, NotificationMode::Nothing, &[]).await;
             deleted.map_err(|error| session.server().failure_of(error))??;
         }
         if cursor == 0 {
@@ -177,7 +177,7 @@ pub(crate) struct ScriptKeyWatches {
 impl ScriptKeyWatches {
     /// Watches the keys of a command that is about to run, if it is a script whose result the
     /// client caches.
-    pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> Done {
+    pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> CommandResult {
         let caches = session.tracking().is_some_and(|tracking| tracking.caches());
         if !caches || !matches!(spec.run, Run::Script(_)) {
             return Ok(());
@@ -193,7 +193,7 @@ impl ScriptKeyWatches {
 
     /// Tracks the keys that the scripts have read. One that they did not name may have changed
     /// unseen, so it is invalidated at once.
-    pub(crate) fn track(self, session: &mut Session, notes: &Notes) {
+    pub(crate) fn track(self, session: &mut Session, notes: &SideEffects) {
         let Some(tracking) = session.tracking_mut() else { return };
         for key in notes.read.iter().collect::<BTreeSet<_>>() {
             tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));

@@ -25,10 +25,10 @@ use tombolo::raw::{self, ForwardReason, KeyWatch, LocalOutcome, RawTable, Transa
 use tombolo::{Node, Refused, WriteError};
 use tombolo_data::{Allowance, Meter, Order, Transaction};
 use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
-use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::spec::{CommandResult, Spec};
 use tombolo_redis::{
-    Announces, Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
-    PROCEDURE, Source, Waiters, serve,
+    NotificationMode, CallResponse, Call, CommandTable, CommandOutcome, Executed, Executor, CallHeader, ExecutorHost, SideEffects,
+    PROCEDURE, ScriptSource, WaitQueues, serve,
 };
 
 use super::failure;
@@ -80,7 +80,7 @@ impl From<Failure> for TransactionFailure {
 
 /// The state that consecutive commands of one connection share.
 pub(crate) struct LocalBatch<'b> {
-    host: &'b Host<'b>,
+    host: &'b ExecutorHost<'b>,
     executor: Executor<'b>,
     transactions: MeteredTransactions<'b>,
 }
@@ -105,8 +105,8 @@ pub(crate) fn with_batch<R>(
     debug_assert_eq!(handles.table.name(), session.table().name());
     let server = &*handles.server;
     let text_of = &|reference: &[u8]| text_of(server.node(), reference);
-    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
-    let header = Header { manners: session.manners(), ..header(session, protocol) };
+    let host = ExecutorHost { text_of, waiters: Some(server.waiters()), ..ExecutorHost::new(server.commands()) };
+    let header = CallHeader { manners: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
         executor: Executor::new(&host, &header),
@@ -150,7 +150,7 @@ impl LocalBatch<'_> {
     pub(crate) fn execute_with_header(
         &mut self,
         session: &mut Session,
-        header: &Header<'_>,
+        header: &CallHeader<'_>,
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
@@ -258,7 +258,7 @@ impl MeteredTransactions<'_> {
         match stop {
             TransactionFailure::Refused(error) => failure::of_write(*error),
             TransactionFailure::Failed(failure) => {
-                let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
+                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::Behind);
                 if !runs_again {
                     self.apply_notes(session, executor);
                 }
@@ -296,13 +296,13 @@ pub(crate) enum RunLength {
 
 /// Returns the header for commands in the selected table whose rights this node has checked.
 #[inline]
-pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
-    Header {
+pub(crate) fn header(session: &Session, protocol: Protocol) -> CallHeader<'static> {
+    CallHeader {
         protocol,
         here: session.number(),
         selected: session.number(),
         max_reply: session.server().settings().max_reply,
-        ..Header::default()
+        ..CallHeader::default()
     }
 }
 
@@ -311,9 +311,9 @@ pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
     rights: &'a [u8],
-    sources: impl Iterator<Item = Source<'a>>,
-) -> Header<'a> {
-    Header {
+    sources: impl Iterator<Item = ScriptSource<'a>>,
+) -> CallHeader<'a> {
+    CallHeader {
         rights,
         user: if rights.is_empty() { String::new() } else { session.login().name().to_owned() },
         notes_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
@@ -328,7 +328,7 @@ pub(crate) fn script_header<'a>(
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
-    waiters: &Waiters,
+    waiters: &WaitQueues,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -342,7 +342,7 @@ pub(crate) fn procedure(
     let kill = KillSignal::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
+    serve(transaction, &ExecutorHost { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
@@ -399,7 +399,7 @@ pub(crate) async fn read(
         let allowance = session.server().clients().scheduler().allowance();
         session.meter_mut().allow(at, allowance);
         let text_of = &|reference: &[u8]| text_of(session.server().node(), reference);
-        let host = Host { text_of, ..Host::new(session.server().commands()) };
+        let host = ExecutorHost { text_of, ..ExecutorHost::new(session.server().commands()) };
         let result = serve(at, &host, call.bytes());
         session.meter_mut().count_work(at);
         result
@@ -426,7 +426,7 @@ async fn read_long(
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
             let is_killed = &|| kill.poll_killed(server.node());
             let result =
-                serve(at, &Host { is_killed, ..Host::new(server.commands()) }, call.bytes());
+                serve(at, &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) }, call.bytes());
             // A run that has hit a limit is not repeated, whatever it has read.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
@@ -447,25 +447,25 @@ async fn read_long(
 }
 
 fn has_failed(result: &[u8]) -> bool {
-    let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
-    Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
+    let is_error = |ended| matches!(ended, CommandOutcome::Replied([b'-', ..]));
+    CallResponse::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
 /// Parses an answer, and does what its commands have left to the client's node.
 pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
-) -> Result<Answer<'a>, Failure> {
+) -> Result<CallResponse<'a>, Failure> {
     // The replies are about to be copied.
     session.charge_memory(2 * bytes.len())?;
-    let mut result = Answer::parse(bytes)?;
+    let mut result = CallResponse::parse(bytes)?;
     apply_notes(session, &mut result.notes);
     Ok(result)
 }
 
 /// Counts and logs what commands have noted, and takes their messages.
 #[inline]
-fn apply_notes(session: &mut Session, notes: &mut Notes) {
+fn apply_notes(session: &mut Session, notes: &mut SideEffects) {
     session.record_lookups_and_rank(notes);
     if notes.has_more() {
         apply_rare_notes(session, notes);
@@ -474,7 +474,7 @@ fn apply_notes(session: &mut Session, notes: &mut Notes) {
 
 /// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
 /// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
-fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
+fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
     let commands = session.server().commands();
     let uses = session.server().uses();
     let is_news = |name: &str| {
@@ -488,7 +488,7 @@ fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
 }
 
 #[inline(never)]
-fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
+fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
     let server = session.server();
     for refusal in &notes.refused {
         session.was_refused(refusal);
@@ -527,7 +527,7 @@ pub(crate) async fn catch_up(
     table: &RawTable,
     unless_changed: &[&KeyWatch],
 ) -> Result<bool, Failure> {
-    let nothing = Call::new(&Header::default());
+    let nothing = Call::new(&CallHeader::default());
     match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
@@ -545,19 +545,19 @@ pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
     words: &[&[u8]],
-    announces: Announces,
+    announces: NotificationMode,
     unless_changed: &[&KeyWatch],
-) -> Result<Done, WriteError> {
+) -> Result<CommandResult, WriteError> {
     // The caller has the words, and they are copied twice here.
     session
         .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
-        Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
+        Call::new(&CallHeader { manners: session.announcing(announces), ..CallHeader::default() });
     call.push(words.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
-    Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
-        Some(Ended::Replied([b'-', error @ ..])) => {
+    Ok(CallResponse::parse(&result).and_then(|mut result| match result.replies.next() {
+        Some(CommandOutcome::Replied([b'-', error @ ..])) => {
             Err(Failure::other(String::from_utf8_lossy(error).trim_end()))
         }
         _ => Ok(()),

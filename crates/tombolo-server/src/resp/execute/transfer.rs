@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use tombolo::raw::RawTable;
 use tombolo::{Kind, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
-use tombolo_redis::spec::{Done, Route, Transfer};
-use tombolo_redis::{Announces, Call, Ended, Header};
+use tombolo_redis::spec::{CommandResult, Route, Transfer};
+use tombolo_redis::{NotificationMode, Call, CommandOutcome, CallHeader};
 
 use super::blocking::TicketGuard;
 use super::{RunLength, catch_up, execute_at_leader, parse_call_result, read};
@@ -36,13 +36,13 @@ impl Dump {
         table: &RawTable,
         key: &[u8],
     ) -> Result<Option<Dump>, Failure> {
-        let mut call = Call::new(&Header::default().for_exec());
+        let mut call = Call::new(&CallHeader::default().for_exec());
         for name in [&b"pexpiretime"[..], b"dump"] {
             call.push([name, key].into_iter().collect::<Command>().args());
         }
         let result = read(session, table, call, RunLength::Long).await?;
         let replies: Vec<_> = parse_call_result(session, &result)?.replies.collect();
-        let [Ended::Replied([b':', expires @ .., _, _]), Ended::Replied([b'$', dump @ .., _, _])] =
+        let [CommandOutcome::Replied([b':', expires @ .., _, _]), CommandOutcome::Replied([b'$', dump @ .., _, _])] =
             replies[..]
         else {
             return Err(Failure::other("ERR the key cannot be dumped"));
@@ -55,7 +55,7 @@ impl Dump {
 }
 
 /// Executes the current command, whose route is a transfer.
-pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let Route::Transfer(transfer) = session.spec().route(args) else {
         unreachable!("the dispatch has asked for the route");
     };
@@ -134,7 +134,7 @@ async fn attempt(
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
     restore.extend(transfer.replaces.then_some(&b"replace"[..]));
-    let announces = if transfer.moves { Announces::Move } else { Announces::Copy };
+    let announces = if transfer.moves { NotificationMode::Move } else { NotificationMode::Copy };
     match execute_at_leader(session, target, &restore, announces, &[])
         .await
         .map_err(|it| session.server().failure_of(it))?
@@ -159,12 +159,12 @@ async fn attempt(
 }
 
 /// Deletes a copy, unless another client has written its key since.
-async fn delete_copy(session: &mut Session, target: &RawTable, key: &[u8], copy: &Dump) -> Done {
+async fn delete_copy(session: &mut Session, target: &RawTable, key: &[u8], copy: &Dump) -> CommandResult {
     let unchanged = target.watch_keys([key]);
     if Dump::read(session, target, key).await?.as_ref() != Some(copy) {
         return Ok(());
     }
-    match execute_at_leader(session, target, &[b"del", key], Announces::Commands, &[&unchanged])
+    match execute_at_leader(session, target, &[b"del", key], NotificationMode::Commands, &[&unchanged])
         .await
     {
         Err(WriteError::Refused(Refused::Changed)) => Ok(()),

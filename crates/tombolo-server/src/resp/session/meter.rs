@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_data::{Allowance, Transaction};
-use tombolo_redis::Notes;
+use tombolo_redis::SideEffects;
 use tombolo_redis::spec::Spec;
 
 use crate::resp::statistics::ServerCounters;
@@ -160,7 +160,7 @@ impl CommandMeter {
 
     /// Counts the keys that a command has looked up.
     #[inline]
-    pub(crate) fn looked_up(&mut self, notes: &Notes) {
+    pub(crate) fn looked_up(&mut self, notes: &SideEffects) {
         self.hits += notes.hits;
         self.misses += notes.misses;
     }

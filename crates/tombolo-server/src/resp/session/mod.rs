@@ -18,13 +18,13 @@ use tombolo::SubscribeError;
 use tombolo::WriteError;
 use tombolo::raw::{Account, RawTable};
 use tombolo_platform::task;
-use tombolo_redis::Notes;
+use tombolo_redis::SideEffects;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
-    self, ADMIN, Done, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
+    self, ADMIN, CommandResult, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
 };
-use tombolo_redis::{Announces, DATABASES, Manners, Refusal, Ticket, Yields, check_publish};
+use tombolo_redis::{NotificationMode, DATABASES, ClientContext, AclDenial, WaitTicket, YieldPolicy, check_publish};
 
 use super::acl::{DEFAULT_USER, log, user_number};
 use super::clients::invalidations::CommandKeys;
@@ -105,7 +105,7 @@ impl Session {
             server,
             client,
             login,
-            current: CurrentCommand { spec: None, ticket: None, yields: Yields::ToAll },
+            current: CurrentCommand { spec: None, ticket: None, yields: YieldPolicy::ToAll },
             closes: false,
             queue: None,
             watches: WatchedKeys::default(),
@@ -324,7 +324,7 @@ impl Session {
     }
 
     /// Returns the ticket of the current command in the leader's wait queues, if it has one.
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
+    pub(crate) fn ticket(&self) -> Option<WaitTicket> {
         self.current.ticket
     }
 
@@ -337,7 +337,7 @@ impl Session {
     /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
     /// leader has given the command's ticket.
     #[inline]
-    pub(crate) fn record_lookups_and_rank(&mut self, notes: &Notes) {
+    pub(crate) fn record_lookups_and_rank(&mut self, notes: &SideEffects) {
         self.meter.looked_up(notes);
         if let Some(rank) = notes.rank
             && let Some(ticket) = &mut self.current.ticket
@@ -348,13 +348,13 @@ impl Session {
 
     /// Lets the current command overtake blocked clients. It still waits for a running `MOVE`.
     pub(crate) fn overtake_waiters(&mut self) {
-        self.current.yields = Yields::ToMoves;
+        self.current.yields = YieldPolicy::ToMoves;
     }
 
     /// Clears the state that the current command has acquired while it waited.
     pub(crate) fn end_wait(&mut self) {
         self.current.ticket = None;
-        self.current.yields = Yields::ToAll;
+        self.current.yields = YieldPolicy::ToAll;
     }
 
     /// Attributes the time since the last measurement to the commands that have run in it.
@@ -389,7 +389,7 @@ impl Session {
     }
 
     /// Watches keys of the selected table. Fails if the connection would watch too many.
-    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
+    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> CommandResult {
         debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
         self.watches.add(&self.selection.table, keys)?;
         self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
@@ -409,7 +409,7 @@ impl Session {
     }
 
     /// Queues the messages that the current script has published, until its write is acknowledged.
-    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
+    pub(crate) fn queue_script_messages(&mut self, notes: &mut SideEffects) {
         self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
     }
 
@@ -517,21 +517,21 @@ impl Session {
 
     /// Returns the manners of the current command, which writes to the selected table.
     #[inline]
-    pub(crate) fn manners(&self) -> Manners {
+    pub(crate) fn manners(&self) -> ClientContext {
         let CurrentCommand { ticket, yields, .. } = self.current;
         let table = self.selection.table_number;
         let Login { number: user, is_unrestricted, .. } = self.login;
-        let announcing = self.announcing(Announces::Commands);
-        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
+        let announcing = self.announcing(NotificationMode::Commands);
+        ClientContext { yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
     /// Returns manners that only make announcements, if anybody wants them.
     #[inline]
-    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
+    pub(crate) fn announcing(&self, announces: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();
         match classes.any() {
-            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
-            false => Manners::default(),
+            true => ClientContext { announces, unwanted: classes.unwanted(), ..ClientContext::default() },
+            false => ClientContext::default(),
         }
     }
 
@@ -545,8 +545,8 @@ impl Session {
     }
 
     /// Returns a ticket without a rank.
-    pub(crate) fn new_ticket(&self) -> Ticket {
-        Ticket {
+    pub(crate) fn new_ticket(&self) -> WaitTicket {
+        WaitTicket {
             rank: None,
             node: self.server.run_info().node_number(),
             id: tombolo_platform::random(),
@@ -565,7 +565,7 @@ impl Session {
     ///
     /// If the node's clients are over their budget, and this one holds the most. Its connection
     /// closes then.
-    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
+    pub(crate) fn charge_memory(&mut self, bytes: usize) -> CommandResult {
         self.memory.command_bytes = self.memory.command_bytes.max(bytes);
         self.charge_buffers(self.memory.buffer_bytes)
     }
@@ -596,7 +596,7 @@ impl Session {
 
     /// Reports the size of the connection's buffers. Fails as [`Session::charge_memory`] does.
     #[inline]
-    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
+    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> CommandResult {
         // A vector may have twice the room that it uses.
         let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
         let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
@@ -610,7 +610,7 @@ impl Session {
 
     /// Waits until the current command may read this node's copy of `table`. Only a strict table
     /// makes it wait.
-    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
+    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> CommandResult {
         let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
         passed.map_err(|error| self.server.failure_of(error))
     }
@@ -771,7 +771,7 @@ impl Session {
     /// Refuses a selected table that is not open. If it was dropped and created again, selects the
     /// new table of that name.
     #[inline]
-    pub(crate) fn check_open(&mut self) -> Done {
+    pub(crate) fn check_open(&mut self) -> CommandResult {
         if self.selection.table.is_writable() {
             return Ok(());
         }
@@ -801,7 +801,7 @@ impl Session {
 
     /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.
     #[inline]
-    pub(crate) fn check_not_typed(&self) -> Done {
+    pub(crate) fn check_not_typed(&self) -> CommandResult {
         if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
     }
 
@@ -908,7 +908,7 @@ impl Session {
         // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
         let may_stay_subscribed = self.client.is_sentinel
             || kinds.iter().all(|(kind, is_pattern)| {
-                self.subscriptions.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+                self.subscriptions.names(*kind).iter().all(|name| user.may_subscribe(name, *is_pattern))
             });
         // Until the connection has ended, every further call must give the same answer.
         if may_stay_subscribed {
@@ -997,7 +997,7 @@ impl Session {
     }
 
     /// Notes that a script or an EXEC had a command that the client has no right to.
-    pub(crate) fn was_refused(&self, Refusal { reason, object, is_of_script }: &Refusal) {
+    pub(crate) fn was_refused(&self, AclDenial { reason, object, is_of_script }: &AclDenial) {
         let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
         let reasons = ["key", "channel", "database"];
         let known = reasons.into_iter().find(|known| known == reason);
@@ -1029,7 +1029,7 @@ impl Session {
     /// and scripts.
     pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
         let database = |number| self.server.table_name(number);
-        self.login.user.rights_in(self.selection.table.name(), &database)
+        self.login.user.permissions_in(self.selection.table.name(), &database)
     }
 
     // MERGED: Connections whose database number can still be given to another table.
@@ -1083,7 +1083,7 @@ impl Session {
     }
 
     /// Selects the provisional number again. Sets `closes` if the connection cannot move.
-    pub(crate) async fn follow_number(&mut self) -> Done {
+    pub(crate) async fn follow_number(&mut self) -> CommandResult {
         let Some(number) = self.provisional_number() else { return Ok(()) };
         let old = self.selection.table.clone();
         let server = &self.server;
@@ -1205,7 +1205,7 @@ struct Selection {
     /// The database number by which `table` was selected. `None` if it was selected by name.
     number: Option<u8>,
     handles: Arc<BatchHandles>,
-    /// A hash of the table's name, which identifies the table in [`Manners`].
+    /// A hash of the table's name, which identifies the table in [`ClientContext`].
     table_number: u64,
     /// For each [`RiskyUse`], the second in which it was last reported for `table`, or 0.
     reported: [u64; 2],
@@ -1221,7 +1221,7 @@ impl Selection {
     fn new(server: &Arc<ServerState>, table: RawTable) -> Selection {
         Selection {
             handles: Arc::new(BatchHandles { server: Arc::clone(server), table: table.clone() }),
-            table_number: Manners::number_of(table.name()),
+            table_number: ClientContext::number_of(table.name()),
             table,
             number: Some(0),
             reported: [0; 2],
@@ -1267,9 +1267,9 @@ struct CurrentCommand {
     /// The command table entry. It stays set after the command, for `CLIENT LIST`.
     spec: Option<&'static Spec>,
     /// The position of a blocking command in the leader's wait queues.
-    ticket: Option<Ticket>,
+    ticket: Option<WaitTicket>,
     /// Which waiting clients the command must not overtake.
-    yields: Yields,
+    yields: YieldPolicy,
 }
 
 /// What a connection has charged to the node's memory budget for clients.
@@ -1301,7 +1301,7 @@ impl MemoryCharge {
 
     /// Reports a new total to the account. `state_bytes` is the memory of the session's parts.
     #[inline]
-    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> Done {
+    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> CommandResult {
         self.buffer_bytes = buffer_bytes;
         let used = buffer_bytes + self.command_bytes + state_bytes;
         self.reported_bytes = (used / IDLE_CONNECTION_BYTES + 1) * IDLE_CONNECTION_BYTES;

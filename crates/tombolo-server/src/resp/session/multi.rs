@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Command, Commands, Failure, each_command};
-use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::spec::{CommandResult, Spec};
 
 use crate::databases::SelectedTable;
 
@@ -158,8 +158,8 @@ impl MultiQueue {
     /// Calls `visit` for each command on data, until it fails.
     pub(crate) fn each_data_command(
         &self,
-        mut visit: impl FnMut(&'static Spec, Args<'_>) -> Done,
-    ) -> Done {
+        mut visit: impl FnMut(&'static Spec, Args<'_>) -> CommandResult,
+    ) -> CommandResult {
         let mut specs = self.data_specs();
         each_command(self.data_commands.bytes(), |args| {
             visit(specs.next().expect("each queued command has a row"), args)
@@ -193,7 +193,7 @@ impl WatchedKeys {
         &mut self,
         table: &RawTable,
         keys: impl Iterator<Item = &'k [u8]>,
-    ) -> Done {
+    ) -> CommandResult {
         let slot = self.tables.iter().position(|known| known.table.name() == table.name());
         let is_known = |key: &[u8]| slot.is_some_and(|slot| self.tables[slot].keys.contains(key));
         let new: HashSet<&[u8]> = keys.filter(|key| !is_known(key)).collect();

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use tombolo::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
-use tombolo_redis::spec::{Done, Group, LISTENING, Spec};
-use tombolo_redis::{OWN_TOPICS, SHARD_TOPICS};
+use tombolo_redis::spec::{CommandResult, Group, WHILE_SUBSCRIBED, Spec};
+use tombolo_redis::{INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX};
 
 use crate::permissions::RecordPermissions;
 use crate::resp::node_events;
@@ -21,8 +21,8 @@ use crate::resp::server::ServerState;
 const AHEAD_LIMIT: usize = 256 << 10;
 
 /// Refuses a subscription to a topic that nodes use among themselves.
-pub(crate) fn check_channel(name: &[u8]) -> Done {
-    match name.starts_with(OWN_TOPICS) {
+pub(crate) fn check_channel(name: &[u8]) -> CommandResult {
+    match name.starts_with(INTERNAL_TOPIC_PREFIX) {
         true => {
             Err(Failure::other("ERR this channel is reserved for the server; choose another name"))
         }
@@ -42,7 +42,7 @@ impl SubscriptionKind {
     /// Returns the cluster-wide topic for a channel of this kind.
     pub(crate) fn topic(self, name: &[u8]) -> Vec<u8> {
         match self {
-            SubscriptionKind::Shard => [SHARD_TOPICS, name].concat(),
+            SubscriptionKind::Shard => [SHARD_TOPIC_PREFIX, name].concat(),
             SubscriptionKind::Channel | SubscriptionKind::Pattern => name.to_vec(),
         }
     }
@@ -50,14 +50,14 @@ impl SubscriptionKind {
     /// True if the subscription counts as a shard channel. A plain SUBSCRIBE can also name a shard
     /// topic.
     fn counts_as_shard(self, topic: &[u8]) -> bool {
-        self != SubscriptionKind::Pattern && topic.starts_with(SHARD_TOPICS)
+        self != SubscriptionKind::Pattern && topic.starts_with(SHARD_TOPIC_PREFIX)
     }
 
     /// Returns the channel name for a topic, or `None` if the topic belongs to another kind.
     pub(crate) fn channel(self, topic: &[u8]) -> Option<&[u8]> {
-        match (self, topic.strip_prefix(SHARD_TOPICS)) {
+        match (self, topic.strip_prefix(SHARD_TOPIC_PREFIX)) {
             (SubscriptionKind::Shard, channel) => channel,
-            (_, None) if topic.starts_with(OWN_TOPICS) => None,
+            (_, None) if topic.starts_with(INTERNAL_TOPIC_PREFIX) => None,
             (_, None) => Some(topic),
             (_, Some(_)) => None,
         }
@@ -188,7 +188,7 @@ impl Subscriptions {
     #[inline]
     pub(crate) fn delays(&self, spec: &Spec) -> bool {
         self.unconfirmed.as_ref().is_some_and(|unconfirmed| {
-            let changes_subscriptions = spec.group == Group::Pubsub && spec.has(LISTENING);
+            let changes_subscriptions = spec.group == Group::Pubsub && spec.has(WHILE_SUBSCRIBED);
             !changes_subscriptions || unconfirmed.ahead.len() > AHEAD_LIMIT
         })
     }

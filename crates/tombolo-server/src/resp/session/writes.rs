@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::Receipt;
 use tombolo::raw::RawTable;
-use tombolo_redis::Message;
+use tombolo_redis::PendingMessage;
 use tombolo_redis::protocol::Reply;
 
 use crate::resp::failure;
@@ -261,12 +261,12 @@ impl WriteTracker {
 #[derive(Default)]
 pub(crate) struct ScriptOutbox {
     /// Each with the place of its script among the connection's pending writes, if it has one.
-    messages: VecDeque<(Message, Option<usize>)>,
+    messages: VecDeque<(PendingMessage, Option<usize>)>,
     bytes: usize,
 }
 
-fn size(message: &Message) -> usize {
-    2 * size_of::<Message>() + message.channel.len() + message.payload.len()
+fn size(message: &PendingMessage) -> usize {
+    2 * size_of::<PendingMessage>() + message.channel.len() + message.payload.len()
 }
 
 impl ScriptOutbox {
@@ -276,7 +276,7 @@ impl ScriptOutbox {
         self.bytes
     }
 
-    pub(crate) fn extend(&mut self, messages: impl Iterator<Item = Message>, write: Option<usize>) {
+    pub(crate) fn extend(&mut self, messages: impl Iterator<Item = PendingMessage>, write: Option<usize>) {
         self.messages
             .extend(messages.inspect(|message| self.bytes += size(message)).map(|it| (it, write)));
     }
@@ -289,7 +289,7 @@ impl ScriptOutbox {
     }
 
     /// Removes the oldest message.
-    pub(super) fn take(&mut self) -> Option<Message> {
+    pub(super) fn take(&mut self) -> Option<PendingMessage> {
         let Some((message, _)) = self.messages.pop_front() else {
             debug_assert_eq!(self.bytes, 0, "an empty outbox takes no memory");
             *self = ScriptOutbox::default();

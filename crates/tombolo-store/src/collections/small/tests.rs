@@ -2,10 +2,10 @@ use super::*;
 use crate::collections::{Collection, LargeSlot};
 use proptest::prelude::*;
 use std::sync::Arc;
-use tombolo_core::{Dot, Entry, Incarnation, Mark, Original, Stamp};
+use tombolo_core::{Dot, Entry, Incarnation, WriteMeta, OriginalWrite, Timestamp};
 use tombolo_data::Collection as _;
-use tombolo_data::Part;
-use tombolo_data::encoding::{Sum, Total};
+use tombolo_data::CollectionRecord;
+use tombolo_data::encoding::{CounterShard, CounterTotal};
 
 /// A write of the member with a number, or of the TTL record. It may keep older versions.
 #[derive(Clone, Debug)]
@@ -25,39 +25,39 @@ fn write() -> impl Strategy<Value = Write> {
 
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
-    let stamp = Stamp(time << 16);
+    let stamp = Timestamp(time << 16);
     // A TTL record mostly has an original, and its page is then read in a quicker way.
-    let is_ttl_record = value.as_deref().and_then(Lifetime::parse).is_some();
-    let original = Original { stamp: Stamp(1), origin: dot.origin };
+    let is_ttl_record = value.as_deref().and_then(TtlRecord::parse).is_some();
+    let original = OriginalWrite { timestamp: Timestamp(1), origin: dot.origin };
     let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
     Entry {
         dot,
-        stamp,
-        mark: Mark { original, ..Mark::default() },
+        timestamp: stamp,
+        meta: WriteMeta { original, ..WriteMeta::default() },
         expires: None,
         value: value.map(Into::into),
     }
 }
 
 /// Returns the role, the name and the new version of the record that `write` changes at `time`.
-fn record_of(of: CollectionType, write: &Write, time: u64) -> (Role, Vec<u8>, Option<Entry>) {
+fn record_of(of: CollectionType, write: &Write, time: u64) -> (RecordRole, Vec<u8>, Option<Entry>) {
     let value = |number: u64| match write.element {
         None => {
             let floor = Millis(time.saturating_sub(number));
             let deadline = Millis(time + 1 + number);
-            Lifetime { version: Millis(time), deadline, floor }.to_bytes().to_vec()
+            TtlRecord { version: Millis(time), deadline, floor }.to_bytes().to_vec()
         }
         Some(_) if of == CollectionType::Counter => {
-            let shard = Sum::default().increased(Total::from(number as i64), time, 1);
+            let shard = CounterShard::default().increased(CounterTotal::from(number as i64), time, 1);
             if number == 0 { shard.reset() } else { shard }.to_bytes().to_vec()
         }
         Some(_) => vec![number as u8; number as usize % 3],
     };
     let new = write.value.map(|number| version(time, number.map(value)));
     match write.element {
-        None => (Role::Lifetime, Vec::new(), new),
+        None => (RecordRole::Ttl, Vec::new(), new),
         Some(element) => {
-            (Role::Member(of), Sum::name(&[], 0, Incarnation(1), element).to_vec(), new)
+            (RecordRole::Element(of), CounterShard::name(&[], 0, Incarnation(1), element).to_vec(), new)
         }
     }
 }
@@ -65,16 +65,16 @@ fn record_of(of: CollectionType, write: &Write, time: u64) -> (Role, Vec<u8>, Op
 /// Returns what readers learn from a collection at `now`.
 fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug + use<>> {
     let found = Collection::at(record.clone(), Millis(now))?;
-    let owned = |part: Part<'_>| (part.key().to_bytes(), part.entry().to_entry());
+    let owned = |part: CollectionRecord<'_>| (part.key().to_bytes(), part.entry().to_entry());
     let shown: Vec<_> = found.entries().map(owned).collect();
-    let remains: Vec<_> = found.remains().map(owned).collect();
+    let remains: Vec<_> = found.garbage().map(owned).collect();
     // Only a large collection notices that it has nothing but tombstones.
-    if shown.is_empty() && remains.is_empty() && found.lifetime().is_none() {
+    if shown.is_empty() && remains.is_empty() && found.ttl_record().is_none() {
         return None;
     }
-    let names: Vec<_> = (0..6).map(|it| Sum::name(&[], 0, Incarnation(1), it)).collect();
+    let names: Vec<_> = (0..6).map(|it| CounterShard::name(&[], 0, Incarnation(1), it)).collect();
     let values: Vec<_> = names.iter().map(|it| Some(found.get(it)?.value().to_vec())).collect();
-    Some((found.of(), found.count(), found.lifetime(), found.fingerprint(), shown, remains, values))
+    Some((found.of(), found.count(), found.ttl_record(), found.fingerprint(), shown, remains, values))
 }
 
 /// Edits a large collection in its slot, and leaves it large however few rows it has.

@@ -8,24 +8,24 @@ use crate::block;
 use std::mem::MaybeUninit;
 use std::slice;
 use std::sync::atomic::Ordering;
-use tombolo_core::{EntryRef, Incarnation, Millis, Stamp};
+use tombolo_core::{EntryRef, Incarnation, Millis, Timestamp};
 
 /// The version from which the rows of a page count their dots and timestamps.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(C, packed(4))]
 pub(crate) struct Anchor {
     pub(crate) seq: u64,
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: Timestamp,
     pub(crate) origin: Incarnation,
 }
 
 impl Anchor {
     /// The anchor of records without rows.
-    pub(crate) const NONE: Anchor = Anchor { seq: 0, stamp: Stamp(0), origin: Incarnation(0) };
+    pub(crate) const NONE: Anchor = Anchor { seq: 0, stamp: Timestamp(0), origin: Incarnation(0) };
 
     #[inline]
     pub(crate) fn of(version: &EntryRef<'_>) -> Anchor {
-        Anchor { seq: version.dot.seq, stamp: version.stamp, origin: version.dot.origin }
+        Anchor { seq: version.dot.seq, stamp: version.timestamp, origin: version.dot.origin }
     }
 
     #[inline]
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_value_is_resized_in_place_unless_it_is_shared_or_its_block_does_not_fit() {
-        let anchor = Anchor { seq: 2, stamp: Stamp(3), origin: Incarnation(1) };
+        let anchor = Anchor { seq: 2, stamp: Timestamp(3), origin: Incarnation(1) };
         let mut model: Vec<u8> = (0..100).collect();
         let mut record = Record::leaf(anchor, &model.chunks(7).collect::<Vec<_>>());
         let mut moves = 0;
