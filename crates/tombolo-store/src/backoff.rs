@@ -1,23 +1,26 @@
-//! How a reader waits for a key that a transaction is editing in place.
+//! The backoff of a reader that waits for a key which the writer is editing in place.
 //!
-//! A command keeps its keys for about a microsecond, and a short script for two milliseconds at
-//! most. Sleeping on a lock would cost the writer a system call, so the reader polls instead. After
-//! a few attempts it yields its processor, because the writer may be waiting for that processor.
-//! Rarely an edit takes long, for example if it ends the TTL of a large collection. The reader then
-//! sleeps between its attempts.
+//! Such a wait is usually very short: a command has its keys open for about a microsecond, and a
+//! short script for two milliseconds at most. If the reader slept on a lock, the writer would need
+//! a system call to wake it. So the reader polls, in three stages:
+//!
+//! 1. The reader spins, which is enough for a single command.
+//! 2. The reader yields its processor, because the writer may be waiting for that processor.
+//! 3. The reader sleeps between attempts. This is for the rare edit that takes long, for example
+//!    one that ends the TTL of a large collection.
 
 use std::{hint, thread, time::Duration};
 
-/// Number of attempts for which a reader keeps its processor.
+/// Number of failed attempts after which a reader stops spinning, and yields its processor instead.
 const SPINS: usize = 100;
 
-/// Number of attempts after which a reader sleeps.
+/// Number of failed attempts after which a reader stops yielding, and sleeps instead.
 const YIELDS: usize = 2_000;
 
-/// The time for which it sleeps.
+/// Duration of each sleep.
 const SLEEP: Duration = Duration::from_micros(100);
 
-/// Calls `attempt` until it returns a result.
+/// Calls `attempt` until it returns `Some`, with a backoff between the calls. Never times out.
 #[inline]
 pub(crate) fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     let mut failures = 0;

@@ -1,12 +1,13 @@
-//! Allocation of memory for records.
+//! Allocates the blocks of memory for records, through a small cache in each thread.
 //!
-//! The map's collector frees several hundred overwritten records at once, and new writes then
-//! allocate as many blocks of the same sizes. That exceeds what the allocator caches; it would
-//! merge and split blocks each time, which touches their neighbours in memory. So each thread keeps
-//! some of the blocks that it frees.
+//! The map frees overwritten records in batches of several hundred, and new writes then allocate as
+//! many blocks of the same sizes. Such a burst overflows the allocator's own cache. The allocator
+//! would merge the free blocks and split them again, which touches their neighbours in memory. So
+//! each thread keeps some of the blocks that it frees, in one stack for each size class.
 //!
-//! A reused block has long left the processor's caches. Writing to many such blocks fills the
-//! processor's store buffer and stalls it. So a block is prefetched some time before it is needed.
+//! A cached block has usually left the processor's caches by the time it is reused. Writes to many
+//! such blocks would fill the processor's store buffer and stall. So [`allocate`] prefetches each
+//! cached block a few allocations before handing it out.
 
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
 
@@ -26,12 +27,12 @@ const CACHED_CLASSES: usize = 32;
 /// Bytes that a thread caches per size class.
 const MAX_BYTES_PER_CLASS: usize = 64 * 1024;
 
-/// Bytes that a thread caches in all size classes together. No other thread can empty the cache, so
-/// a thread that frees many records and then sleeps keeps this much allocated.
+/// Maximum bytes that a thread caches in all size classes together. No other thread can empty the
+/// cache, so a thread that frees many records and then sleeps keeps this much memory allocated.
 const MAX_CACHED_BYTES: usize = 256 * 1024;
 
-/// Length from which a block belongs to a large record. On huge pages, such blocks would leave much
-/// of the last page unused: a value of 1 MiB would take 2 MiB.
+/// Length from which a block is allocated on ordinary pages. On huge pages, such a block would
+/// leave much of its last page unused: a value of 1 MiB would take 2 MiB.
 const LARGE_BLOCK_BYTES: usize = 128 * 1024;
 
 thread_local! {
@@ -44,7 +45,7 @@ const PREFETCH_DISTANCE: usize = 4;
 /// The free blocks that a thread caches, by size class.
 struct BlockCache {
     by_class: [Vec<NonNull<u8>>; CACHED_CLASSES],
-    /// The sum of the lengths of the blocks. At most [`MAX_CACHED_BYTES`].
+    /// Total length of the cached blocks. Invariant: `bytes <= MAX_CACHED_BYTES`.
     bytes: usize,
 }
 
@@ -53,12 +54,14 @@ impl BlockCache {
         BlockCache { by_class: [const { Vec::new() }; CACHED_CLASSES], bytes: 0 }
     }
 
-    /// Caches a free block of the class `class`. Returns `None` if that class has no room.
+    /// Caches a free block. Returns `None` if the size class is full or is not cached at all. The
+    /// caller must then free the block.
     fn push(&mut self, block: NonNull<u8>, class: usize) -> Option<()> {
         self.by_class
             .get(class)
             .filter(|cached| cached.len() < MAX_BYTES_PER_CLASS / class_bytes(class))?;
-        // Refusing the block instead would leave the cache to sizes that are no longer written.
+        // Empty the cache to make space. If the new block were refused instead, the cache could
+        // stay filled with sizes that the workload no longer allocates.
         if self.bytes + class_bytes(class) > MAX_CACHED_BYTES {
             self.clear();
         }
@@ -85,8 +88,9 @@ impl Drop for BlockCache {
     }
 }
 
-/// Frees the blocks of records that this thread caches: up to 256 KiB, which count as allocated.
-/// Call it now and then, because the cache keeps the most that it has ever needed of each size.
+/// Frees the blocks that this thread has cached for new records. These take up to 256 KiB, and
+/// count as allocated. Call this periodically, because the cache does not shrink when the load
+/// falls.
 pub fn clear_cache() {
     CACHE.with_borrow_mut(BlockCache::clear);
 }
@@ -142,7 +146,8 @@ pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
     let class = size_class(length);
     let keep = |blocks: &RefCell<BlockCache>| {
         let mut blocks = blocks.borrow_mut();
-        // A cached block may lie in a closed arena, and would bring a new record there.
+        // During a compaction, a cached block may lie in an arena that is being emptied. Reusing
+        // the block would put a new record into that arena.
         if heap::is_compacting() {
             blocks.clear();
             return None;

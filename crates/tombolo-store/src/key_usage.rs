@@ -1,4 +1,15 @@
-//! The uses of keys: their levels, and the latest ones for the other nodes.
+//! Records which keys were used recently, so that this node can report them to its peers.
+//!
+//! LRU and LFU eviction need to know how much each key is used. Every record has a small counter
+//! for that, its *LFU counter* ([`Usage`]). But each node sees only the reads of its own clients.
+//! If clients read `x` only on node B, the leader A would consider `x` unused and evict it.
+//!
+//! So readers also note each use in [`RecentUses`], a fixed-size table of key hashes. The node
+//! periodically takes the table's content and sends it to its peers, which add the uses to their
+//! own counters.
+//!
+//! The table is lossy on purpose: it has no lock, and drops a use if the key's bucket is full. A
+//! lost use only makes eviction slightly less accurate.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -6,23 +17,26 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tombolo_data::Usage;
 
-/// Number of keys whose uses are kept until they are taken. Further ones are lost.
+/// Maximum number of keys in the table. The uses of further keys are dropped.
 const SLOTS: usize = 8_192;
 
-/// Number of slots that a key may take: one cache line.
+/// Number of slots in a bucket, which fills one cache line. A key may use any slot of its bucket.
 const BUCKET: usize = 8;
 
-/// The bits of a slot that hold the level. The others are those of the key's hash.
+/// The bits of a slot that contain the LFU counter. The other bits are those of the key's hash.
 pub(crate) const USAGE_MASK: u64 = (1 << Usage::BITS) - 1;
 
-/// The keys that were used lately. Readers note them without a lock, so a few uses get lost.
+/// The hashes of the recently used keys, each with a count of its uses. Readers update the table
+/// without a lock, so concurrent uses may overwrite each other.
 #[derive(Default)]
 pub(crate) struct RecentUses {
+    /// True if the table's eviction policy needs the uses of keys.
     pub(crate) is_on: AtomicBool,
     /// Allocated when the first use is noted. A free slot holds 0.
     buckets: OnceLock<Box<[Bucket]>>,
-    /// True if a use was noted since the last ones were taken.
+    /// True if a use was noted since the last call of [`RecentUses::take`].
     has_new_uses: AtomicBool,
+    /// Called by the reader that sets `has_new_uses`.
     pub(crate) on_first_use: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -31,7 +45,7 @@ pub(crate) struct RecentUses {
 struct Bucket([AtomicU64; BUCKET]);
 
 impl RecentUses {
-    /// Returns the slots that are taken, and frees them.
+    /// Returns the content of all occupied slots, and empties the table.
     pub(crate) fn take(&self) -> Vec<u64> {
         self.has_new_uses.swap(false, Acquire);
         let slots = self.buckets.get().into_iter().flatten().flat_map(|Bucket(slots)| slots);
@@ -53,7 +67,8 @@ impl RecentUses {
             return;
         };
         let noted = name | u64::from(used_again(Usage::from_bits(current as u8)).bits());
-        // Mostly nothing is written for a key that is read all the time, so readers share the line.
+        // The counter of a hot key rarely changes. Skipping the store lets all readers keep the
+        // cache line in the shared state.
         if noted != current {
             slot.store(noted, Relaxed);
         }
@@ -69,12 +84,13 @@ thread_local! {
 
 const RANDOM_SEED: u32 = 0x9e37_79b9;
 
-/// Makes the random numbers of this thread begin anew, so that a simulation can be repeated.
+/// Resets this thread's random generator, so that a simulation is reproducible.
 pub(crate) fn reset_random() {
     RANDOM_STATE.set(RANDOM_SEED);
 }
 
-/// Returns a random number. Anything regular would miss uses that come in a regular order.
+/// Returns a pseudo-random number for the probabilistic increment of an LFU counter. A fixed
+/// pattern, such as every second use, could miss all uses of a key in a periodic workload.
 pub(crate) fn next_random() -> u32 {
     // The generator "xorshift32" of George Marsaglia.
     let mut next = RANDOM_STATE.get();
@@ -85,7 +101,8 @@ pub(crate) fn next_random() -> u32 {
     next
 }
 
-/// Returns the level after one more use.
+/// Returns the LFU counter after one more use. As in Redis, a high counter grows only with a low
+/// probability.
 pub(crate) fn used_again(usage: Usage) -> Usage {
     usage.plus(Usage::ONCE, next_random())
 }

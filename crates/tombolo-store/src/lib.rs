@@ -1,18 +1,43 @@
-//! Concurrent record maps for Tombolo: one writer, and many readers.
+//! The in-memory storage of a Tombolo table: one writer, and any number of concurrent readers.
 //!
-//! [`TableMemory::open`] returns the two ends of a table's memory: a [`ConcurrentStore`], to which
-//! the replication core writes under the table's lock, and a [`Reader`], which any number of
-//! threads use without that lock. A reader waits only while the writer edits its key in place.
+//! The replication core changes a table under the table's lock. Reads such as `GET` must not queue
+//! behind that lock. [`TableMemory::open`] therefore returns two handles to the same memory: a
+//! [`ConcurrentStore`] for the one writer, and a [`Reader`] that any thread may use without the
+//! lock. A reader waits only while the writer is changing the very key that the reader wants.
 //!
-//! Records are stored in a hash map with [`SHARDS`] shards. One entry of the map holds all records
-//! of a key: its string, its collection, or both. The shards allow walks over the table in short
-//! steps, and let a growing table move to larger arrays one shard at a time. A table opened with
-//! [`KeyOrder::OrderedKeys`] also has an index of its keys, which only changes when a key is added
-//! or removed. Members of [`Collections`] are records too, which lie packed in pages. A
-//! [`CowSnapshot`] reads a table as it was at one moment.
+//! # Terms
 //!
-//! Types that show a record to users, such as [`Sibling`], are here and not in the core, because
-//! their times are `SystemTime` and the core is `no_std`.
+//! - A *record* is the unit of replication: a string key, or one element of a collection. For
+//!   example, `SET x 1` writes one record, and `HSET h f 1 g 2` writes two.
+//! - A *version* is the result of one write to a record: a value or a tombstone, with the write's
+//!   dot and HLC timestamp. The core calls a version an *entry*
+//!   ([`EntryRef`](tombolo_core::EntryRef)). A record has several versions, its *siblings*, after
+//!   concurrent writes.
+//! - A *key entry* is one item of the table's hash map. It contains all records of one key: the
+//!   key's string, its collection, or both.
+//! - A *page* packs many records of one collection into one block of bytes, one *row* per version.
+//! - A *batch* is a group of changes that readers see all at once, such as those of a transaction.
+//!
+//! # Modules, lowest layer first
+//!
+//! | module | subject |
+//! |---|---|
+//! | `heap`, `block` | allocation, optionally on huge pages |
+//! | `map` | the hash map with one writer and lock-free readers, in [`SHARDS`] shards |
+//! | `record` | reference-counted blocks of memory, which are the items of the map |
+//! | `page` | the format of pages, and edits of a page in place |
+//! | `collections` | hashes, sets, lists and the other types, built from pages ([`Collections`]) |
+//! | `ordered_index` | the keys in byte order, for tables with [`KeyOrder::Ordered`] |
+//! | `table_memory`, `view`, `reader` | the shared state, and the read path |
+//! | `snapshot`, `snapshot_stream` | the table as it was at one moment ([`CowSnapshot`]) |
+//! | `store` | the write path: open a key, edit it, commit |
+//!
+//! To follow a write, start in `store/edit.rs`. To follow a read, start with [`Reader::read`].
+//! Unsafe code is confined to `heap`, `block`, `map`, `record/memory`, `prefetch` and
+//! `collections/tree/cow_arc`.
+//!
+//! The types that show a conflict to applications, such as [`Sibling`], are in this crate and not
+//! in the core, because they use `SystemTime` and the core is `no_std`.
 
 mod backoff;
 mod block;

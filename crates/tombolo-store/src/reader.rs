@@ -1,8 +1,20 @@
-//! The read handle of a table.
+//! The read path of a table: lookups, scans, range reads, and sampling for eviction.
 //!
-//! The reader's part in eviction: it notes uses, and samples keys.
+//! A [`Reader`] works without the table's lock. For example, `GET x` takes these steps:
 //!
-//! The store as the rules of the data types read it.
+//! 1. It pins the map, so that nothing that it finds is freed meanwhile.
+//! 2. It looks up the key entry of `x`, and waits if the writer has marked that entry as busy
+//!    (`table_memory.rs`).
+//! 3. It counts the use of `x`, if the table's eviction policy needs that.
+//! 4. It selects the visible version (`view.rs`), and passes it to the caller's closure without
+//!    copying it.
+//!
+//! Separate reads may see the table at different moments. A caller that needs several keys from one
+//! moment compares [`Reader::batch_count`] and [`Reader::change_count`] before and after its reads,
+//! as with a sequence lock.
+//!
+//! `Reader` also implements [`data::Records`], the trait through which the data types and
+//! transactions read a table.
 
 use crate::collections::{
     BagRecords, BagView, ClonedCollection, Collection, Collections, RecordFilter, StoredCollection,
@@ -24,21 +36,26 @@ use tombolo_data as data;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{Due, Objects, PLACES, Sampled, TransactionError, Usage};
 
-/// Number of keys of a range that are looked up in parallel.
+/// Number of keys of a range read whose records are prefetched together.
 const PREFETCH_KEYS: usize = 8;
 
-/// Number of invisible keys after which one call of a scan returns.
+/// Number of invisible records, such as tombstones, after which one call of a scan or a sample ends
+/// early. This bounds the duration of the call.
 const MAX_SKIPPED: usize = 4_096;
 
-/// Number of positions of a map for each place of a sample.
+/// Eviction divides a table into [`PLACES`] equal buckets for sampling. This is the number of map
+/// positions in each bucket.
 const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
 
-/// The read handle of a table. Reads take no lock, except for a short one of a large collection. A
-/// read of a key waits while a transaction is editing that key.
+/// The read handle of a table. Reads do not take the table's lock. A read of a key waits while the
+/// writer is editing that key, and a read of a large collection briefly takes that collection's own
+/// lock.
 ///
-/// A reader sees at most one entry per key: the one that the table's [`SiblingView`] makes of the
-/// visible siblings. An entry is visible if it has a value, has not expired at `now`, and its owner
-/// is not hidden. Clones are cheap, and share the view and the list of owners.
+/// A reader sees at most one version of each record. A version is *visible* if it has a value, has
+/// not expired at `now`, and its owner is not hidden. If several visible versions differ, the
+/// table's [`SiblingView`] decides.
+///
+/// Clones are cheap, and share the view and the list of visible owners.
 #[derive(Clone)]
 pub struct Reader {
     pub(crate) records: Arc<TableMemory>,
@@ -50,12 +67,12 @@ impl Reader {
     }
 
     /// Sets the view that decides what readers see of siblings. The default is
-    /// [`NewestSibling`](crate::Newest). Reads in progress finish with the old view.
+    /// [`NewestSibling`](crate::NewestSibling). Reads in progress finish with the old view.
     pub fn set_view(&self, view: Arc<dyn SiblingView>) {
         self.records.settings.set_view(view);
     }
 
-    /// The keys in their order. `None` if the table has no ordered index.
+    /// Returns a handle for range reads, or `None` if the table has no ordered index.
     pub fn ordered(&self) -> Option<OrderedKeys<'_>> {
         self.records.index.is_some().then_some(OrderedKeys { records: &self.records })
     }
@@ -66,9 +83,11 @@ impl Reader {
         &self.records.collections
     }
 
-    /// Passes the visible entry of `key` to `inspect`. The entry's memory cannot be freed while
-    /// `inspect` runs, so `inspect` should be short and must not wait. `now` is called only if the
-    /// entry has an expiry.
+    /// Calls `inspect` with the visible version of the record `key`, or with `None`. `key` may also
+    /// be the encoded key of a collection's record.
+    ///
+    /// No overwritten record of the table can be freed while `inspect` runs, so `inspect` should be
+    /// short and must not wait. `now` is called only if the version has an expiry.
     #[inline]
     pub fn read<R>(
         &self,
@@ -82,7 +101,8 @@ impl Reader {
         self.read_plain(key, now, inspect)
     }
 
-    /// Does the same as [`Reader::read`] for a record that belongs to no collection.
+    /// Like [`Reader::read`], but faster, for a caller that knows that `key` is not the encoded key
+    /// of a collection's record.
     #[inline]
     pub fn read_plain<R>(
         &self,
@@ -97,7 +117,7 @@ impl Reader {
         self.records.settings.with_visible(key, string, now, inspect)
     }
 
-    /// The visible entry of `key`, as a record that outlives the read.
+    /// Returns the visible version of `key`, in a form that the caller can keep.
     pub fn get(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<OwnedRecord> {
         if let Some(record) = self.records.part(key) {
             return self.records.settings.context(now).visible_record(key, &record);
@@ -115,18 +135,22 @@ impl Reader {
         self.records.bytes.load(Relaxed)
     }
 
-    /// Returns the number of batches that have become visible, or `None` while one does. Reads
-    /// between two equal numbers have seen each batch whole, or not at all.
+    /// Returns the number of commits of several keys so far, or `None` during such a commit.
+    ///
+    /// If two calls return the same number, the reads between them have seen each batch either
+    /// completely or not at all.
     #[inline]
     pub fn batch_count(&self) -> Option<u64> {
-        // The fence keeps the caller's earlier reads before this load.
+        // Keeps the caller's earlier reads from being reordered after this load.
         fence(Acquire);
         let commits = self.records.commits.load(Acquire);
         commits.is_multiple_of(2).then_some(commits / 2)
     }
 
-    /// Returns the number of changes of a record, or `None` during one. Reads between two equal
-    /// numbers, and two equal [`Reader::batch_count`], have seen the table as it was at one moment.
+    /// Returns the number of commits of a single key so far, or `None` during such a commit.
+    ///
+    /// If both this number and [`Reader::batch_count`] are the same before and after some reads,
+    /// those reads have seen the table as it was at one moment.
     #[inline]
     pub fn change_count(&self) -> Option<u64> {
         fence(Acquire);
@@ -134,7 +158,7 @@ impl Reader {
         changes.is_multiple_of(2).then_some(changes / 2)
     }
 
-    /// Number of keys that hold a value and belong to no collection.
+    /// Returns the number of keys whose string has a value.
     pub(crate) fn strings(&self) -> usize {
         self.records.strings.load(Relaxed)
     }
@@ -152,28 +176,30 @@ impl Reader {
         string.map_or_else(Vec::new, |string| context.siblings(string))
     }
 
-    /// Prefetches the records of several keys, so that reading them is fast and a table's lock is
-    /// held for a shorter time. For some dozens of keys this takes little longer than for one.
+    /// Loads the records of several keys into the processor's cache. Call this before taking the
+    /// table's lock, so that the lock is needed for a shorter time. The loads overlap, so some
+    /// dozens of keys take little longer than one.
     pub fn prefetch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
         let key_of_entry = |key| PartKey::parse(key).map_or(key, |part| part.key);
         self.records.map.pin().prefetch_keys(keys.into_iter().map(key_of_entry));
     }
 
-    /// Prefetches the slots of `key`. Useful for a writer that has other work to do before the
-    /// write; the writer should then call [`Reader::prefetch_record`].
+    /// The first half of a prefetch: starts to load the map's slots for `key`. Do some other work,
+    /// and then pass the result to [`Reader::prefetch_record`].
     pub fn prefetch_slots(&self, key: &[u8]) -> KeyHash {
         let hash = self.records.map.hash(key);
         self.records.map.pin().prefetch_slots(hash);
         KeyHash(hash)
     }
 
-    /// Prefetches the record of a key whose slots were prefetched by [`Reader::prefetch_slots`].
+    /// The second half of a prefetch: starts to load the record that the slots point to.
     pub fn prefetch_record(&self, KeyHash(hash): KeyHash) {
         self.records.map.pin().prefetch_record(hash);
     }
 
-    /// Passes every visible key to `visit`, in no particular order. A key that stays throughout is
-    /// passed exactly once. Keys that are added or removed meanwhile may be missing.
+    /// Calls `visit` for every visible record, in no particular order. A record that exists during
+    /// the entire call is visited exactly once. Records that are added or removed meanwhile may be
+    /// missed.
     pub fn for_each(&self, now: Millis, mut visit: impl FnMut(&[u8], EntryRef<'_>)) {
         let context = self.records.settings.context(|| now);
         let map = &self.records.map;
@@ -193,11 +219,11 @@ impl Reader {
         });
     }
 
-    /// Continues a scan from `cursor` (0 starts one): passes `min_keys` visible keys or a few more
-    /// to `visit`, and returns the next cursor, 0 at the end. A call may pass fewer keys, or none,
-    /// where most keys are tombstones or hidden, so that it never takes long.
+    /// Continues a scan from `cursor`, which is 0 at the start. Passes at least `min_keys` visible
+    /// records to `visit`, and returns the next cursor, or 0 at the end.
     ///
-    /// Records that exist throughout a scan are passed as often as by [`Reader::for_each`].
+    /// Where most keys are tombstones or hidden, a call passes fewer records or none, so that it
+    /// never takes long. A record that exists during the entire scan is passed exactly once.
     pub fn scan(
         &self,
         cursor: u64,
@@ -213,8 +239,12 @@ impl Reader {
         })
     }
 
-    /// Like [`scan`](Reader::scan), but continues until `visit` breaks. Keys with the same cursor
-    /// are still passed together. Among them are all `parts` of one collection.
+    /// Like [`scan`](Reader::scan), but continues until `visit` breaks. `parts` selects the records
+    /// of collections to visit.
+    ///
+    /// The call cannot stop between records with the same cursor, so `visit` may be called again
+    /// after it has broken. In particular, it gets all selected records of one collection in one
+    /// call.
     pub fn scan_while(
         &self,
         cursor: u64,
@@ -226,8 +256,9 @@ impl Reader {
         next.map_or(0, |next| next.place)
     }
 
-    /// Continues a scan of all visible records until `visit` breaks, also within a collection.
-    /// Returns the cursor at which to go on, or `None` at the end.
+    /// Continues a scan of all visible records until `visit` breaks. Unlike [`Reader::scan_while`],
+    /// this can stop inside a collection. Returns the cursor for the next call, or `None` at the
+    /// end.
     pub fn resume(
         &self,
         from: &Cursor,
@@ -237,7 +268,8 @@ impl Reader {
         self.scan_from(from, RecordFilter::All, true, now, &mut visit)
     }
 
-    /// Not generic, because each caller would get its own copy of the walk and its sort.
+    /// The implementation of all scans. It is not generic, because each caller would otherwise get
+    /// its own compiled copy of the walk and its sort.
     fn scan_from(
         &self,
         from: &Cursor,
@@ -274,7 +306,7 @@ impl Reader {
         })
     }
 
-    /// Does what [`TableMemory::scan_keys`](tombolo_data::Records::scan_keys) describes.
+    /// Implements [`Records::scan_keys`](tombolo_data::Records::scan_keys), for the `SCAN` command.
     fn scan_keys(
         &self,
         cursor: u64,
@@ -302,10 +334,11 @@ impl Reader {
         walk::cursor_at(self.records.map.position(key))
     }
 
-    /// The key of a visible record, selected by `random`. For a random key, pass a random number. A
-    /// collection has the same chance as a string, and yields its first visible record.
+    /// Returns the key of a visible record, selected by the number `random`. A collection has the
+    /// same chance as a string, and is represented by its first visible record.
     ///
-    /// [`TableMemory::any_key`](tombolo_data::Records::any_key) explains `may_go_on`.
+    /// The search skips invisible records in steps. `may_go_on` gets the number of records in each
+    /// step, and ends the search without a result by returning false.
     pub fn any_key(
         &self,
         random: u64,
@@ -328,7 +361,8 @@ impl Reader {
         })
     }
 
-    /// Does what [`TableMemory::any_key`](tombolo_data::Records::any_key) describes.
+    /// Like [`Reader::any_key`], but returns a collection's own key, as `RANDOMKEY` needs it. The
+    /// collection may have expired.
     fn any_user_key(
         &self,
         random: u64,
@@ -341,8 +375,9 @@ impl Reader {
         })
     }
 
-    /// Selects an entry by `random`. Returns the key of its string if that is visible, or else the
-    /// result of `of_collection`. Without either, the search moves on to the next entry.
+    /// Selects a key entry by `random`. Returns its key if its string is visible, and otherwise the
+    /// result of `of_collection` for its collection. If neither gives a key, the search continues
+    /// with the next entry.
     fn select_key(
         &self,
         random: u64,
@@ -354,7 +389,7 @@ impl Reader {
         let map = &self.records.map;
         let is_candidate =
             |entry: &Record| entry.is_collection() || context.has_visible_version(entry);
-        // Apply the view only to the selected string, because that may be slow.
+        // The view may be slow, so it runs only for the selected entry and not for all candidates.
         let pick = |entry: &Record| {
             let key = context
                 .with_visible(entry.key(), entry.string(), |it| it.map(|_| entry.key().into()));
@@ -363,35 +398,37 @@ impl Reader {
         map.pick_random(random % POSITIONS, is_candidate, pick, may_go_on)
     }
 
-    /// Turns the noting of uses on or off.
+    /// Turns the counting of key uses on or off. It is off by default, and LRU and LFU eviction
+    /// need it.
     pub fn set_tracks_usage(&self, notes: bool) {
         self.records.uses.is_on.store(notes, Relaxed);
     }
 
-    /// Has `call` called by the first reader that notes a use after [`Reader::take_uses`]. Only the
-    /// first function that is given counts.
+    /// Registers `call`, which a reader calls when it counts the first use after
+    /// [`Reader::take_uses`]. Only the first registration has an effect.
     pub fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
         self.records.uses.on_first_use.get_or_init(|| Box::new(call));
     }
 
-    /// Notes the use of a string, if uses are noted.
+    /// Counts a use of a string, if the table tracks usage.
     #[inline]
     fn note_use_of_record(&self, record: Option<&Record>) {
         self.records.note_use_of_string(record);
     }
 
-    /// Notes the use of a key for the other nodes.
+    /// Adds `key` to the recent uses that this node reports to its peers.
     fn note_use_of_key(&self, key: &[u8]) {
         self.records.uses.note(self.records.map.hash(key));
     }
 
-    /// Returns the uses since the last call, of at most 8,192 keys. Each is the hash of a key, with
-    /// a [`Usage`] in place of the lowest bits.
+    /// Returns and forgets the uses since the last call, for at most 8,192 keys. Each number is the
+    /// hash of a key, whose lowest bits are replaced by a [`Usage`] that counts the uses.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }
 
-    /// Adds uses that [`Reader::take_uses`] has returned for another table with the same seed.
+    /// Adds the uses that a peer has reported to the LFU counters of this table. `uses` must come
+    /// from [`Reader::take_uses`] of a table with the same seed, so that the hashes agree.
     pub fn add_uses(&self, uses: &[u64]) {
         for used in uses {
             let more = Usage::from_bits(*used as u8);
@@ -399,8 +436,9 @@ impl Reader {
         }
     }
 
-    /// Changes the levels of the string and the collection whose key has this hash, apart from its
-    /// lowest bits. Returns the highest level before.
+    /// Applies `change` to the LFU counters of the key with this `hash`, whose lowest bits are
+    /// ignored. The key's string and its collection each have a counter. Returns the higher of the
+    /// old counters, or `None` if the key does not exist.
     pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
@@ -410,10 +448,11 @@ impl Reader {
         parts.map(|part| part.change_usage(&change)).max()
     }
 
-    /// Does what [`tombolo_data::Records::sample`] describes.
+    /// Passes the keys in `buckets` to `visit` as candidates for eviction, and lowers their LFU
+    /// counters by `age`. Implements [`tombolo_data::Records::sample`].
     ///
-    /// A busy collection is left out. It is in use, and the caller may be the writer that is
-    /// editing it.
+    /// A busy collection is skipped instead of waited for. It is in use anyway, and the caller may
+    /// be the writer that is editing it.
     pub(crate) fn sample(
         &self,
         buckets: Range<u64>,
@@ -453,8 +492,8 @@ impl Reader {
         end / POSITIONS_PER_BUCKET
     }
 
-    /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
-    /// another key.
+    /// The slow path of [`data::Records::key`], for a `key` that has the form of a collection's
+    /// record. Such a record is stored in the entry of its collection, and not under `key`.
     #[cold]
     fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
         let collection = data::Records::collection(self, key, now);
@@ -635,7 +674,8 @@ impl data::Records for Reader {
 #[derive(Clone, Copy, Debug)]
 pub struct KeyHash(u64);
 
-/// The keys of an ordered table, in the order of their bytes.
+/// Range reads over a table with an ordered index; from [`Reader::ordered`]. Keys are compared by
+/// their bytes.
 #[derive(Clone, Copy)]
 pub struct OrderedKeys<'a> {
     records: &'a TableMemory,
@@ -663,8 +703,8 @@ impl OrderedKeys<'_> {
         }
     }
 
-    /// Like [`range`](Ordered::range), but in descending order from `to` to `from`. Takes the same
-    /// time.
+    /// Like [`range`](OrderedKeys::range), but in descending order from `to` to `from`. Takes the
+    /// same time.
     pub fn range_back(
         &self,
         from: Bound<&[u8]>,
@@ -680,7 +720,8 @@ impl OrderedKeys<'_> {
         }
     }
 
-    /// Passes the visible entries of some keys to `visit`. All of the keys begin with `prefix`.
+    /// Looks up the keys that consist of `prefix` and each of the `suffixes`, and passes their
+    /// visible versions to `visit`.
     fn visit_keys<'k>(
         &self,
         prefix: &[u8],
@@ -745,7 +786,8 @@ impl Default for KeyBatch {
 }
 
 impl TableMemory {
-    /// Notes the use of a string, if uses are noted.
+    /// Counts a use of a string, if the table tracks usage: in the string's LFU counter, and in the
+    /// recent uses for the peers.
     #[inline]
     pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
         if self.uses.is_on.load(Relaxed)

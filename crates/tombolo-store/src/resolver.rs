@@ -1,4 +1,8 @@
-//! Resolvers: the functions by which users decide conflicts.
+//! The interface of conflict functions, by which an application resolves concurrent writes.
+//!
+//! For example, during a network partition one side sets `cart` to `apples`, and the other side to
+//! `pears`. After the heal, the key has two [`Sibling`]s. A [`Resolver`] gets both, and may return
+//! the [`Resolution`] `apples,pears`.
 
 use std::time::SystemTime;
 
@@ -19,12 +23,13 @@ pub struct Sibling<'a> {
 /// The result of a [`Resolver`] for one conflict.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Resolution {
-    /// A value that replaces all siblings. The value expires with the last sibling, or never if one
-    /// sibling does not expire.
+    /// A value that replaces all siblings. The value expires at the latest expiry time of the
+    /// siblings, or never if any sibling has no expiry.
     Value(Vec<u8>),
     /// The key is deleted.
     Delete,
-    /// All siblings stay, the newest is read, and an alarm is raised until a client writes the key.
+    /// The conflict stays unresolved: the key keeps all siblings, readers see the newest one, and
+    /// an alarm is raised until a client writes the key.
     KeepBoth,
 }
 
@@ -46,7 +51,8 @@ pub trait Resolver: Send + Sync + 'static {
         let _ = (table, peer);
     }
 
-    /// Decides between `siblings`: at least two values, not all equal.
+    /// Resolves the conflict of `key`. `siblings` has at least two values, which are not all equal.
+    /// The newest is the last.
     fn resolve(&self, key: &[u8], siblings: &[Sibling<'_>]) -> Resolution;
 
     /// Called when the sync with the peer is complete.

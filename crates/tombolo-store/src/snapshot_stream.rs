@@ -1,4 +1,8 @@
-//! Recordings: the messages of a snapshot, made from a capture.
+//! Turns a copy-on-write snapshot into the messages of a snapshot file.
+//!
+//! A snapshot file contains the same messages as the response to a sync, so a restarted node loads
+//! the file as if a peer had sent it. [`SnapshotStream`] yields the opening messages, then the
+//! records and pages in chunks of the table's usual chunk size, and then the closing message.
 
 use crate::snapshot::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
 use crate::store::ConcurrentStore;
@@ -7,14 +11,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use tombolo_core::{Chunk, ChunkKey, ChunkPage, EntryRef, Incarnation, Store, SyncBody, Table};
 
-/// The messages that [`Table::replay`] makes a table of, equal to the recorded table at the moment
-/// of [`SnapshotStream::begin`]. Taking them needs no access to the table.
+/// An iterator over the messages from which [`Table::replay`] rebuilds a table, as that table was
+/// at [`SnapshotStream::begin`]. Iterating does not need the table's lock.
 pub struct SnapshotStream {
     opening: std::vec::IntoIter<SyncBody>,
     snapshot: CowSnapshot,
-    /// The key that is being read, and the last of its records so far.
+    /// The key that is being read, and the last of its records that was read.
     open: Option<(SnapshotKey, Option<Box<[u8]>>)>,
-    /// Entries that the capture has yielded, and that no chunk holds yet.
+    /// Versions that were read from the snapshot, and are not in a chunk yet.
     keys: VecDeque<ChunkKey>,
     /// The page that follows `keys`.
     page: Option<ChunkPage>,
@@ -29,8 +33,8 @@ impl fmt::Debug for SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// Begins a recording that may hold `memory_limit` bytes of records which writers have
-    /// replaced.
+    /// Begins a snapshot of `table`. The stream fails with [`SnapshotOverrun`] if writers replace
+    /// more than `memory_limit` bytes before it has read them.
     pub fn begin<S>(table: &mut Table<S>, memory_limit: usize) -> SnapshotStream
     where
         S: Store + BorrowMut<ConcurrentStore>,
@@ -50,7 +54,7 @@ impl SnapshotStream {
         }
     }
 
-    /// Returns the recording of a table that was never written.
+    /// Returns the stream of a table that was never written.
     pub fn empty() -> SnapshotStream {
         let (store, limits) = <(ConcurrentStore, _)>::default();
         let nobody = Incarnation::NOBODY;
@@ -96,7 +100,8 @@ impl Iterator for SnapshotStream {
     }
 }
 
-/// Returns each entry of a key by itself, because siblings together may exceed a message.
+/// Returns a separate `ChunkKey` for each version of a record, because all siblings together could
+/// exceed the size limit of a message.
 fn one_by_one(key: &[u8], entries: &[EntryRef<'_>]) -> impl Iterator<Item = ChunkKey> {
     entries.iter().map(move |entry| {
         let others = entries.iter().map(|other| other.dot).filter(|dot| *dot != entry.dot);

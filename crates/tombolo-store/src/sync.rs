@@ -8,7 +8,8 @@ pub(crate) use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 /// Number of retired pointers that the writer passes to the collector together.
 pub(crate) const BATCH_LENGTH: usize = 256;
 
-/// Has `collector` free what this thread has retired, as soon as no reader can hold it.
+/// Passes the pointers that this thread has retired to `collector`, which frees them as soon as no
+/// reader can still use them.
 pub(crate) fn flush_thread(collector: &Collector) {
     collector.enter().flush();
 }

@@ -1,26 +1,32 @@
-//! The memory of a table.
+//! The state that a table's writer shares with its readers, and the protocol for looking up a key.
 //!
-//! How readers take key entries from a table's map.
+//! [`TableMemory`] owns the hash map, the indexes and the table's totals. The writer
+//! (`ConcurrentStore`) and each `Reader` have an `Arc` of it.
 //!
-//! While the writer edits a collection in place, the entry of that key is *busy*: the collection
-//! may be half edited, and the other keys of the batch may not be visible yet. So every read by key
-//! waits until the entry is no longer busy. The reader repeats the lookup meanwhile, because the
-//! writer may replace the busy entry. A key that has only a string is busy only during the
-//! commit of a direct transaction with several keys.
+//! # Looking up a key
 //!
-//! A walk promises no order between keys, and a string never changes in place. So a walk reads
-//! strings without waiting, and waits only for a collection.
+//! The writer edits collections in place, so a reader could find one half edited. For example,
+//! `HSET h f 1 g 2` may have written `f` but not yet `g`. The writer therefore marks the key entry
+//! of `h` as *busy* until the commit, and a lookup by key waits while the entry is busy. The reader
+//! repeats the entire lookup in each attempt, because the writer may replace the busy entry by a
+//! new one. A key that has only a string is busy only during the commit of a short batch with
+//! several keys.
+//!
+//! A walk over the table promises no order between keys, and a string never changes in place. So a
+//! walk reads strings without waiting, and waits only for collections.
 //!
 //! Invariant: a reader gets a collection only through [`Record::try_share`]. The writer must not
-//! call these functions for a key that it has marked as busy, because it would wait for itself.
+//! use these lookups for a key that it has marked as busy, because it would wait for itself.
 //!
-//! The totals of a table: its bytes, its numbers of keys, and the deadlines of its collections.
+//! # Totals
 //!
-//! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. The commit
-//! passes the totals from before and after the change of a key to `TableMemory::account`.
+//! The table counts its bytes and its keys, and indexes the deadlines of its collections.
+//! [`KeyTotals`] is the contribution of one key. The commit passes the contribution from before and
+//! after each change to [`TableMemory::account`].
 //!
-//! A key counts once, whatever its entry holds. For example, after `SET hits 10` and `INCR hits`,
-//! the key counts as a string. If the string is then removed, the key counts as a collection.
+//! A key counts once, whatever its entry contains. For example, after `SET hits 10` and
+//! `INCR hits`, the key has a string and a collection, and counts as a string. If the string is
+//! then removed, the key counts as a collection.
 
 use crate::backoff::retry;
 use crate::collections::{
@@ -37,13 +43,16 @@ use tombolo_core::{EntryRef, LeaseId, Millis, VisibleOwners};
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{Announcement, Objects};
 
-/// The memory of one table, shared by both ends.
+/// The memory of one table, which its writer and its readers share. [`TableMemory::open`] creates
+/// it.
 pub struct TableMemory {
     /// The key entries. Each has the string of its key, the collection, or both.
     pub(crate) map: Arc<Map<Record>>,
-    /// The keys of an ordered table that hold a value. Without tombstones, a range does not have to
-    /// pass millions of them. A key is added after its first value, and removed after its last. So
-    /// a key that holds a value all the time is always found.
+    /// In an ordered table, the keys that have a value. Tombstones are left out, so that a range
+    /// read does not have to skip millions of them.
+    ///
+    /// Invariant: a key that has a value during an entire range read is in the index during that
+    /// read.
     pub(crate) index: Option<OrderedIndex>,
     /// The index of the objects, if the table is a bag.
     pub(crate) bag: Option<BagIndex>,
@@ -51,24 +60,27 @@ pub struct TableMemory {
     pub(crate) settings: ReadSettings,
     /// Number of bytes of all values, with their keys. Only the writer changes it.
     pub(crate) bytes: AtomicUsize,
-    /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
+    /// Number of keys whose string has a value. Only the writer changes it.
     pub(crate) strings: AtomicUsize,
     /// Number of strings that have more than one version. Only the writer changes it.
     pub(crate) keys_with_siblings: AtomicUsize,
-    /// Sequence lock of single changes: increased before and after each of a record.
+    /// Sequence lock for commits of one key. The writer increments it before and after each such
+    /// commit, so it is odd during one.
     pub(crate) changes: AtomicU64,
-    /// Sequence lock of batches: increased before and after each becomes visible.
+    /// Sequence lock for commits of several keys. It is odd while such a batch becomes visible.
     pub(crate) commits: AtomicU64,
-    /// True while the table is catching up. Set before the first change that makes it so.
+    /// True while readers may see part of a transaction (rule "Catching up"). It is set before the
+    /// first change that can expose such a part.
     pub(crate) is_catching_up: AtomicBool,
-    /// See [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys). `usize::MAX` stands
-    /// for `None`.
+    /// Number of keys that readers do not see because their owners are hidden, or `usize::MAX` for
+    /// `None`. See [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys).
     pub(crate) hidden_keys: AtomicUsize,
     pub(crate) uses: RecentUses,
 }
 
 impl TableMemory {
-    /// A copy of the record of `key`, if that belongs to a collection.
+    /// Returns a copy of a collection's record, such as one field of a hash, by its encoded `key`.
+    /// Returns `None` if the record does not exist, or if `key` is an ordinary key.
     #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> Option<Record> {
         self.collections.record(key, PartKey::parse(key)?)
@@ -82,8 +94,8 @@ impl TableMemory {
         inspect(part.as_ref().or(entry.as_deref().and_then(Record::string)))
     }
 
-    /// Returns the ordered index, if there is one and `record` belongs into it. A range must not
-    /// have to pass the grants and terms of all leases.
+    /// Returns the ordered index, if the table has one and `record` belongs in it. The records of
+    /// client leases are not indexed, so that a range read does not have to skip them.
     #[inline]
     pub(crate) fn index_of(&self, record: &[u8]) -> Option<&OrderedIndex> {
         self.index.as_ref().filter(|_| !record.starts_with(&LeaseId::RECORDS))
@@ -98,7 +110,7 @@ impl TableMemory {
     #[inline]
     pub(crate) fn count_change(&self) {
         self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
-        // The fence keeps the change behind the count of its beginning.
+        // Keeps the writes of the commit from becoming visible before the odd count does.
         fence(Ordering::Release);
     }
 
@@ -114,7 +126,9 @@ impl TableMemory {
     #[inline(never)]
     fn account_shape(&self, key: &[u8], before: KeyShape, after: KeyShape) {
         adjust(&self.keys_with_siblings, before.has_siblings.into(), after.has_siblings.into());
-        // A table without collections accepts all other keys with the reserved prefix.
+        // Announcements and the records of client leases are internal, and do not count as keys.
+        // Other keys with the reserved prefix do count: a table without collections lets users
+        // write them.
         if key != Announcement::RECORD && !key.starts_with(&LeaseId::RECORDS) {
             adjust(&self.strings, before.has_string.into(), after.has_string.into());
         }
@@ -200,12 +214,13 @@ struct KeyShape {
     /// True if the string has a value.
     has_string: bool,
     has_siblings: bool,
-    /// The standing of the collection, with 0 for its bytes.
+    /// The statistics of the key's collection, with `bytes` set to 0.
     collection: Option<CollectionStats>,
 }
 
 impl PinnedMap<'_, Record> {
-    /// Returns the entry of `key`, once it is not busy. The caller may read the entry's string.
+    /// Returns the entry of `key`, and waits while that entry is busy. The caller may read the
+    /// entry's string, but not its collection.
     #[inline]
     pub(crate) fn entry(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         match self.get(key) {
@@ -223,7 +238,8 @@ impl PinnedMap<'_, Record> {
         })
     }
 
-    /// Does [`PinnedMap::entry`], and also returns the collection that readers see in the entry.
+    /// Like [`PinnedMap::entry`], but also returns a reference to the entry's collection, which the
+    /// caller may read.
     #[inline]
     pub(crate) fn entry_and_collection(
         &self,
@@ -266,7 +282,8 @@ impl PinnedMap<'_, Record> {
         let collection = entry.try_share()?;
         let is_large = LargeSlot::of(&collection).is_some();
         let snapshot = Collection::at(collection, now);
-        // The pin keeps the first entry allocated, so no other one can have its address.
+        // Comparing addresses is safe: the pin keeps `entry` allocated, so no new entry can have
+        // the same address.
         let is_same = |current: ItemRef<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
         let is_current = !is_large || self.entry(entry.key()).is_some_and(is_same);
         is_current.then_some(snapshot)
@@ -274,7 +291,8 @@ impl PinnedMap<'_, Record> {
 }
 
 impl Map<Record> {
-    /// Returns the collection that readers see in an entry which a walk has met.
+    /// Returns the collection of an `entry` that a walk has found. If the entry is busy, this waits
+    /// and returns the key's collection after the commit.
     #[inline]
     pub(crate) fn collection_in(&self, entry: &Record) -> Option<Record> {
         entry.collection()?.try_share().or_else(|| self.pin().entry_and_collection(entry.key()).1)

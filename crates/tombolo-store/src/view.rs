@@ -1,6 +1,15 @@
-//! Views: what readers see of a key's entries.
+//! Decides which value a reader sees of a record that may have several versions.
 //!
-//! Records that outlive a read.
+//! Suppose that node A sets `x` to 1 while node B concurrently sets `x` to 2. Both nodes then store
+//! two siblings (rule "Siblings"), but `GET x` must return one value. A read finds it in two steps:
+//!
+//! 1. It drops the versions that are not *visible*: tombstones, expired values, and values whose
+//!    owner is hidden (rule "Hidden owners").
+//! 2. If the remaining values differ, the table's [`SiblingView`] chooses one or computes a new
+//!    one. The view implements the table's conflict policy.
+//!
+//! [`ReadSettings`] has the view and the visible owners, both of which can change at any time. A
+//! [`ReadContext`] combines them with the time of one read.
 
 use crate::record::{Indirect, Record};
 use arc_swap::{ArcSwapOption, Guard};
@@ -11,8 +20,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use tombolo_core::{EntryRef, Mark, Millis, VisibleOwners};
 use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 
-/// A policy that makes one value of siblings, which are concurrent writes that no later write
-/// replaced. It is not asked about the records of collections.
+/// The read side of a conflict policy: turns the siblings of a string into the one value that
+/// readers see. The records of collections merge by their own rules, and never reach the view.
 pub trait SiblingView: Send + Sync {
     /// Selects what a reader sees of `key`.
     ///
@@ -21,31 +30,32 @@ pub trait SiblingView: Send + Sync {
     /// a key, so it should be quick and must not wait.
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult;
 
-    /// Returns true if the view calls a function of the program for siblings that are not all
-    /// outcomes, or never decides about them. Such a view is never asked under a table's lock.
+    /// Returns true if the view may call a conflict function of the application, or may leave a
+    /// conflict unresolved. The store never calls such a view under the table's lock.
     fn has_function(&self) -> bool {
         false
     }
 
-    /// Returns the form of the records if the table is a bag.
+    /// Returns how the table encodes its objects if it is a bag, and `None` otherwise.
     fn objects(&self) -> Option<Objects> {
         None
     }
 }
 
-/// Result of a [`SiblingView`].
+/// The decision of a [`SiblingView`] about one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ViewResult {
-    /// One of the siblings, by its index. An invalid index stands for the newest.
+    /// Readers see the sibling with this index. An index that is out of range selects the newest.
     Sibling(usize),
-    /// Another value. It is shown as an outcome with the dot and the stamp of the newest sibling.
+    /// Readers see a computed value. It has the dot and the timestamp of the newest sibling, and is
+    /// marked as the resolution of a conflict.
     Value {
         /// The value.
         value: Box<[u8]>,
-        /// Expiry of the value. It is not shown from then on.
+        /// Expiry time of the value, if it has one.
         expires: Option<Millis>,
     },
-    /// One of the siblings, by its index, with another value.
+    /// Readers see the metadata of one sibling, with a different value.
     Amended {
         /// The index of the sibling.
         sibling: usize,
@@ -59,7 +69,7 @@ pub enum ViewResult {
 }
 
 impl ViewResult {
-    /// Returns the entry that readers see of `siblings`, until it expires.
+    /// Builds the version that readers see. The caller must still check its expiry.
     pub(crate) fn entry<'a>(&'a self, siblings: &[EntryRef<'a>]) -> Option<EntryRef<'a>> {
         let newest = *siblings.last()?;
         match self {
@@ -77,7 +87,8 @@ impl ViewResult {
     }
 }
 
-/// The default view: the newest sibling. The records of collections merge by their own rules.
+/// The default view, which selects the newest sibling of a string. It also merges the siblings of a
+/// collection's record by the rules of the collection's type.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NewestSibling;
 
@@ -89,7 +100,8 @@ impl SiblingView for NewestSibling {
             None => ViewResult::Sibling(newest),
             Some(Merged::Keep(at)) => ViewResult::Sibling(at),
             Some(Merged::Value(merged)) => {
-                // The increments that a reset has not seen keep their own time and expiry.
+                // Concurrent versions of a counter shard. If a reset has not cancelled all
+                // increments, the remaining ones keep their own timestamp and expiry.
                 let last = values.clone().rposition(|value| Subject::of(key).counts(value));
                 ViewResult::Amended { sibling: last.unwrap_or(newest), value: merged.into() }
             }
@@ -97,18 +109,20 @@ impl SiblingView for NewestSibling {
     }
 }
 
-/// The view and the owner filter of a table. Readers share them, and they can change during reads.
+/// The view and the visible owners of a table. All readers share these settings, and they can
+/// change during a read.
 #[derive(Default)]
 pub(crate) struct ReadSettings {
     /// The view of strings. `None` stands for [`NewestSibling`].
     view: ArcSwapOption<Arc<dyn SiblingView>>,
-    /// True once `owners` was set. Most tables never hide owners, and their reads should not pay
-    /// for the check. It is never reset, so that concurrent changes cannot leave a wrong value.
+    /// True once `owners` has been set. Most tables never hide owners, and this flag saves their
+    /// reads the load of `owners`. It is never reset, so concurrent updates cannot leave it wrongly
+    /// false.
     filters_owners: AtomicBool,
     owners: ArcSwapOption<VisibleOwners>,
 }
 
-/// The list of owners that one read uses.
+/// The visible owners that one read uses. `None` if the table has never hidden an owner.
 type OwnersGuard = Option<Guard<Option<Arc<VisibleOwners>>>>;
 
 impl ReadSettings {
@@ -116,7 +130,7 @@ impl ReadSettings {
         self.view.store(Some(Arc::new(view)));
     }
 
-    /// Returns a lens with the present view and owners, which later changes do not reach.
+    /// Returns a copy of the current settings, which later changes do not affect.
     pub(crate) fn frozen(&self) -> ReadSettings {
         ReadSettings {
             view: ArcSwapOption::new(self.view.load_full()),
@@ -125,7 +139,7 @@ impl ReadSettings {
         }
     }
 
-    /// Returns the view if it calls a function of the program.
+    /// Returns the view if it [uses a conflict function](SiblingView::has_function).
     pub(crate) fn function(&self) -> Option<Arc<dyn SiblingView>> {
         self.view.load().as_deref().filter(|view| view.has_function()).cloned()
     }
@@ -134,7 +148,7 @@ impl ReadSettings {
         self.view.load().as_deref()?.objects()
     }
 
-    /// The owners whose entries are shown, if those of others are hidden.
+    /// Returns the owners whose versions are visible, or `None` if the table hides no owner.
     pub(crate) fn owners(&self) -> Option<Arc<VisibleOwners>> {
         self.owners.load_full()
     }
@@ -146,11 +160,11 @@ impl ReadSettings {
         self.owners.store(owners);
     }
 
-    /// Does the same as [`ReadContext::with_visible`], for a single lookup.
+    /// The fast path of [`ReadContext::with_visible`], for a single lookup.
     ///
-    /// A lookup in a large table mostly waits for memory. The processor begins the next lookup
-    /// meanwhile only if few instructions depend on the record. So the usual case is short, and all
-    /// others are out of line.
+    /// A lookup in a large table mostly waits for memory. The processor can overlap that wait with
+    /// the next lookup only if few instructions depend on the record. So only the usual case, a
+    /// single value, is inlined.
     #[inline]
     pub(crate) fn with_visible<R>(
         &self,
@@ -168,8 +182,7 @@ impl ReadSettings {
         }
     }
 
-    /// Handles what [`ReadSettings::with_visible`] keeps out of line: missing keys, siblings and
-    /// hidden owners.
+    /// The slow path of [`ReadSettings::with_visible`]: missing keys, siblings and hidden owners.
     #[inline(never)]
     fn with_visible_slow<R>(
         &self,
@@ -181,7 +194,7 @@ impl ReadSettings {
         self.context(now).with_visible(key, record, visit)
     }
 
-    /// The present settings, for one read. `now` is called only if it matters.
+    /// Returns the context for one read. `now` is called only for versions that have an expiry.
     #[inline]
     pub(crate) fn context<N: Fn() -> Millis>(&self, now: N) -> ReadContext<'_, N> {
         let owners = self.filters_owners.load(Relaxed).then(|| self.owners.load());
@@ -194,12 +207,12 @@ pub(crate) struct ReadContext<'a, N> {
     settings: &'a ReadSettings,
     owners: OwnersGuard,
     now: N,
-    /// True if the read may call a function of the program.
+    /// False if the read must not call a conflict function of the application.
     may_resolve: bool,
 }
 
 impl<N: Fn() -> Millis> ReadContext<'_, N> {
-    /// Passes the visible entry of a key to `visit`.
+    /// Calls `visit` with the version that readers see of `record`, or with `None`.
     #[inline]
     pub(crate) fn with_visible<R>(
         &self,
@@ -216,7 +229,7 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         }
     }
 
-    /// The visible entry of a key, as a record that outlives the read.
+    /// Returns the version that readers see of `record`, in a form that can outlive the read.
     pub(crate) fn visible_record(&self, key: &[u8], record: &Record) -> Option<OwnedRecord> {
         match record.as_indirect() {
             Some(Indirect::Siblings(siblings)) => {
@@ -229,8 +242,8 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         }
     }
 
-    /// Passes the visible entry among the events of a collection's record to `visit`, if there is
-    /// one.
+    /// Calls `visit` with the version that readers see among the `versions` of a collection's
+    /// record. Does not call `visit` if they see none.
     pub(crate) fn with_visible_part(
         &self,
         key: &[u8],
@@ -240,7 +253,8 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         self.with_visible_of(key, versions.iter().map(Part::entry), |seen| _ = seen.map(visit));
     }
 
-    /// Passes the entry that these siblings of `key` show to `visit`.
+    /// Calls `visit` with the version that readers see among the `siblings` of `key`, or with
+    /// `None`.
     pub(crate) fn with_visible_of<'e, R>(
         &self,
         key: &[u8],
@@ -266,18 +280,20 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         visit(shown.entry(&siblings).filter(|entry| is_unexpired(entry, &self.now)))
     }
 
-    /// The same settings for a read that may hold the table's lock, and needs no value. It sees the
-    /// newest sibling where a function of the program would decide.
+    /// Returns a context that never calls a conflict function, and takes the newest sibling
+    /// instead. This is for reads that may run under the table's lock, and only need to know if a
+    /// key exists.
     pub(crate) fn without_resolver(self) -> Self {
         ReadContext { may_resolve: false, ..self }
     }
 
-    /// True if any entry of a key is visible. The view may still hide it.
+    /// Returns true if any version of `record` is visible. The view may still decide that readers
+    /// see nothing.
     pub(crate) fn has_visible_version(&self, record: &Record) -> bool {
         record.versions().iter().any(|version| self.is_visible(&version.entry()))
     }
 
-    /// The visible entries of a key, the newest last.
+    /// Returns the visible versions of `record`, the newest last.
     pub(crate) fn siblings(&self, record: &Record) -> Vec<OwnedRecord> {
         let visible = record.versions().iter().filter(|version| self.is_visible(&version.entry()));
         let mut siblings: Vec<OwnedRecord> = visible.cloned().map(OwnedRecord).collect();
@@ -299,18 +315,22 @@ fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
     entry.expires.is_none_or(|at| now() < at)
 }
 
-/// True if entries of this owner are shown. Without a list, those of all are.
+/// Returns true if the owner of `entry` is among `owners`. If `owners` is `None`, every owner is
+/// visible.
 fn is_owner_visible(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
     owners.as_ref().is_none_or(|owners| owners.contains(entry.owner()))
 }
 
-/// A record that outlives a read. The record is shared with the table and with clones, not copied,
-/// unless a [`SiblingView`](crate::View) built it from siblings.
+/// One version of a record that the caller can keep after a read. It never changes, even if the key
+/// is overwritten.
+///
+/// Cloning is cheap. The memory is shared with the table, unless the record is part of a collection
+/// or was built from siblings.
 #[derive(Clone)]
 pub struct OwnedRecord(pub(crate) Record);
 
 impl OwnedRecord {
-    /// A record that does not belong to any table.
+    /// Copies `key` and `entry` into a record that belongs to no table.
     pub fn new(key: &[u8], entry: EntryRef<'_>) -> OwnedRecord {
         OwnedRecord(Record::new(key, entry))
     }
@@ -321,7 +341,7 @@ impl OwnedRecord {
         self.0.key()
     }
 
-    /// The content of the record.
+    /// Returns the value with its dot, timestamp and expiry.
     #[inline]
     pub fn entry(&self) -> EntryRef<'_> {
         self.0.entry()

@@ -1,11 +1,16 @@
-//! Walks and scans over the key entries of a table.
+//! Iterates over the key entries of a table in short steps, as `SCAN` does.
 //!
-//! All of them meet the entries in the order of their positions in the map. A cursor holds a
-//! *place*: a position without its lowest bits. Within one entry the string comes first, and then
-//! the records of the collection. A step may end within a collection, and the cursor then also
-//! names the last record that was visited.
+//! Every key has a *position*, which is derived from its hash (see `map/order.rs`). A walk meets
+//! the keys in the order of their positions. That order does not depend on the size of the map, so
+//! a walk can pause, and continue after any number of writes. A key that exists during the entire
+//! walk is met exactly once.
 //!
-//! A count of the work of reads, by which tests check that it does not grow with a collection.
+//! A numeric *cursor* is a position without its lowest [`CURSOR_SHIFT`] bits. Two keys can have the
+//! same cursor, although that is very rare. A step never ends between two such keys.
+//!
+//! Within a key entry, the string comes first, and then the records of the collection. A large
+//! collection may need several steps. [`resume`] therefore uses a [`Cursor`], which also names the
+//! last record that was visited.
 
 use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
@@ -14,28 +19,30 @@ use std::ops::ControlFlow;
 use tombolo_core::Cursor;
 use tombolo_data::encoding::PartKey;
 
-/// Number of strings that a scan of collections may pass over for each collection that it is asked
-/// for. It only reads their pointers, so this takes about as long as a visit of one collection.
+/// Number of strings that a scan of collections may skip for each collection that the caller wants.
+/// Skipping a string only reads its pointer, so this many take about as long as one collection.
 const STRINGS_PER_COLLECTION: usize = 256;
 
-/// Number of strings that a scan of collections may pass over, however few it is asked for.
+/// Number of strings that a scan of collections may always skip, even if the caller wants very few
+/// collections.
 const MIN_SKIPPED_STRINGS: usize = 16_384;
 
-/// The cost of beginning a step of the map, in strings that are passed over.
+/// The fixed cost of one step of the map, expressed as a number of skipped strings.
 const STEP_COST: usize = 32;
 
-/// Returns the place of a position.
+/// Returns the cursor at which a scan meets the key with this position.
 pub(crate) fn cursor_at(position: u64) -> u64 {
     position >> CURSOR_SHIFT
 }
 
-/// Returns the place of the position at which a step has ended, or `None` if no key follows.
+/// Returns the cursor at which to continue after a step that has ended at `position`. Returns
+/// `None` at the end of the table.
 pub(crate) fn next_cursor(position: u64) -> Option<u64> {
     (position < POSITIONS).then(|| cursor_at(position))
 }
 
-/// Returns the first position of a place, or `None` if no key has such a place. A cursor that did
-/// not come from a scan may be too large.
+/// Returns the first position that belongs to `cursor`. Returns `None` if the cursor is out of
+/// range, which is possible because clients may send any number.
 pub(crate) fn position(cursor: u64) -> Option<u64> {
     cursor.checked_mul(1 << CURSOR_SHIFT).filter(|position| *position < POSITIONS)
 }
@@ -58,8 +65,8 @@ pub(crate) fn scan(map: &Map<Record>, cursor: u64, visit: impl FnMut(&Record) ->
     scan_among(map, cursor, |_| true, || true, visit)
 }
 
-/// Does [`scan`] for the entries that have a collection. Also ends once it has passed over as many
-/// strings as cost the same time as `count` collections.
+/// Like [`scan`], but visits only the entries that have a collection. The call also ends once
+/// skipping strings has taken about as long as visiting `count` collections would.
 pub(crate) fn scan_collections(
     map: &Map<Record>,
     cursor: u64,
@@ -76,8 +83,9 @@ pub(crate) fn scan_collections(
     scan_among(map, cursor, is_wanted, may_go_on, visit)
 }
 
-/// Does [`scan`] for the entries that `is_wanted` accepts; it gets true for an entry with a
-/// collection. Calls `may_go_on` before each step of the map, and ends if that returns false.
+/// Like [`scan`], with a filter and a work limit. `is_wanted` gets true for an entry with a
+/// collection, and false for any other. `may_go_on` is called before each step of the map, and ends
+/// the call by returning false.
 fn scan_among(
     map: &Map<Record>,
     cursor: u64,
@@ -108,12 +116,13 @@ fn scan_among(
     next.map_or(0, cursor_at)
 }
 
-/// Continues a walk until `visit` breaks. Returns the cursor at which to go on, or `None` at the
+/// Continues a walk until `visit` breaks. Returns the cursor for the next call, or `None` at the
 /// end.
 ///
-/// `visit` gets each entry. If the previous step ended within the entry's collection, `visit` also
-/// gets the record after which to go on, and must skip the string. It may break with the record at
-/// which it has stopped.
+/// `visit` gets each key entry. If the previous call stopped inside this entry's collection,
+/// `visit` also gets the last record that was visited. It must then skip the string, and continue
+/// after that record. To stop inside a collection, `visit` breaks with the key of the last record
+/// that it has visited.
 pub(crate) fn resume(
     map: &Map<Record>,
     from: &Cursor,
@@ -139,12 +148,14 @@ thread_local! {
     static VISITS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Number of records that this thread has passed over in ranges and scans. Always 0 without debug
-/// assertions.
+/// Returns the number of records that this thread has examined in range reads and scans. Tests use
+/// it to check that the work of a read does not grow with the size of a collection. Always 0
+/// without debug assertions.
 pub fn visited_records() -> usize {
     VISITS.get()
 }
 
+/// Adds to the count of [`visited_records`].
 #[inline]
 pub(crate) fn note_visits(records: usize) {
     if cfg!(debug_assertions) {

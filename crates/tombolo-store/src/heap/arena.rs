@@ -13,12 +13,13 @@ use std::ptr::{NonNull, null_mut};
 
 /// A mapping with its blocks. Dropping the arena returns its memory to the system.
 pub(super) struct Arena {
-    /// Boxed, because the free blocks point to the allocator.
+    /// The allocator is boxed, because its free blocks point to it, so it must not move.
     blocks: Box<Dlmalloc<Mapping>>,
     addresses: Range<usize>,
     /// Bytes of the blocks that are in use.
     used: usize,
-    /// Bytes from the start to the end of the highest block so far. The rest takes no memory.
+    /// Bytes from the start of the arena to the end of the highest block so far. The rest was never
+    /// touched, and takes no physical memory.
     touched: usize,
 }
 
@@ -82,7 +83,8 @@ impl Arena {
         self.used
     }
 
-    /// Returns the bytes that take memory, whether they are in use or not.
+    /// Returns the bytes of the arena that take physical memory: blocks in use, and the gaps
+    /// between them.
     pub(super) fn touched(&self) -> usize {
         self.touched
     }
@@ -108,11 +110,13 @@ impl Arena {
         unsafe { self.blocks.free(block, layout.size(), layout.align()) }
     }
 
-    /// Returns the pages between the blocks to the system. For an arena that gets no more blocks.
+    /// Returns the memory pages in the gaps between blocks to the system. Call this only for an
+    /// arena that gets no more blocks.
     pub(super) fn discard_gaps(&mut self) {
         let Mapping { start, size, .. } = *self.blocks.allocator();
         pages::split_huge(start, size);
-        // The allocator does not list its gaps. So they are allocated, the largest first.
+        // `dlmalloc` cannot list its gaps. So find them by allocating them, the largest first, and
+        // free them again afterwards.
         let mut gaps = Vec::new();
         for size in successors(Some(size), |size| Some(size / 2).filter(|half| *half > 2 * PAGE)) {
             // SAFETY: The alignment is a power of two.

@@ -1,9 +1,15 @@
-//! The heap of huge pages: a list of arenas, of which the sparsest are emptied.
+//! The heap of huge pages: a list of arenas, and the policy for defragmenting them.
 //!
-//! Deleted records leave gaps between the others, which larger records cannot use. Once the gaps
-//! are too many, the heap *closes* its sparsest arenas: they get no more blocks. A compaction
-//! moves their records to the open ones, mostly into gaps (`compaction.rs`). An arena goes back to
-//! the system with its last block.
+//! Deleted records leave gaps, which larger records cannot use. For example, after nine of every
+//! ten keys are deleted, every huge page still has a few records, and no memory can go back to the
+//! system.
+//!
+//! Once the gaps exceed a threshold, the heap *closes* its sparsest arenas, so that they get no
+//! more blocks. That begins a new *generation*, and wakes the tasks that wait for one. Each of them
+//! runs a compaction (`compaction.rs`), which moves the records of the closed arenas into the open
+//! ones, mostly into gaps. A closed arena goes back to the system when its last block is freed.
+//!
+//! Invariant: every allocated block lies in exactly one open or closed arena.
 
 use super::arena::Arena;
 use super::pages::{self, HUGE_PAGE};
@@ -14,20 +20,21 @@ use std::ops::Range;
 use std::ptr::{NonNull, null_mut};
 use std::task::Waker;
 
-/// The heap grows, and is compacted, in parts of this fraction of its size.
+/// A new arena has about 1/32 of the heap's size, and one compaction moves about as much.
 const HEAP_FRACTION: usize = 32;
 
-/// Bytes of gaps that are not worth a compaction.
+/// No compaction begins while the gaps take at most this many bytes.
 const MIN_GAP_BYTES: usize = 3 << 20;
 
-/// The fraction of the heap that may be gaps while memory is short. It is above the sixteenth that
-/// can be left at the end of a full arena, or compactions would never end.
+/// Under memory pressure, a compaction begins when gaps exceed 1/15 of the heap. A full arena can
+/// have 1/16 unused at its end, so with a lower threshold compactions would never end.
 const GAP_DIVISOR_UNDER_PRESSURE: usize = 15;
 
-/// The fraction by which gaps may exceed the room before writers must wait for a compaction.
+/// Writers must wait for the compaction once the heap exceeds its limit by 1/14, if the gaps also
+/// exceed 1/14 of the records.
 const OVERFLOW_DIVISOR: usize = 14;
 
-/// The fraction of the heap that may be gaps at other times.
+/// Without memory pressure, a compaction begins when gaps exceed 1/3 of the heap.
 const GAP_DIVISOR: usize = 3;
 
 /// Number of size classes, one for each doubling of a block's size.
@@ -38,8 +45,8 @@ const CLASSES: usize = 20;
 pub(super) static HEAP: Mutex<Heap> = Mutex::new(Heap::new());
 
 pub(super) struct Heap {
-    /// The arenas that take blocks, oldest first. A block goes to the first that has room, so gaps
-    /// are filled before new memory is touched.
+    /// The arenas that accept blocks, oldest first. A block goes to the first arena in which it
+    /// fits, so gaps are filled before new memory is touched.
     open: Vec<Arena>,
     /// The start of each open arena with its index, sorted.
     by_address: Vec<(usize, usize)>,
@@ -55,13 +62,14 @@ pub(super) struct Heap {
     used: usize,
     /// Number of blocks in all arenas.
     blocks: usize,
-    /// Bytes of records and gaps from which on memory is short.
+    /// The heap is under memory pressure while its records and gaps together exceed this many
+    /// bytes.
     limit: usize,
     /// Number of times that arenas were closed.
     generation: u64,
     /// True from the closing of arenas until a compaction has walked the tables.
     is_due: bool,
-    /// Tasks that wait for the next round.
+    /// The tasks that wait for the next generation.
     waiting: Vec<Waker>,
 }
 
@@ -82,7 +90,8 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     waiting.into_iter().for_each(Waker::wake);
 }
 
-/// Sets the bytes of records and gaps from which on the heap tolerates few gaps.
+/// Sets the size in bytes, records and gaps together, above which the heap is compacted more
+/// aggressively. By default there is no limit. Allocations never fail because of this limit.
 pub fn set_heap_limit(bytes: usize) {
     let mut heap = HEAP.lock();
     heap.limit = bytes;
@@ -141,7 +150,8 @@ impl Heap {
         Some(block)
     }
 
-    /// Has the page touched that follows those in use of an arena.
+    /// Asks the background thread to touch the huge page that the arena `index` needs next. If the
+    /// arena has no further page, prepares the next arena.
     fn touch_ahead(&mut self, index: usize) {
         let addresses = self.open[index].addresses();
         let next = addresses.start + self.open[index].touched().next_multiple_of(HUGE_PAGE);
@@ -155,7 +165,13 @@ impl Heap {
         }
     }
 
-    /// Frees a block. Returns its arena if that is closed and has no block left.
+    /// Frees a block. Returns its arena if that is closed and now empty, so that the caller can
+    /// unmap it after unlocking the heap.
+    ///
+    /// # Safety
+    ///
+    /// This heap must have allocated the block with this layout, and the block must not be used any
+    /// more.
     unsafe fn dealloc(&mut self, block: *mut u8, layout: Layout) -> Option<Arena> {
         self.blocks -= 1;
         let below = self.by_address.partition_point(|(start, _)| *start <= block.addr());
@@ -183,7 +199,8 @@ impl Heap {
         self.by_address.sort_unstable();
     }
 
-    /// Closes the sparsest arenas if the gaps are too many. Returns the tasks to wake then.
+    /// If the gaps exceed their threshold, closes the sparsest arenas and begins a new generation.
+    /// Returns the tasks that the caller must wake.
     #[inline]
     fn close_if_sparse(&mut self) -> Vec<Waker> {
         let gaps = self.touched - self.used;
@@ -199,8 +216,9 @@ impl Heap {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Closes at least one arena, and others while their records are less than a part of the heap.
-    /// The records take their memory twice until the compaction ends.
+    /// Closes the sparsest arena, and further ones as long as their records take at most one
+    /// [`HEAP_FRACTION`] of the heap. The limit matters because moved records take their memory
+    /// twice until the compaction ends.
     #[cold]
     fn close_sparsest(&mut self) {
         let mut sparsest: Vec<&Arena> = self.open.iter().collect();
@@ -227,8 +245,8 @@ impl Heap {
         self.index();
     }
 
-    /// Returns the number of the round if it is later than `known_generation`. Otherwise wakes
-    /// `task` at the next one.
+    /// Returns the current generation if it is later than `known_generation`. Otherwise registers
+    /// `task` to be woken when the next generation begins.
     pub(super) fn generation_after(&mut self, known_generation: u64, task: &Waker) -> Option<u64> {
         if self.generation == known_generation
             && !self.waiting.iter().any(|known| known.will_wake(task))
@@ -238,15 +256,17 @@ impl Heap {
         Some(self.generation).filter(|generation| *generation > known_generation)
     }
 
-    /// Ends a round, after a compaction has walked the tables. Returns the empty arenas, and the
-    /// tasks to wake if another round follows.
+    /// Ends a generation after a compaction has walked the tables. Returns the empty arenas for the
+    /// caller to drop, and the tasks to wake if another generation begins at once.
     pub(super) fn end_generation(&mut self, generation: u64) -> (Vec<Arena>, Vec<Waker>) {
-        // Each node of a process walks its own tables, and another was faster.
+        // A process may run several nodes, each with its own compaction. Another one has already
+        // ended this generation.
         if generation != self.generation {
             return Default::default();
         }
         let emptied = self.closed.extract_if(.., |arena| arena.used() == 0).collect();
-        // Readers, and the caches of other threads, may hold a few blocks for long.
+        // Readers and the block caches of other threads may keep a few blocks for a long time.
+        // Return the memory around those blocks now.
         self.closed.iter_mut().for_each(Arena::discard_gaps);
         self.is_due = false;
         (emptied, self.close_if_sparse())
@@ -262,7 +282,8 @@ impl Heap {
         allocated_records() + self.touched - self.used
     }
 
-    /// Returns true if gaps make the heap exceed its room by much.
+    /// Returns true if the heap exceeds its limit considerably, and gaps are the cause. See
+    /// [`OVERFLOW_DIVISOR`].
     pub(super) fn overflows(&self) -> bool {
         let excess = self.footprint().saturating_sub(self.limit);
         excess > self.limit / OVERFLOW_DIVISOR
@@ -284,7 +305,7 @@ mod tests {
     fn fill(heap: &mut Heap, bytes: usize) -> Vec<NonNull<u8>> {
         let take = |_| {
             let block = heap.alloc(BLOCK).expect("the system has memory");
-            // SAFETY: The block has so many bytes.
+            // SAFETY: The block has this many bytes.
             unsafe { block.write_bytes(7, BLOCK.size()) };
             block
         };

@@ -1,4 +1,10 @@
-//! Compaction: a walk over all tables that replaces each record in a closed arena by a copy.
+//! Defragmentation of the heap: a walk over all tables that replaces each record in a closed arena
+//! by a copy.
+//!
+//! The heap knows which arenas it wants to empty, but not who points to their blocks. So each node
+//! runs a task that awaits [`Compaction::next`], passes the result to `ConcurrentStore::compact` of
+//! every table, and drops it. The stores ask [`Compaction::moves`] about each block. Copies are
+//! allocated in the open arenas.
 
 use super::arenas::HEAP;
 use std::future::poll_fn;
@@ -15,7 +21,8 @@ pub(crate) fn is_compacting() -> bool {
     RUNNING.load(Relaxed) > 0
 }
 
-/// A compaction under way. Pass it to `ConcurrentStore::compact` of every table, and drop it.
+/// A compaction in progress. Pass it to `ConcurrentStore::compact` of every table, and then drop
+/// it, which returns the emptied arenas to the system.
 pub struct Compaction {
     generation: u64,
     /// The addresses of the closed arenas, sorted.
@@ -29,8 +36,8 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    /// Waits until the heap needs a compaction. `generation` is 0 at first, and belongs to this
-    /// function.
+    /// Waits until the heap needs a compaction. Start with `generation` at 0, and pass the same
+    /// variable to every call. It remembers which compactions the caller has already done.
     pub async fn next(generation: &mut u64) -> Compaction {
         let closed = |task: &Waker| HEAP.lock().generation_after(*generation, task);
         *generation =
@@ -48,17 +55,19 @@ impl Compaction {
     }
 
     /// Returns true if the heap grows faster than the compaction advances. The caller should then
-    /// not give way to writers.
+    /// stop yielding to writers between its steps.
     pub fn is_behind(&self) -> bool {
         let heap = HEAP.lock();
         let grown = heap.footprint().saturating_sub(self.footprint);
-        // A compaction gains about a part, so writers may add half of one meanwhile.
+        // A compaction frees about one growth step, so writers may add half a step during the
+        // entire compaction. The allowance grows with the share of blocks examined so far.
         let allowed = heap.growth_step() / 2;
         heap.overflows()
             || grown as u128 * self.blocks as u128 > allowed as u128 * self.examined as u128
     }
 
-    /// Examines a block. Returns true if it must be replaced by a copy.
+    /// Returns true if `block` lies in a closed arena, and must be replaced by a copy. Also counts
+    /// the block as examined.
     pub(crate) fn moves<T>(&mut self, block: *const T) -> bool {
         self.examined += 1;
         let index = self.closed.partition_point(|arena| arena.end <= block.addr());

@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use std::alloc::Layout;
 use std::ptr::null_mut;
 
-/// Size of the mappings from which records are cut. The system limits the number of mappings.
+/// Size of the mappings from which records are allocated. Records share mappings, because the
+/// system limits the number of mappings of a process.
 const MAPPING: usize = 64 * 1024 * 1024;
 
 /// The part of the heap for large records, shared by all tables.

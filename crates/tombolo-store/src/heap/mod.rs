@@ -1,15 +1,20 @@
-//! The heap of all tables.
+//! The heap for the records of all tables.
 //!
-//! A lookup can touch any record. On pages of 4 KiB, a million records take forty thousand pages,
-//! far more than the processor's address cache (TLB) holds. It then has to walk the page table for
-//! each lookup, and in a virtual machine for each level of that walk again. So records and the
-//! arrays that point to them are allocated together on huge pages of 2 MiB, where the system has
-//! them, and separately from the rest of the program's memory (`arenas.rs`).
+//! A lookup can touch any record. On memory pages of 4 KiB, a million records take forty thousand
+//! pages, far more than the processor's cache of address translations (TLB) holds. Each lookup then
+//! needs a walk of the page table, which is even slower in a virtual machine. So records and the
+//! map's slot arrays are allocated on huge pages of 2 MiB where the system has them, separately
+//! from the rest of the process's memory.
 //!
-//! Large records have their own part of the heap, on ordinary pages (`large.rs`).
+//! - `arenas.rs` is that heap. It consists of arenas (`arena.rs`), which `compaction.rs` empties
+//!   when they have become sparse.
+//! - `large.rs` allocates large records, on ordinary pages.
+//! - `pages.rs` has the system calls. In this folder, a *page* is a page of virtual memory.
+//! - `usage.rs` counts the allocated bytes, for the memory limit.
 //!
-//! Without the feature `huge-pages` the system's allocator takes the place of this heap. The heap
-//! has a thread and keeps memory in reserve, which a program with small tables does not expect.
+//! Without the feature `huge-pages`, the system allocator takes the place of this heap
+//! (`plain.rs`). The feature is optional because the heap starts a thread and keeps memory in
+//! reserve, which an application with small tables does not expect.
 
 #![allow(unsafe_code, reason = "memory of any length is had from an allocator alone")]
 

@@ -1,8 +1,8 @@
-//! Pages of memory, as the system provides them.
+//! The system calls that map, unmap and advise on pages of virtual memory.
 //!
-//! The system clears a page when it is first touched. For a huge page in a virtual machine this can
-//! take milliseconds, in the middle of a client's write. So a thread of this module touches the
-//! next page in advance.
+//! The kernel clears a page when it is first touched. For a huge page in a virtual machine, that
+//! can take milliseconds, in the middle of a client's write. So a background thread of this module
+//! touches the next huge page in advance.
 
 use parking_lot::{Condvar, Mutex};
 use std::ptr::{NonNull, null_mut, without_provenance_mut};
@@ -22,7 +22,8 @@ static NEXT_PAGE: Mutex<Option<usize>> = Mutex::new(None);
 /// Notified when there is a page to touch.
 static PAGE_REQUESTED: Condvar = Condvar::new();
 
-/// Has the huge page at this address touched soon, by another thread.
+/// Asks the background thread to touch the huge page at this address. Starts that thread on the
+/// first call.
 pub(super) fn touch_ahead(page: usize) {
     static STARTED: Once = Once::new();
     // If the thread cannot be started, allocations work, but may have to wait for the system.
@@ -45,7 +46,8 @@ fn touch() {
     }
 }
 
-/// Maps new memory of zeros, which takes room only once it is touched. `None` if there is none.
+/// Maps new zeroed memory, which takes physical memory only once it is touched. Returns `None` if
+/// the system refuses.
 pub(super) fn map(size: usize) -> Option<NonNull<u8>> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
@@ -69,16 +71,17 @@ pub(super) fn map_huge(size: usize) -> Option<NonNull<u8>> {
     NonNull::new(begin)
 }
 
-/// Keeps the system from using huge pages for a mapping. In the background, it builds one wherever
-/// a small page is in use, which would undo [`discard`] at about 100 MB a minute.
+/// Disables transparent huge pages for a mapping. Otherwise the kernel's background task builds a
+/// huge page wherever a small page is in use, which would undo [`discard`] at about 100 MB a
+/// minute.
 pub(super) fn refuse_huge(start: *mut u8, size: usize) {
     // SAFETY: The advice changes no content.
     unsafe { libc::madvise(start.cast(), size, libc::MADV_NOHUGEPAGE) };
 }
 
-/// Breaks the huge pages of a mapping of [`map_huge`] into ordinary ones. What [`discard`] takes
-/// out of a huge page is not freed: it only stops counting as resident, and a control group still
-/// charges for it.
+/// Splits the huge pages of a mapping from [`map_huge`] into ordinary pages. Call this before
+/// [`discard`]. A discarded part of a huge page is not really freed: it stops counting as resident,
+/// but a control group is still charged for it.
 pub(super) fn split_huge(start: *mut u8, size: usize) {
     refuse_huge(start, size);
     for page in (0..size).step_by(HUGE_PAGE) {
@@ -109,8 +112,9 @@ pub(super) fn unmap_huge(start: *mut u8, size: usize) {
     unmap(start, size);
 }
 
-/// Returns the free pages of the system's allocator to the system. Takes about a millisecond for
-/// each 10 MB, during which other threads may have to wait for memory.
+/// Makes the system allocator return its free pages to the system. This concerns all memory of the
+/// process except records. It takes about a millisecond for each 10 MB, during which other threads
+/// may have to wait for memory.
 pub fn trim_elsewhere() {
     // glibc keeps free pages unless it is asked to trim.
     #[cfg(target_env = "gnu")]
@@ -120,8 +124,9 @@ pub fn trim_elsewhere() {
     }
 }
 
-/// Has the system's allocator use `arenas` heaps at most, and map each block of `mapped_from` bytes
-/// or more on its own. Left alone, glibc keeps up to 64 MiB of free pages for each thread.
+/// Limits the system allocator to `arenas` heaps, and makes it use a separate mapping for each
+/// block of `mapped_from` bytes or more. By default, glibc keeps up to 64 MiB of free pages for
+/// each thread.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
 pub(super) fn tune_elsewhere(arenas: i32, mapped_from: i32) {
     #[cfg(target_env = "gnu")]

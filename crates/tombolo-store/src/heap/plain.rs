@@ -1,18 +1,20 @@
-//! The system's allocator, on platforms without a heap of huge pages.
+//! The fallback without huge pages: records are allocated by the system allocator, and there is no
+//! compaction. This module has the same interface as the modules that it replaces.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-/// Allocates like `std::alloc::alloc`. Does not go through the program's allocator, which may count
-/// its blocks: `usage.rs` counts them already.
+/// Allocates like `std::alloc::alloc`, but bypasses the application's global allocator. That may be
+/// `CountedSystem`, which would count the block a second time.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     // SAFETY: The caller keeps the contract of `std::alloc::alloc`.
     unsafe { System.alloc(layout) }
 }
 
-/// Does nothing: the records are among the program's own memory.
+/// Does nothing, because without the feature `huge-pages` the store leaves the system allocator
+/// alone.
 pub fn trim_elsewhere() {}
 
-/// Does nothing, for the same reason.
+/// Does nothing, like [`trim_elsewhere`].
 pub(super) fn tune_elsewhere(_arenas: i32, _mapped_from: i32) {}
 
 /// Does nothing: the system's allocator does not tell where it has gaps.
@@ -22,7 +24,7 @@ pub(crate) fn is_compacting() -> bool {
     false
 }
 
-/// A compaction, which never begins.
+/// A compaction. Without the feature `huge-pages`, none ever begins.
 pub struct Compaction(std::convert::Infallible);
 
 impl Compaction {
@@ -31,7 +33,7 @@ impl Compaction {
         std::future::pending().await
     }
 
-    /// Cannot be called.
+    /// Cannot be called, because no `Compaction` exists.
     pub fn is_behind(&self) -> bool {
         match self.0 {}
     }

@@ -1,4 +1,11 @@
-//! Count of the bytes that are allocated.
+//! Counts allocated bytes, for the node's memory limit and its status.
+//!
+//! The memory of the process has three parts:
+//!
+//! - Records and slot arrays, which the heap counts itself ([`allocated_records`]).
+//! - All other allocations, which are known only if [`CountedSystem`] is the global allocator
+//!   ([`allocated_elsewhere`]).
+//! - Resident memory that belongs to no allocation, such as gaps and stacks ([`unallocated`]).
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -32,9 +39,9 @@ pub fn allocated_records() -> usize {
     RECORD_BYTES.load(Relaxed)
 }
 
-/// Returns the number of bytes that the rest of the program has allocated, if [`CountedSystem`] is
-/// its allocator. The counters are written by all threads all the time. So reading them is too slow
-/// for every write.
+/// Returns the bytes that the process has allocated outside of records, or 0 unless
+/// [`CountedSystem`] is its global allocator. All threads constantly write the underlying counters,
+/// so this is too slow to call for every write.
 pub fn allocated_elsewhere() -> usize {
     let total =
         OTHER_BYTES.iter().fold(0usize, |total, each| total.wrapping_add(each.0.load(Relaxed)));
@@ -43,8 +50,9 @@ pub fn allocated_elsewhere() -> usize {
     usize::try_from(total.cast_signed()).unwrap_or(0)
 }
 
-/// Returns the number of bytes that the process has in memory beyond all that is allocated: gaps in
-/// the heaps, and stacks. 0 unless [`CountedSystem`] is the allocator. Costs a few system calls.
+/// Returns the resident bytes of the process that belong to no allocation, such as gaps in the
+/// heaps, and stacks. Returns 0 unless [`CountedSystem`] is the global allocator and the system is
+/// Linux. Costs a few system calls.
 pub fn unallocated() -> usize {
     let elsewhere = allocated_elsewhere();
     let resident = (elsewhere > 0).then(anonymous).flatten();
@@ -104,7 +112,8 @@ impl CountedSystem {
     /// limit, or larger than 4 MiB.
     pub fn fit(limit: u64, threads: usize) {
         let arenas = 2 * threads.min(256) as i32 + 1;
-        // Each arena keeps twice this size of free memory at its end, which no trim returns.
+        // Each arena of glibc keeps up to twice this size of free memory at its end, which no trim
+        // returns.
         let mapped_from = (limit / 256).clamp(256 << 10, 4 << 20);
         super::pages::tune_elsewhere(arenas, mapped_from as i32);
     }

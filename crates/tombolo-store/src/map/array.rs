@@ -1,8 +1,13 @@
-//! The hash table of one shard: groups of seven slots, each group one cache line.
+//! The hash table of one shard, with open addressing in groups of seven slots.
 //!
-//! The first word of a group has a tag of one byte for each slot. A search only examines slots
-//! whose tag matches, so that almost every slot it looks at is the right one. This module never
-//! dereferences the pointers in the slots.
+//! As in SwissTable, each slot has a *tag*: one byte of its item's hash. A group stores its seven
+//! tags in one word, followed by its seven pointers, and fills exactly one cache line. A search
+//! compares all tags at once, and follows only the pointers whose tag matches. If the item is not
+//! in its home group, the search continues with the next group, and ends at a group that has an
+//! empty slot.
+//!
+//! Invariant: some slots are always empty, so every search ends. The caller ensures that by staying
+//! within [`SlotArray::capacity`]. This module never dereferences the pointers in the slots.
 
 use crate::heap::HeapSlice;
 use crate::prefetch::{CACHE_LINE, prefetch_line};
@@ -13,11 +18,11 @@ use std::ptr::{NonNull, null_mut};
 /// Slots per group. The eighth byte of the tags is unused.
 const GROUP_SLOTS: usize = 7;
 
-/// Tag of an empty slot. A search ends at a group with one.
+/// Tag of an empty slot. A search ends at the first group that has such a slot.
 const EMPTY: u8 = 0;
 
-/// Tag of a slot that was freed, and past which searches must continue. The unused byte has it,
-/// too.
+/// Tag of a slot whose item was removed, but past which searches must continue. The unused eighth
+/// byte has this tag too, so that it never looks empty.
 const FREED: u8 = 1;
 
 /// The lowest bit of each byte. `HIGH_BITS` is the highest bit of each byte that belongs to a slot.
@@ -30,7 +35,7 @@ struct Group<P> {
     slots: [AtomicPtr<P>; GROUP_SLOTS],
 }
 
-/// The position of an item.
+/// The location of a slot in its array.
 #[derive(Clone, Copy)]
 pub(super) struct SlotIndex {
     group: usize,
@@ -64,15 +69,16 @@ impl<P> SlotArray<P> {
         size_of_val(&*self.groups)
     }
 
-    /// Limit of the slots that may be occupied or freed. The rest stays empty, because searches end
-    /// there. With this limit, almost every item lies in the group at which its search begins.
+    /// Returns the number of slots that may be occupied or freed, about three quarters of all. The
+    /// rest must stay empty, so that searches end. At this load, almost every item lies in its home
+    /// group.
     pub(super) fn capacity(&self) -> usize {
         let slots = self.groups.len() * GROUP_SLOTS;
         slots - slots.div_ceil(4)
     }
 
-    /// Finds the item with this `hash` for which `matches` returns true. `load` reads a slot in the
-    /// way that is safe for the caller.
+    /// Finds the item with this `hash` for which `matches` returns true. `load` reads a slot:
+    /// readers protect the pointer, and the writer need not.
     #[inline]
     pub(super) fn find(
         &self,
@@ -105,14 +111,16 @@ impl<P> SlotArray<P> {
         prefetch_line(&raw const self.groups[self.home_group(hash)]);
     }
 
-    /// Prefetches the items that probably have this hash, as far as small ones reach.
+    /// Prefetches the first four cache lines of each item in the home group whose tag matches the
+    /// hash.
     #[inline]
     pub(super) fn prefetch_items(&self, hash: u64) {
         let Group { tags, slots } = &self.groups[self.home_group(hash)];
         for slot in marked_slots(matching_bytes(tags.load(Ordering::Relaxed), tag_of(hash))) {
             let item = slots[slot].load(Ordering::Relaxed).cast::<u8>();
-            // Also behind the key: a write reads the value that it replaces, for the fingerprint.
-            // A record of 150 bytes may lie in four lines, because it begins anywhere in the first.
+            // The value is needed too, because a write hashes the old value for the table's
+            // fingerprint. A record of 150 bytes may span four lines, because it can begin anywhere
+            // in the first.
             for line in 0..4 {
                 prefetch_line(item.wrapping_add(line * CACHE_LINE));
             }
@@ -147,8 +155,9 @@ impl<P> SlotArray<P> {
     pub(super) fn remove(&self, SlotIndex { group, slot }: SlotIndex) -> bool {
         let Group { tags, slots } = &self.groups[group];
         let before = tags.load(Ordering::Relaxed);
-        // No search continues past a group that has an empty slot. Only then may this one become
-        // empty, too.
+        // No search continues past a group that already has an empty slot, so this slot may become
+        // empty too. In a full group, an empty slot would hide the items that overflowed into later
+        // groups.
         let tag = if matching_bytes(before, EMPTY) != 0 { EMPTY } else { FREED };
         slots[slot].store(null_mut(), Ordering::Release);
         tags.store(with(before, slot, tag), Ordering::Release);
@@ -164,7 +173,8 @@ impl<P> SlotArray<P> {
         slots.filter_map(move |slot| NonNull::new(load(slot)))
     }
 
-    /// The items that were put with a hash from `first` to `last`, among others, in no order.
+    /// Returns at least all items whose hash is in `first..=last`, in no particular order. The
+    /// caller must filter out the others.
     pub(super) fn items_between<'a>(
         &'a self,
         first: u64,
@@ -204,9 +214,10 @@ fn tag_of(hash: u64) -> u8 {
     ((hash >> 24) as u8).max(FREED + 1)
 }
 
-/// Marks the bytes of `tags` that equal `tag` by their highest bits. The lowest mark is always
-/// correct. Higher ones can also stand for bytes that differ in the last bit, which costs a look at
-/// one slot.
+/// Sets the highest bit of each byte of `tags` that equals `tag`, and clears all other bits.
+///
+/// The lowest match is always correct. Higher matches may be false positives for bytes that differ
+/// from `tag` in the last bit. Such a match only costs the check of one more slot.
 #[inline]
 fn matching_bytes(tags: u64, tag: u8) -> u64 {
     let differing = tags ^ (LOW_BITS * u64::from(tag));

@@ -1,17 +1,27 @@
 //! A hash map with one writer, and readers that never wait.
 //!
 //! This needs `unsafe`, because readers follow pointers that the writer may remove at the same
-//! time. The safe alternative is a map for several writers. With that one, an overwrite takes three
-//! times as long, and a read takes two fetches from memory instead of one.
+//! time. The safe alternative is a general concurrent map for several writers. With such a map, an
+//! overwrite takes three times as long, and a read has two cache misses instead of one.
 //!
-//! Safety rests on these rules:
+//! [`Map::open`] returns the [`MapWriter`] and the shared [`Map`]. A reader calls [`Map::pin`], and
+//! looks items up through the resulting [`PinnedMap`]. The map is divided into shards, each an
+//! open-addressing array of pointers (`array.rs`) that grows separately.
+//!
+//! # Safety
+//!
+//! Removed items are freed by deferred reclamation, with the crate `seize`. For example, a reader
+//! pins the map and finds `x`, and the writer then overwrites `x`. The old item stays allocated
+//! until that reader has dropped its pin. The rules are:
+//!
 //! - The map owns its items, each as one pointer (see [`MapItem`]).
-//! - The writer first replaces or removes a pointer, and then *retires* it. The collector (`seize`)
-//!   drops it once every reader that was pinned at that moment has finished. Readers follow
-//!   pointers only while they are pinned, and what they find cannot outlive the [`PinnedMap`].
-//!   [`retired`] explains how long a retired pointer can wait.
+//! - The writer first replaces or removes a pointer, and then *retires* it. The collector drops it
+//!   once every reader that was pinned at that moment has finished. Readers follow pointers only
+//!   while they are pinned, and what they find cannot outlive the [`PinnedMap`]. [`retired`]
+//!   explains how long a retired pointer can wait.
 //! - A shard that grows gets a new array with the same pointers, and the old array is retired. A
-//!   reader that still uses the old array was pinned before, so its items are not dropped either.
+//!   reader that still uses the old array was pinned before, so the items that it finds there are
+//!   not dropped either.
 //! - The writer itself may follow every pointer without a pin: only the writer retires items, and
 //!   that needs exclusive access.
 //!
@@ -35,11 +45,12 @@ use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::{NonNull, null_mut};
 
-/// Number of the lowest bits of a position that a walk ignores. The place of a step with another
-/// bit for each of two purposes is then still a whole number in every client's arithmetic.
+/// Number of low bits that are dropped from a position to make a scan cursor. Positions have 63
+/// bits, so cursors have 50. Callers can add two flag bits, and the result is still exact in
+/// clients that parse numbers as 64-bit floats.
 pub(crate) const CURSOR_SHIFT: u32 = 13;
 
-/// Number of keys or items that are touched together.
+/// Number of keys or items that are prefetched together.
 const PREFETCH_BATCH: usize = 64;
 
 /// An item with a key, which can be converted to a single pointer.
@@ -88,7 +99,8 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     }
 }
 
-/// A borrowed item of a map.
+/// A borrowed item of a map. It is a bitwise copy of the item that is never dropped, so borrowing
+/// changes no reference count.
 pub(crate) struct ItemRef<'a, T> {
     item: ManuallyDrop<T>,
     borrowed: PhantomData<&'a T>,
@@ -125,8 +137,8 @@ impl<T> Deref for ItemRef<'_, T> {
     }
 }
 
-/// Iterates over the same items, but prefetches some dozens at a time. Their memory is then fetched
-/// in parallel, while a simple loop would wait for each item.
+/// Yields the same items, but loads [`PREFETCH_BATCH`] of them at a time, in reverse order. Their
+/// cache misses then overlap, whereas a simple loop would wait for each item.
 fn prefetched<'a, T: MapItem + 'a>(
     mut items: impl Iterator<Item = ItemRef<'a, T>>,
 ) -> impl Iterator<Item = ItemRef<'a, T>> {
@@ -144,18 +156,19 @@ fn prefetched<'a, T: MapItem + 'a>(
     })
 }
 
-/// The slots of a shard, none before its first item.
+/// The pointer to the slot array of a shard. It is null until the shard gets its first item.
 type Shard<T> = AtomicPtr<SlotArray<<T as MapItem>::Target>>;
 
-/// One step of a walk over a map, which is short whatever the map holds.
+/// One step of a walk over a map. A step covers a bounded number of slots, however large the map
+/// is.
 pub(crate) struct WalkStep<I> {
     /// The items with their positions, in no order.
     pub(crate) items: I,
-    /// The position at which the next step begins; none at the end of the map.
+    /// The position at which the next step begins, or `None` at the end of the map.
     pub(crate) next: Option<u64>,
 }
 
-/// A map as readers have it.
+/// The part of a map that the writer shares with the readers.
 pub(crate) struct Map<T: MapItem> {
     shards: Box<[Shard<T>]>,
     /// Number of high bits of a hash that select the shard.
@@ -168,8 +181,11 @@ pub(crate) struct Map<T: MapItem> {
 }
 
 impl<T: MapItem> Map<T> {
-    /// Creates an empty map with `1 << shard_bits` shards. Returns its two ends. Maps with the same
-    /// `seed` are walked in the same order, each `step` groups of slots at a time.
+    /// Creates an empty map with `1 << shard_bits` shards. Returns the write handle and the shared
+    /// map.
+    ///
+    /// Maps with the same `seed` are walked in the same order. Each step of a walk covers `step`
+    /// groups of slots.
     pub(crate) fn open(shard_bits: u32, seed: u64, step: u64) -> (MapWriter<T>, Arc<Map<T>>) {
         let shards = 1 << shard_bits;
         let map = Arc::new(Map {
@@ -191,7 +207,7 @@ impl<T: MapItem> Map<T> {
         self.order.hash(key)
     }
 
-    /// The position of a key in a walk.
+    /// Returns the position of a key in the order in which walks meet the keys.
     pub(crate) fn position(&self, key: &[u8]) -> u64 {
         self.position_of_hash(self.hash(key))
     }
@@ -207,8 +223,9 @@ impl<T: MapItem> Map<T> {
         hash.checked_shr(u64::BITS - self.shard_bits).unwrap_or(0) as usize
     }
 
-    /// Protects everything found in the map from being freed until the pin is dropped. Nothing that
-    /// is removed meanwhile can be freed either, so a pin should be short.
+    /// Pins the map for reading. Nothing that is found through the pin is freed until the pin is
+    /// dropped. No other item that the writer removes meanwhile can be freed either, so keep the
+    /// pin short.
     #[inline]
     pub(crate) fn pin(&self) -> PinnedMap<'_, T> {
         PinnedMap { map: self, guard: self.collector.enter() }
@@ -227,7 +244,8 @@ impl<T: MapItem> Map<T> {
         pick: impl Fn(&T) -> Option<R>,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<R> {
-        // From the beginning of a step, because its last items would have better chances otherwise.
+        // Start at the beginning of the step. From a position in its middle, the last items of the
+        // step would be picked more often.
         let begin = self.pin().begin_of_step(random);
         let mut next = Some(begin);
         let mut wrapped = false;
@@ -252,7 +270,9 @@ impl<T: MapItem> Map<T> {
         None
     }
 
-    /// The items of `array`, the shard that `from` is in, up to the end of a step.
+    /// Builds the step of a walk that begins at the position `from`. `array` is the slot array of
+    /// that position's shard. Readers and the writer pass their own ways to `load` a slot and to
+    /// `borrow` an item.
     fn step<'a>(
         &'a self,
         from: u64,
@@ -266,7 +286,8 @@ impl<T: MapItem> Map<T> {
         let (last, hashes) = if groups <= self.step {
             (from | shard, (0, u64::MAX))
         } else {
-            // The hashes of a part are neighbours in the array, those of two parts are not.
+            // The shard needs several steps. A step must end within its part of the shard, because
+            // only the hashes of one part are adjacent in the array (see `order.rs`).
             let length = (shard / groups).saturating_mul(self.step) | ((1 << CURSOR_SHIFT) - 1);
             let last = from.saturating_add(length).min(from | shard >> PART_BITS);
             let within = |position| self.array_hash(self.order.hash_at(position));
@@ -280,7 +301,8 @@ impl<T: MapItem> Map<T> {
         WalkStep { items, next: last.checked_add(1) }
     }
 
-    /// The part of a hash that an array goes by: what chose the shard goes to the end.
+    /// Returns the hash that selects a group within a shard's array. The high bits are equal for
+    /// all keys of a shard, so they are rotated to the low end.
     #[inline]
     fn array_hash(&self, hash: u64) -> u64 {
         hash.rotate_left(self.shard_bits)
@@ -301,7 +323,8 @@ impl<T: MapItem> Drop for Map<T> {
     }
 }
 
-/// A reader's protection of the items it finds.
+/// A reader's access to the map; from [`Map::pin`]. The items that it finds stay allocated until it
+/// is dropped.
 pub(crate) struct PinnedMap<'m, T: MapItem> {
     map: &'m Map<T>,
     guard: LocalGuard<'m>,
@@ -336,7 +359,8 @@ impl<T: MapItem> PinnedMap<'_, T> {
         }
     }
 
-    /// Prefetches the item with this hash. It reads the item's slots, so prefetch these first.
+    /// Prefetches the item with this hash. This reads the item's slots, so call
+    /// [`PinnedMap::prefetch_slots`] some time before.
     #[inline]
     pub(crate) fn prefetch_record(&self, hash: u64) {
         if let Some(array) = self.array(self.map.shard_of(hash)) {
@@ -364,8 +388,8 @@ impl<T: MapItem> PinnedMap<'_, T> {
         }
     }
 
-    /// The first position that the step with `position` can meet. That is the beginning of its
-    /// shard, or of its part in a larger shard. In a very large shard it is `position` itself.
+    /// Rounds `position` down to the beginning of a step: the start of its shard, or in a larger
+    /// shard the start of its part. In a very large shard, returns `position` itself.
     fn begin_of_step(&self, position: u64) -> u64 {
         let shard = u64::MAX.checked_shr(self.map.shard_bits).unwrap_or(0);
         let groups = self.array(self.map.shard_of(position)).map_or(1, SlotArray::groups) as u64;
@@ -379,14 +403,14 @@ impl<T: MapItem> PinnedMap<'_, T> {
         position & !within
     }
 
-    /// The step of a walk over the map that begins at the position `from`. What is in the map
-    /// during the whole walk is met once.
+    /// Returns the step of a walk that begins at the position `from`. An item that is in the map
+    /// during the entire walk is met exactly once.
     pub(crate) fn step(&self, from: u64) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'_, T>)>> {
         self.step_among(from, |_| true)
     }
 
-    /// Does [`PinnedMap::step`] for the items that `is_wanted` accepts. It gets the result of
-    /// [`MapItem::is_marked`] for each item that the step examines.
+    /// Like [`PinnedMap::step`], but skips items without loading them. `is_wanted` gets the result
+    /// of [`MapItem::is_marked`] for each pointer that the step examines.
     pub(crate) fn step_among<'a>(
         &'a self,
         from: u64,
@@ -394,7 +418,8 @@ impl<T: MapItem> PinnedMap<'_, T> {
     ) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'a, T>)>> {
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
         let array = self.array(self.map.shard_of(from));
-        // SAFETY: As in `get`.
+        // SAFETY: The pointer was in the map while this reader was pinned, so it stays valid as
+        // long as the pin, which the step borrows.
         let step =
             self.map.step(from, array, load, is_wanted, |item| unsafe { ItemRef::new(item) });
         let items = step.items.filter_map(|(position, item)| Some((position, item.into_shown()?)));
@@ -419,7 +444,7 @@ struct SlotCounts {
     used: usize,
 }
 
-/// An item found by the writer: the hash of its key, its position, and its pointer.
+/// The result of a lookup by the writer: the hash of the key, the item's slot, and its pointer.
 struct FoundItem<T: MapItem> {
     hash: u64,
     at: SlotIndex,
@@ -437,13 +462,16 @@ impl<T: MapItem> Copy for FoundItem<T> {}
 // SAFETY: It refers to an item of the map, and `MapItem` items are `Send`.
 unsafe impl<T: MapItem> Send for FoundItem<T> {}
 
-/// The writing end of a map. There is only one.
+/// The write handle of a map. Each map has exactly one.
 pub(crate) struct MapWriter<T: MapItem> {
     map: Arc<Map<T>>,
     counts: Box<[SlotCounts]>,
     retired: RetiredList<T>,
-    /// The item that was looked up last, because it is usually the next one to change. Every change
-    /// of the map clears this field first, so that the pointer is always valid.
+    /// The item that was looked up last. It is usually the next one to change, and this saves the
+    /// second lookup.
+    ///
+    /// Invariant: the item is still in the map, in that slot. Every change of the map clears this
+    /// field first.
     last: Cell<Option<FoundItem<T>>>,
 }
 
@@ -468,7 +496,7 @@ impl<T: MapItem> MapWriter<T> {
         found.map(|found| unsafe { ItemRef::new(found.item) })
     }
 
-    /// The entry for a key, to read and to change it.
+    /// Looks up `key`, and returns a handle to read, replace or remove its item.
     pub(crate) fn slot<'w>(&'w mut self, key: &'w [u8]) -> WriteSlot<'w, T> {
         // SAFETY: The item is still in the map; see `last`.
         let matches = |last: &FoundItem<T>| unsafe { ItemRef::<T>::new(last.item) }.has_key(key);
@@ -491,20 +519,20 @@ impl<T: MapItem> MapWriter<T> {
     /// All items in a shard, in no particular order.
     pub(crate) fn items(&self, shard: usize) -> impl Iterator<Item = ItemRef<'_, T>> {
         let items = self.array(shard).into_iter().flat_map(|array| array.items(load));
-        // SAFETY: As in `get`.
+        // SAFETY: Only the writer removes items, which it cannot do while `self` is borrowed.
         prefetched(items.map(|item| unsafe { ItemRef::new(item) }))
     }
 
     /// The step of a walk over the map that begins at the position `from`.
     pub(crate) fn step(&self, from: u64) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'_, T>)>> {
         let array = self.array(self.map.shard_of(from));
-        // SAFETY: As in `get`.
+        // SAFETY: Only the writer removes items, which it cannot do while `self` is borrowed.
         self.map.step(from, array, load, |_| true, |item| unsafe { ItemRef::new(item) })
     }
 
     fn find(&self, hash: u64, key: &[u8]) -> Option<FoundItem<T>> {
         let array = self.array(self.map.shard_of(hash))?;
-        // SAFETY: As in `get`.
+        // SAFETY: Only the writer removes items, which it cannot do while `self` is borrowed.
         let matches = |item| unsafe { ItemRef::<T>::new(item) }.has_key(key);
         let (at, item) = array.find(self.map.array_hash(hash), load, matches)?;
         Some(FoundItem { hash, at, item })
@@ -517,15 +545,15 @@ impl<T: MapItem> MapWriter<T> {
         unsafe { array.as_ref() }
     }
 
-    /// The array of a shard. Replaces it first if it has no room for another item.
+    /// Returns the array of a shard, after rehashing it if it has no capacity for another item.
     fn array_for_insert(&mut self, shard: usize) -> &SlotArray<T::Target> {
         let SlotCounts { items, used } = self.counts[shard];
         let (groups, capacity) =
             self.array(shard).map_or((0, 0), |now| (now.groups(), now.capacity()));
         if used >= capacity {
-            // If many of the used slots are freed ones, an array of the same size is enough. Each
-            // shard grows by a different factor, so that the shards of a growing table do not all
-            // move at the same time.
+            // If many of the used slots are only freed ones, rehashing into an array of the same
+            // size is enough. Each shard grows by a different factor, so that the shards of a
+            // growing table do not all rehash at the same time.
             let more = groups.div_ceil(4) + groups * (shard % 8) / 16;
             let crowded = items * 4 >= capacity * 3;
             self.move_to(shard, if crowded { (groups + more).max(1) } else { groups });
@@ -533,7 +561,8 @@ impl<T: MapItem> MapWriter<T> {
         self.array(shard).expect("a shard that was moved to an array has one")
     }
 
-    /// Gives the shard with this position new slots, if `must_move` says so of their address.
+    /// Copies the slot array of the shard with this `position` to new memory, if `must_move`
+    /// returns true for the array's address. Compaction uses this.
     pub(crate) fn move_slots(&mut self, position: u64, must_move: impl FnOnce(*const u8) -> bool) {
         let shard = self.map.shard_of(position);
         if let Some(array) = self.array(shard).filter(|array| must_move(array.address())) {
@@ -555,7 +584,8 @@ impl<T: MapItem> MapWriter<T> {
         let old = self.map.shards[shard].swap(Box::into_raw(Box::new(new)), Ordering::AcqRel);
         self.counts[shard] = SlotCounts { items, used: items };
         if let Some(old) = NonNull::new(old) {
-            // SAFETY: The array came out of a box, and new readers cannot find it any more.
+            // SAFETY: The array came from `Box::into_raw`, and new readers cannot find it any more.
+            // The list only ever gets the collector of this map.
             unsafe {
                 let bytes = old.as_ref().bytes();
                 self.retired.push(Retired::Array(old), bytes, &self.map.collector);
@@ -563,8 +593,8 @@ impl<T: MapItem> MapWriter<T> {
         }
     }
 
-    /// Frees the items that were removed, on whichever thread. If readers are pinned, the last of
-    /// them frees the items when it finishes.
+    /// Frees all items that were removed so far, even if other threads removed them. If readers are
+    /// pinned, the last of them frees the items when it finishes.
     pub(crate) fn free_removed(&mut self) {
         // SAFETY: The list only ever gets the collector of this map.
         unsafe { self.retired.flush(&self.map.collector) };
@@ -587,13 +617,14 @@ impl<T: MapItem> Drop for MapWriter<T> {
     }
 }
 
-/// Reads a slot in the writer's way: nobody else writes it, so that no ordering is needed.
+/// Loads a slot for the writer. No ordering is needed, because only the writer stores to slots.
 #[inline]
 fn load<P>(slot: &AtomicPtr<P>) -> *mut P {
     slot.load(Ordering::Relaxed)
 }
 
-/// The entry for a key, held by the writer. Like an entry of `HashMap`.
+/// The writer's handle to the slot of one key, which may be vacant. It is like an `Entry` of
+/// `HashMap`.
 pub(crate) struct WriteSlot<'w, T: MapItem> {
     writer: &'w mut MapWriter<T>,
     hash: u64,
@@ -608,7 +639,7 @@ impl<T: MapItem> WriteSlot<'_, T> {
         self.found.map(|found| unsafe { ItemRef::new(found.item) })
     }
 
-    /// Stores `item`, or else removes the present one.
+    /// Stores `item`, or removes the present item if `item` is `None`.
     #[inline]
     pub(crate) fn set(self, item: Option<T>) {
         match item {

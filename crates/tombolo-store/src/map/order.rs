@@ -1,22 +1,23 @@
 //! The hash function of a map, and the order in which walks meet its items.
 //!
-//! Both follow from the seed alone. So a walk over one map can go on in another one with the same
-//! seed, however many items each of them has.
+//! Both depend only on the seed, and not on the size of the map. So a client can begin a `SCAN` on
+//! node A and continue it on node B, if both nodes use the same seed.
 
 use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 use std::hash::{Hash, Hasher};
 
-/// Number of positions that keys have. Cursors of scans depend on it, and all releases share them.
+/// Every key has a position below this number. Scan cursors are derived from positions and are
+/// passed between releases, so the number must not change.
 pub(crate) const POSITIONS: u64 = 1 << 63;
 
-/// Number of bits of a hash that select a part of a shard.
+/// Number of hash bits, after those of the shard, that select one *part* of the shard.
 pub(super) const PART_BITS: u32 = 6;
 
 const PARTS: u64 = 1 << PART_BITS;
 
-/// Distance between two parts of a shard that a walk meets one after the other, near the golden
-/// ratio of their number.
+/// A walk jumps this many parts ahead, modulo [`PARTS`]. The ratio of the two is near the golden
+/// ratio, which spreads consecutive parts evenly over the shard.
 const STRIDE: u64 = 39;
 
 /// The inverse of [`STRIDE`] modulo [`PARTS`].
@@ -24,16 +25,16 @@ const INVERSE: u64 = 23;
 
 const _: () = assert!(STRIDE * INVERSE % PARTS == 1);
 
-/// The hash function of a map, and the position of each hash in a walk.
+/// The hash function of a map, and the permutation between hashes and the *positions* of a walk.
 ///
-/// A walk does not meet the hashes in ascending order. A map that is filled in the order of its
-/// hashes puts all items into the few groups at its beginning, and then has to search them all for
-/// a free slot. Items arrive in the order of a walk when a node joins, or when a backup is
-/// restored. So a walk jumps between the parts of a shard.
+/// A walk must not meet the hashes in ascending order, because an initial sync or a restore inserts
+/// keys into a new map in the order of a walk. The new map is still small, so ascending hashes
+/// would all land in its first few groups, and every insert would have to probe them all. A walk
+/// therefore jumps between the parts of a shard.
 pub(super) struct HashOrder {
     seed: u64,
     shared: SharedSeed,
-    /// Position of the lowest bit of those that select the part of a shard.
+    /// Number of hash bits below those that select the part.
     shift: u32,
 }
 

@@ -47,7 +47,7 @@ pub(super) struct RetiredList<T: MapItem> {
 
 /// Creates the collector for a map that retires through a [`RetiredList`].
 pub(super) fn new_collector() -> Collector {
-    // With this size, the collector does not cut a flush in two.
+    // With this batch size, the collector does not split one flush into two batches.
     Collector::new().batch_size(2 * BATCH_LENGTH)
 }
 
@@ -82,8 +82,8 @@ impl<T: MapItem> RetiredList<T> {
         if self.pointers.is_empty() {
             return;
         }
-        // The collector needs an entry for each pinned thread, and silently keeps a batch that has
-        // fewer. Empty entries fill a short batch up.
+        // `seize` needs one entry of a batch for each pinned thread, and silently postpones a batch
+        // that has fewer entries. So pad a short batch with entries that free nothing.
         for _ in self.pointers.len()..BATCH_LENGTH {
             // SAFETY: The function does nothing with the pointer.
             unsafe { collector.retire(dangling_mut::<()>(), |_, _: &Collector| ()) };

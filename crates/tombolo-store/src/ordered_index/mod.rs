@@ -1,29 +1,36 @@
-//! The ordered index: the keys of a table in the order of their bytes.
+//! The ordered index: the keys of a table in the order of their bytes, for range reads.
 //!
-//! The index is a B+ tree with immutable leaves. An insert or delete replaces one leaf by a changed
-//! copy; only a leaf that has to be split or merged has its parent copied as well. A reader holds
-//! one leaf at a time, and finds the next one by a new search from the root. So it never depends on
-//! a node that a writer removes.
+//! The hash map cannot answer "all keys from `user:100` to `user:200`". An ordered table therefore
+//! also lists its keys in this B+ tree. The tree has no values, so it changes only when a key is
+//! added or removed.
 //!
-//! Readers neither miss nor repeat a key that stays in the table. Every position in the tree stands
-//! for a range of keys. A reader takes from a leaf only the keys in its range, and continues where
-//! the range ends. A replaced node is never changed, so that a reader that still holds its parent
-//! finds all keys that existed when it began. It may miss keys that were added since.
+//! # Concurrency
 //!
-//! Sorted keys, packed into one block of memory.
+//! Leaves are immutable. An insert or delete atomically replaces one leaf by a changed copy. The
+//! parent is copied too only if the leaf has to be split or merged. A reader uses one leaf at a
+//! time, and finds the next one by a new search from the root. So it never depends on a node that
+//! the writer removes.
 //!
-//! Keys that are adjacent in byte order tend to have a common prefix. A block stores that prefix
-//! once, followed by the suffix of each key. Blocks are immutable: a changed one is packed from
-//! runs of old keys and the new one.
+//! Invariant: a reader neither misses nor repeats a key that stays in the table. Every slot in the
+//! tree stands for a range of keys. A reader takes from a leaf only the keys in that range, and
+//! continues where the range ends. A replaced node is never changed, so a reader that still has the
+//! old parent finds all keys that existed when it began. It may miss keys that were added since.
+//!
+//! # Prefix compression
+//!
+//! Adjacent keys tend to have a common prefix. A [`KeyBlock`] stores the keys of one node in one
+//! allocation, with that prefix only once. For example, `user:100` and `user:101` become the prefix
+//! `user:10` and the suffixes `0` and `1`. A changed block is packed from [`KeyRun`]s, which borrow
+//! ranges of the old keys or the one new key.
 
 use arc_swap::{ArcSwap, Guard};
 use std::cmp::Ordering;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 
-/// Size limit of a node in bytes, without the common prefix of its keys. Every insert copies one
-/// leaf: larger leaves would make writes slower, smaller ones the tree higher. glibc caches freed
-/// blocks of up to 1,032 bytes.
+/// Size limit of a node in bytes, not counting the common prefix of its keys. Every insert copies
+/// one leaf, so larger leaves would make writes slower. Smaller ones would make the tree higher.
+/// The limit also stays below 1,032 bytes, up to which glibc caches freed blocks.
 const MAX_NODE_BYTES: usize = 960;
 
 /// Inner nodes with fewer children are never split, however long their keys are.
@@ -74,8 +81,8 @@ impl OrderedIndex {
         loop {
             let from = begin.as_deref().map_or(from, Bound::Included);
             let (leaf, end) = self.leaf_after(from);
-            // Leaves may have been merged since the last step. Keys that were shown already are
-            // skipped.
+            // Leaves may have been merged since the last step, so skip the keys that were already
+            // visited.
             let keys = within(leaf.keys(), from, to);
             if !keys.is_empty() && visit(keys).is_break() {
                 return;
@@ -112,8 +119,8 @@ impl OrderedIndex {
         }
     }
 
-    /// Finds the leaf with the first key that `from` admits, or the leaf before it. Returns the
-    /// lower bound of the next leaf, too.
+    /// Finds the leaf whose range contains the bound `from`. Also returns the lower bound of the
+    /// next leaf, or `None` for the last leaf.
     fn leaf_after(&self, from: Bound<&[u8]>) -> (Guard<Arc<Node>>, Option<Vec<u8>>) {
         let mut node = self.root.load();
         let mut end = None;
@@ -133,8 +140,8 @@ impl OrderedIndex {
         }
     }
 
-    /// Finds the leaf with the last key that `to` admits, or the leaf after it. Returns its lower
-    /// bound, too, which is `None` for the first leaf.
+    /// Finds the leaf whose range contains the bound `to`. Also returns the lower bound of that
+    /// leaf, or `None` for the first leaf.
     fn leaf_before(&self, to: Bound<&[u8]>) -> (Guard<Arc<Node>>, Option<Vec<u8>>) {
         let mut node = self.root.load();
         let mut begin = None;
@@ -189,8 +196,8 @@ impl Node {
         }
     }
 
-    /// True if there is no key below this node. An inner node never keeps an empty child beside
-    /// others.
+    /// Returns true if there is no key below this node. An inner node with several children is
+    /// never empty, because empty children are merged away.
     fn is_empty(&self) -> bool {
         match self {
             Node::Leaf(keys) => keys.all().is_empty(),
@@ -238,7 +245,8 @@ impl Inner {
 /// Result of an insertion, as reported to the parent node.
 enum InsertResult {
     Done,
-    /// The node was split. The key is the lower bound of the second part.
+    /// The node was split into two, which the parent must insert. The key between them is the lower
+    /// bound of the second.
     Split(Arc<Node>, Vec<u8>, Arc<Node>),
 }
 
@@ -414,7 +422,7 @@ fn merged(left: &Node, low: KeyRun<'_>, right: &Node) -> Option<Node> {
     }
 }
 
-/// A set of keys that owns its memory.
+/// The sorted keys of one node, prefix-compressed in one immutable allocation.
 struct KeyBlock {
     /// The end offsets of the suffixes, then the common prefix, then the suffixes.
     block: Box<[u8]>,

@@ -1,17 +1,26 @@
-//! A record: metadata, key and value in one allocation, behind a single pointer.
+//! [`Record`]: metadata, key and value in one reference-counted allocation, behind a thin pointer.
 //!
-//! This needs `unsafe`: the slots of the map are single words, and Rust has no safe pointer of that
-//! size to a reference-counted object of variable length. With safe types, a record took three
-//! allocations. A single one saves a fifth of the memory, and one fetch from memory on every read.
+//! This needs `unsafe`, because the slots of the map are single words, and Rust has no safe
+//! one-word pointer to a reference-counted object of variable length. With safe types, a record
+//! took three allocations. A single allocation saves a fifth of the memory, and one cache miss on
+//! every read.
 //!
-//! A shared record is immutable. Its memory is managed by `count` alone, as in an `Arc`: the last
-//! owner frees the record. The highest bits of `count` say how much the record is used, for
-//! eviction. [`entry`] describes the records that are items of a table's map, and the one exception
-//! to immutability: a record that the map lends to its writer.
+//! ```text
+//! Header (36 bytes) | optional fields, as the flags say | key | value | slack
+//! ```
 //!
-//! Key entries: the items of a table's map. One entry holds all records of one key.
+//! As in an `Arc`, the last owner frees the record. `Header::count` has the reference count in its
+//! low bits, then the [`BUSY`] bit, and the LFU counter for eviction in its highest bits.
 //!
-//! Most keys have either a string or a collection, and their entry is simply that one [`Record`].
+//! Invariant: a record with several owners never changes, except for `count`. A lent record (see
+//! below) is the one exception.
+//!
+//! # Key entries
+//!
+//! A `Record` stores a string, a collection, or one page of a collection. Those in the table's map
+//! are the *key entries*. Most keys have either a string or a collection, and their entry is simply
+//! that one record.
+//!
 //! Some keys have both. For example, after `SET hits 10` and `INCR hits`, the key has the string
 //! `10` and a collection with one counter shard. The entry is then the record of the collection,
 //! which owns a pointer to the record of the string. So one lookup finds everything under a key.
@@ -20,16 +29,16 @@
 //!
 //! Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
 //! new one. For a small collection it can avoid that copy. If no reader has a reference to the
-//! record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
+//! record, [`Record::lend`] marks the record as *busy*, and gives the writer a handle through which
 //! [`Record::resize`] changes the bytes in place. [`Record::end_loan`] clears the mark.
 //!
 //! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
-//! The reader then looks the key up again, because the writer may have outgrown the record and
-//! stored another one. A record that was replaced stays busy for ever, so nobody sees the
-//! unfinished edits in it.
+//! The reader then looks the key up again, because the collection may have outgrown the record, and
+//! the writer may have stored another one. A lent record that was replaced stays busy for ever, so
+//! nobody sees the unfinished edits in it.
 //!
-//! Invariant: of a collection in the map, readers use only the key, the level of use and the string
-//! until `try_share` has succeeded. These never change in place.
+//! Invariant: until `try_share` has succeeded, a reader uses only the key, the LFU counter and the
+//! string of a collection in the map. These never change in place, or are atomic.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
 
@@ -50,30 +59,33 @@ use std::{iter, mem, slice};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Usage;
 
-/// Flag: the event is the outcome of a conflict.
+/// Flag: the version was written to resolve a conflict.
 const RESOLUTION: u8 = 1;
-/// Flag: the event has no value.
+/// Flag: the version has no value.
 const TOMBSTONE: u8 = 2;
-/// Flag: the expiry time precedes the key, in 8 bytes.
+/// Flag: the first optional field is the expiry time, in 8 bytes.
 const EXPIRES: u8 = 4;
-/// Flag: a pointer to a [`Indirect`] precedes the key. The record has no event of its own.
+/// Flag: the first optional field is a pointer to an [`Indirect`]. The record has no version of its
+/// own, and so no expiry.
 const INDIRECT: u8 = 8;
 /// Flag: the record holds a collection or one of its pages, and not a string.
 const COLLECTION: u8 = 16;
-/// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
+/// Flag: the version's owner is not the origin of its dot. The owner follows the expiry, in 8
+/// bytes.
 const OWNER: u8 = 32;
-/// Flag: the event is a renewal. Its original lies in 16 bytes after the owner.
+/// Flag: the version names an *original*, the earlier write that created its value. A TTL update
+/// does that. The original follows the owner, in 16 bytes.
 const ORIGINAL: u8 = 64;
-/// Flag of a collection: it owns the record of the string under the same key. A collection has no
-/// original, so the pointer takes that place.
+/// Flag, only with [`COLLECTION`]: the record owns the record of the string under the same key. A
+/// collection has no original, so the pointer reuses that flag and those 16 bytes.
 const STRING: u8 = ORIGINAL;
 
-/// The bit that is set in the map's pointer to a collection. A scan of collections then passes over
-/// strings without fetching them from memory. The bit is free because a header is aligned.
+/// A tag bit in the map's pointer to a collection. It lets a scan of collections skip strings
+/// without loading them from memory. The bit is free because headers are aligned.
 const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
-/// Place of the level of use in `count`. A field of its own would make every record longer.
+/// Position of the LFU counter in `count`. A separate field would make every record longer.
 const USAGE_SHIFT: u32 = u32::BITS - Usage::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
@@ -82,8 +94,8 @@ const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
 /// The bits of `count` that count references.
 const REFERENCES: u32 = BUSY - 1;
 
-/// The value of `Header::key` for a key that is this long or longer. Its length then precedes it,
-/// in 4 bytes.
+/// The value of `Header::key` for a key of this length or more. The true length then precedes the
+/// key, in 4 bytes.
 const LONG_KEY: u16 = u16::MAX;
 
 const HEADER: usize = size_of::<Header>();
@@ -93,15 +105,19 @@ const _: () = assert!(HEADER == 36);
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
 #[repr(C)]
 pub(crate) struct Header {
-    /// The dot and the timestamp of a string, or the anchor of a collection's pages. It is in a
-    /// cell because readers borrow the header of a lent record, whose anchor may change.
+    /// The dot and the timestamp of a string, or the anchor of a collection's pages. This is a
+    /// cell, because the writer may change the anchor of a lent record while readers borrow the
+    /// header.
     version: UnsafeCell<Anchor>,
+    /// The reference count, the [`BUSY`] bit and the LFU counter.
     count: AtomicU32,
-    /// The length of the value. It is atomic because readers compare the key of a lent record.
+    /// The length of the value. This is atomic, because the writer may resize a lent record while
+    /// readers borrow the header to compare the key.
     value: AtomicU32,
+    /// The length of the key, or [`LONG_KEY`].
     key: u16,
-    /// The epoch of a string. In a collection, the size classes by which the block is larger than
-    /// the record needs.
+    /// In a string, the table's configuration version at the time of the write. In a collection,
+    /// the *slack*: the number of size classes by which the block is larger than the record needs.
     config_version_or_slack: AtomicU8,
     flags: u8,
 }
@@ -123,7 +139,7 @@ impl Header {
         self.value.load(Ordering::Relaxed) as usize
     }
 
-    /// Returns the length of the block, if the record has `length` bytes.
+    /// Returns the length of the block including its slack, for a record of `length` bytes.
     #[inline]
     fn block_length(&self, length: usize) -> usize {
         if self.flags & COLLECTION == 0 {
@@ -137,11 +153,12 @@ impl Header {
 
 /// Optional data between the header and the key.
 enum OptionalFields {
-    /// Of an event: its expiry, its owner if that is not the origin, and its original.
+    /// The fields of a string with one version.
     Version { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
-    /// Of a string that has no event of its own.
+    /// The field of a string whose content is indirect.
     Indirect(*mut Indirect),
-    /// Of a collection: its content if that is not in the value, and the string under its key.
+    /// The fields of a collection: its content if that is not in the value, and the string under
+    /// the same key.
     Collection { indirect: Option<*mut Indirect>, string: Option<Record> },
 }
 
@@ -150,7 +167,7 @@ enum OptionalFields {
 pub(crate) struct Record(NonNull<Header>);
 
 impl Record {
-    /// Creates a record with one event of `key`.
+    /// Creates a record with one version of `key`.
     pub(crate) fn new(key: &[u8], entry: EntryRef<'_>) -> Record {
         let expires = entry.expires.map(|at| at.0);
         let owner = entry.mark.owner.map(|owner| owner.0);
@@ -168,13 +185,13 @@ impl Record {
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
-    /// Creates the record of a string that does not have exactly one event.
+    /// Creates the record of a string with siblings, or a pending entry without collections.
     pub(crate) fn indirect(key: &[u8], indirect: Indirect) -> Record {
         let indirect = Box::into_raw(Box::new(indirect));
         Record::allocate(Header::empty(), OptionalFields::Indirect(indirect), key, 0, |_| ())
     }
 
-    /// Creates a record whose value has the `length` bytes that `fill` puts.
+    /// Allocates and initialises a record. `fill` must write exactly `length` bytes of value.
     #[inline]
     fn allocate(
         mut header: Header,
@@ -243,7 +260,8 @@ impl Record {
         Record(record.cast())
     }
 
-    /// Returns an equal record, if `compaction` moves this one or one of its siblings.
+    /// Returns a copy of the record if it, its string or one of its siblings lies in an arena that
+    /// `compaction` is emptying.
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
         let moves = |record: &Record| compaction.moves(record.0.as_ptr());
         let string = self.string();
@@ -252,7 +270,8 @@ impl Record {
         iter::once(self).chain(string).chain(siblings).any(moves).then(|| self.copy())
     }
 
-    /// Returns an equal record that shares no memory with this one.
+    /// Returns an equal record in new memory. Its string and its siblings are copied too, but the
+    /// pages of a large collection are not.
     fn copy(&self) -> Record {
         if self.is_collection() {
             return self.copy_of_collection(self.string().map(Record::copy));
@@ -315,11 +334,11 @@ impl Record {
         if header.key != LONG_KEY {
             return (at, usize::from(header.key));
         }
-        // SAFETY: The length of a long key was written there.
+        // SAFETY: `header.key` is `LONG_KEY`, so `allocate` wrote the key's length at this offset.
         (at + 4, unsafe { self.at::<u32>(at) } as usize)
     }
 
-    /// Number of bytes of the record.
+    /// Returns the size of the record in bytes: header, optional fields, key and value.
     #[inline]
     pub(crate) fn length(&self) -> usize {
         let (key_at, key) = self.key_span();
@@ -328,13 +347,14 @@ impl Record {
 
     #[inline]
     fn bytes(&self, at: usize, length: usize) -> &[u8] {
-        // SAFETY: Only called with the span of the key or the value. Both are written when the
-        // record is created, and never change.
+        // SAFETY: Callers pass only the span of the key or of the value, which `allocate` has
+        // initialised. The key never changes. The value changes only through `&mut self` of the one
+        // reference that may read it, so not while this borrow lasts.
         unsafe { slice::from_raw_parts(self.0.cast::<u8>().add(at).as_ptr(), length) }
     }
 
-    /// True if the record has this key. For most records the offset of the key is known in advance,
-    /// so that the key can be fetched in parallel with the header.
+    /// Returns true if the record has this key. Most records have no optional fields. The offset of
+    /// their key is constant, so the processor can load the key in parallel with the header.
     #[inline]
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
@@ -356,14 +376,14 @@ impl Record {
         self.header().flags & !(RESOLUTION | EXPIRES) == 0
     }
 
-    /// The key.
     #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         let (at, length) = self.key_span();
         self.bytes(at, length)
     }
 
-    /// The event. A record with a [`Indirect`] has none, and returns an empty tombstone.
+    /// Returns the record's version. A record with [`Indirect`] content has none, and returns an
+    /// empty tombstone.
     #[inline]
     pub(crate) fn entry(&self) -> EntryRef<'_> {
         let header = self.header();
@@ -371,11 +391,12 @@ impl Record {
         let value = header.flags & (TOMBSTONE | INDIRECT) == 0;
         let expires = header.flags & EXPIRES != 0;
         let has_owner = header.flags & OWNER != 0;
-        // SAFETY: With the flag the owner was written there.
+        // SAFETY: The flag `OWNER` is set, so `allocate` wrote the owner at this offset.
         let owner = has_owner.then(|| Incarnation(unsafe { self.at(owner_at(header.flags)) }));
         let has_original = header.flags & ORIGINAL != 0;
         let original = has_original.then(|| {
-            // SAFETY: With the flag these two numbers were written there.
+            // SAFETY: The flag `ORIGINAL` is set, so `allocate` initialised 16 bytes at this
+            // offset. Any bytes are a valid pair of numbers.
             let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
             Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
         });
@@ -392,37 +413,38 @@ impl Record {
         }
     }
 
-    /// Changes the level of use, and returns the one before.
+    /// Applies `change` to the LFU counter, and returns the old counter.
     #[inline]
     pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
         let count = self.header().count.load(Ordering::Relaxed);
         let before = Usage::from_bits((count >> USAGE_SHIFT) as u8);
         let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
-        // Without a write, the cache line of a record that is read all the time stays shared.
+        // Skip the write if nothing changes, so that the cache line of a hot record stays shared
+        // between processors.
         if new != count {
             let order = Ordering::Relaxed;
-            // It fails if another thread uses the record at this moment. One use more or less does
+            // This fails if another thread changes `count` at the same moment. Losing one use does
             // not matter.
             let _ = self.header().count.compare_exchange(count, new, order, order);
         }
         before
     }
 
-    /// Takes over the level of use from the record that this one overwrites. Overwriting counts as
-    /// a use.
+    /// Copies the LFU counter from `old`, which this record overwrites, and raises it to at least
+    /// one use. `self` must be new, and have no other owner.
     #[inline]
     pub(crate) fn inherit_usage(&self, old: &Record) {
         let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
-        // Nobody else has this record yet, so that it needs no atomic addition.
+        // Nobody else has this record yet, so a plain store cannot lose a reference.
         self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
 
-    /// The content of a key that does not hold exactly one event.
+    /// Returns the record's indirect content, if it has any.
     #[inline]
     pub(crate) fn as_indirect(&self) -> Option<&Indirect> {
         let is_indirect = self.header().flags & INDIRECT != 0;
-        // SAFETY: The flag says that a pointer follows the header. It came out of a box, which
-        // lives until the record is dropped.
+        // SAFETY: The flag `INDIRECT` says that a pointer follows the header. The pointer came from
+        // `Box::into_raw`, and the box lives until the record is dropped.
         is_indirect.then(|| unsafe { &*self.at::<*mut Indirect>(HEADER) })
     }
 
@@ -447,7 +469,8 @@ impl Record {
         after: Option<Record>,
         is_committed: &Arc<AtomicBool>,
     ) -> Record {
-        // A scan of collections passes over the entries that are not marked as one.
+        // If either side has a collection, the pending entry must be marked as a collection too.
+        // Otherwise a scan of collections would skip it.
         let has_collection = before.iter().chain(&after).any(Record::is_collection);
         let indirect = Indirect::pending(before, after, is_committed);
         if has_collection {
@@ -457,10 +480,12 @@ impl Record {
         }
     }
 
-    /// Returns the entry that takes the place of a pending one, which shows `self`.
+    /// Returns the entry to store in the map in place of a committed pending entry whose new
+    /// content is `self`.
     ///
-    /// The pending entry owns `self` until its readers have left. A small collection is copied,
-    /// because it could not be [lent](Record::lend) meanwhile, and each commit would renew that.
+    /// The pending entry keeps its reference to `self` until it is freed, and a shared record
+    /// cannot be [lent](Record::lend). The next commit of a small collection would then need a
+    /// pending entry again, and so on. Copying the collection once breaks that cycle.
     pub(crate) fn for_map(&self) -> Record {
         if self.is_collection() && self.as_indirect().is_none() {
             return self.copy_of_collection(self.string().cloned());
@@ -468,8 +493,8 @@ impl Record {
         self.clone()
     }
 
-    /// Returns the entry of a key with this string and this collection, or `None` without both.
-    /// The collection is copied unless it owns just this string already.
+    /// Combines a string and a collection into one key entry. Returns `None` if both are missing.
+    /// The collection is copied, unless it already owns exactly this string.
     #[inline]
     pub(crate) fn key_entry(string: Option<Record>, collection: Option<Record>) -> Option<Record> {
         let Some(collection) = collection else { return string };
@@ -491,8 +516,8 @@ impl Record {
         self.is_collection().then_some(self)
     }
 
-    /// Returns the bytes of a collection's record, without the pointer to a string. So the bytes
-    /// of a key are the sum of those of its parts, and each part can change by itself.
+    /// Returns the size of a collection's record without the pointer to its string. The size of a
+    /// key is then the sum of its string and its collection, and each can be counted separately.
     #[inline]
     pub(crate) fn collection_length(&self) -> usize {
         let flags = self.header().flags;
@@ -540,7 +565,7 @@ impl Record {
             assert!(count & REFERENCES <= REFERENCES / 2, "references to a record were leaked");
             (count & BUSY == 0).then_some(count + 1)
         };
-        // `Acquire` pairs with the `Release` that ends an edit in place.
+        // `Acquire` pairs with the `Release` in `end_loan`, so the reader sees all edits.
         let added = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, add);
         added.ok().map(|_| Record(self.0))
     }
@@ -553,7 +578,7 @@ impl Record {
     #[inline]
     pub(crate) fn lend(&self) -> Option<Record> {
         let lend = |count: u32| (count & (BUSY | REFERENCES) == 1).then_some(count + 1 + BUSY);
-        // `Acquire` orders the reads of the owners that have gone before the edits.
+        // `Acquire` makes the reads of all former owners happen before the writer's edits.
         let lent = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, lend);
         lent.ok().map(|_| Record(self.0))
     }
@@ -563,15 +588,18 @@ impl Record {
     pub(crate) fn end_loan(self) {
         let count = self.header().count.load(Ordering::Relaxed);
         assert!(count & (BUSY | REFERENCES) == BUSY | 2, "a lent record has no other owner");
-        // Nobody else can change the references of a lent record. A concurrent use may get lost.
+        // A plain store is enough, because nobody else can change the reference count of a lent
+        // record. At worst it overwrites a concurrent update of the LFU counter.
         self.header().count.store(count - 1 - BUSY, Ordering::Release);
         mem::forget(self);
     }
 
-    /// Makes the readers of a string wait, or ends their wait.
+    /// Sets or clears the busy mark of a string, so that its readers wait or continue. Panics for a
+    /// collection.
     #[inline]
     pub(crate) fn set_busy(&self, is_busy: bool) {
-        // Another owner of a busy collection would take it for a loan, and edit it in place.
+        // If a shared collection were marked as busy, `is_shared` would mistake it for a lent one,
+        // and an owner could edit it in place.
         assert!(!self.is_collection(), "a collection is busy only while it is lent");
         let count = &self.header().count;
         match is_busy {
@@ -581,8 +609,9 @@ impl Record {
     }
 }
 
-// SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
-// numbers and a `Indirect`) is `Send` and `Sync`.
+// SAFETY: A shared record never changes, except for its count, which is atomic. A lent record
+// changes only through the writer's exclusive handle, and readers then use only its atomic or
+// constant parts. The content (bytes, numbers, a `Record` and an `Indirect`) is `Send` and `Sync`.
 unsafe impl Send for Record {}
 
 // SAFETY: As above.
@@ -603,9 +632,10 @@ impl Clone for Record {
 impl Drop for Record {
     fn drop(&mut self) {
         let count = &self.header().count;
-        // The atomic decrement is slow when many records are freed, because the processor cannot
-        // overlap their cache misses. A sole owner may skip it: no other thread can clone the
-        // record, because the map keeps its reference until its readers have left.
+        // An atomic decrement is slow when many records are freed, because the processor cannot
+        // overlap their cache misses. The only owner may skip the decrement. No other thread can
+        // clone the record then, because the map keeps its reference until all readers that could
+        // have found the record are gone.
         let is_shared = count.load(Ordering::Relaxed) & REFERENCES > 1;
         if is_shared && count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
             return;
@@ -614,8 +644,9 @@ impl Drop for Record {
         fence(Ordering::Acquire);
         let flags = self.header().flags;
         let length = self.header().block_length(self.length());
-        // SAFETY: This was the last reference. The length is computed from the same fields as at
-        // the allocation, so it is equal, and the box is dropped once.
+        // SAFETY: This was the last reference, so nothing uses the record any more. The flags say
+        // which of the box and the string exist, and each is dropped once. `length` includes the
+        // slack, so it has the size class with which the block was allocated.
         unsafe {
             if flags & INDIRECT != 0 {
                 drop(Box::from_raw(self.at::<*mut Indirect>(HEADER)));
@@ -675,13 +706,13 @@ unsafe impl MapItem for Record {
     }
 }
 
-/// The place of the owner, if there is one.
+/// Returns the offset of the owner field in a record with these flags.
 #[inline]
 fn owner_at(flags: u8) -> usize {
     HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
 }
 
-/// The place of the original, if there is one.
+/// Returns the offset of the original in a record with these flags.
 #[inline]
 fn original_at(flags: u8) -> usize {
     owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
@@ -693,7 +724,8 @@ fn key_at(flags: u8) -> usize {
     original_at(flags) + original
 }
 
-/// The place of the pointer to the string, in a collection that has one. It is aligned.
+/// Returns the offset of the pointer to the string, in a collection that has one. The offset is
+/// aligned for a pointer.
 fn string_at(flags: u8) -> usize {
     original_at(flags).next_multiple_of(align_of::<Record>())
 }
@@ -760,7 +792,7 @@ mod tests {
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.inherit_usage(&clone);
         assert_eq!(new.change_usage(|_| Usage::from_bits(0)), often);
-        // Miri finds the leak if the level is taken for references.
+        // Miri would report a leak here if the LFU counter were mistaken for references.
         drop(clone);
     }
 

@@ -1,8 +1,12 @@
-//! Records, and the content of a key that consists of them.
+//! The versions of a string, and the rules for replacing them.
 //!
-//! Content of a key: usually a single event, but there can also be siblings.
+//! A [`Record`] is one reference-counted block of memory with a key and a value (`memory.rs`).
+//! Nearly every string has exactly one version, which lies directly in that block. All other
+//! content lies behind a pointer, as an [`Indirect`].
 //!
-//! What a record owns in place of a single event: siblings, a pending change, or an attachment.
+//! For example, nodes A and B concurrently set `x`. After both ops are applied, the record of `x`
+//! points to [`Indirect::Siblings`] with two versions. The next write of `x` removes both, and
+//! [`Record::replaced`] returns a simple record again.
 
 mod memory;
 
@@ -15,14 +19,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{Dot, EntryRef};
 
-/// The content of a key that does not hold exactly one event.
+/// The content of a record that is not a single version. The record owns it through a pointer.
 #[derive(Clone)]
 pub(crate) enum Indirect {
-    /// Siblings. Each record has one event.
+    /// The concurrent versions of a string. Invariant: each of these records has exactly one
+    /// version.
     Siblings(Box<[Record]>),
-    /// The entry of a key during the commit of several keys. Readers get one of its two entries.
+    /// A key entry during the commit of several keys. Readers get the old entry or the new one.
     Pending(Pending),
-    /// No event, but an object that belongs to the key: a large collection.
+    /// A large collection.
     Attached(Arc<dyn Attachment>),
 }
 
@@ -39,7 +44,8 @@ impl Indirect {
     fn owned_bytes(&self) -> usize {
         match self {
             Indirect::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
-            // The map gets what `after` owns, but perhaps a copy of the record itself.
+            // `after` lives on in the map, so it is not freed. But if it is a collection, the map
+            // may get a copy of its record, and the original is freed.
             Indirect::Pending(Pending { before, after, .. }) => {
                 let collection = after.as_ref().and_then(Record::collection);
                 before.as_ref().map_or(0, Record::owned_bytes)
@@ -50,13 +56,15 @@ impl Indirect {
     }
 }
 
-/// An object that a record owns in place of a value.
+/// An object that a record owns instead of a value. It is a trait so that this module does not
+/// depend on `collections`.
 pub(crate) trait Attachment: Any + Send + Sync {
     /// Bytes of memory that the object keeps allocated, including any that it shares with others.
     fn bytes(&self) -> usize;
 }
 
-/// The entries of a key before and after a batch. Neither of the two is pending itself.
+/// The entry of a key before and after a batch; `None` if the key does not exist then. Invariant:
+/// neither `before` nor `after` is pending itself.
 #[derive(Clone)]
 pub(crate) struct Pending {
     before: Option<Record>,
@@ -66,7 +74,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// The content that readers see.
+    /// Returns `after` once the batch is committed, and `before` until then.
     pub(crate) fn shown(&self) -> Option<&Record> {
         // `Acquire` pairs with the `Release` of the commit: a reader that sees the flag also sees
         // the new content of all other keys of the batch.
@@ -75,14 +83,17 @@ impl Pending {
     }
 }
 
-/// A function that returns true for the events to remove.
+/// A function that returns true for the versions to remove.
 pub(crate) type RemovalFilter<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
 
-/// The events of a key that a change removes.
+/// Selects the old versions of a record that a write removes. The others stay as siblings.
 pub(crate) enum Removal<'a> {
-    /// Those that the function chooses. It must get each event once.
+    /// The versions for which the function returns true. The function must be called exactly once
+    /// for each version, because it may have side effects.
     Chosen(&'a mut RemovalFilter<'a>),
+    /// The versions with these dots.
     These(&'a [Dot]),
+    /// All versions except those with these dots.
     AllBut(Vec<Dot>),
 }
 
@@ -101,7 +112,7 @@ impl Removal<'_> {
 }
 
 impl Record {
-    /// The events of a string.
+    /// Returns the versions of a string: its siblings, or else the record itself.
     pub(crate) fn versions(&self) -> &[Record] {
         match self.as_indirect() {
             Some(Indirect::Siblings(siblings)) => siblings,
@@ -109,19 +120,20 @@ impl Record {
         }
     }
 
-    /// Returns true if any event of a string has a value.
+    /// Returns true if any version of a string has a value.
     pub(crate) fn has_value(&self) -> bool {
         self.versions().iter().any(|version| version.entry().value.is_some())
     }
 
-    /// Number of bytes of the values, with their keys.
+    /// Returns the bytes of all versions that have a value, including their keys and headers.
+    /// Tombstones do not count.
     pub(crate) fn size(&self) -> usize {
         let values = self.versions().iter().filter(|version| version.entry().value.is_some());
         values.map(Record::length).sum()
     }
 
-    /// The content after removing the events `gone` from `old` and adding `new`. `None` if nothing
-    /// is left.
+    /// Returns the string that results from removing the versions `gone` from `old`, and adding
+    /// `new`. Returns `None` if no version is left. `old` does not change.
     #[inline]
     pub(crate) fn replaced(
         key: &[u8],
@@ -131,7 +143,8 @@ impl Record {
     ) -> Option<Record> {
         let new = new.map(|new| Record::new(key, new));
         if let (Some(old), Some(new)) = (old, &new) {
-            // Eviction would otherwise prefer the keys that are written often.
+            // Without this, every write would reset the LFU counter, and eviction would prefer the
+            // keys that are written most often.
             new.inherit_usage(old);
         }
         let mut versions = old.map_or(&[][..], Record::versions).iter();
@@ -141,7 +154,8 @@ impl Record {
         }
     }
 
-    /// Returns the content with `new`, `kept`, and those of `others` that are not `gone`.
+    /// The slow path of [`Record::replaced`], for a write that leaves the version `kept` in place.
+    /// `others` are the old versions that `gone` has not examined yet.
     #[cold]
     fn with_siblings(
         key: &[u8],

@@ -1,18 +1,19 @@
-//! Reads a capture as the keys of a Redis database, for an export.
+//! Reads a snapshot as the keys of a Redis database, for an export in the RDB format.
 //!
-//! Redis lacks three things that a table can have, and an [`ExportReader`] translates each:
+//! A table can have three things that Redis lacks, and an [`ExportReader`] translates each:
 //!
-//! - **Bags.** A bag stores each object as a record, and a capture yields records in no order. A
-//!   data file of Redis needs each key once, with all its members. So the reader first collects a
-//!   handle of every object, then sorts the handles, and yields each key as a set. A handle shares
-//!   its record with the table, so the reader needs 24 bytes for each object, whatever its size.
-//! - **Owners.** Suppose that a chat server has written `ada` with a lease. If the file had a plain
-//!   string, Ada would be online in Redis for ever. So the key expires at the end of the lease's
-//!   term. A set expires with its last member.
+//! - **Bags.** A bag stores each object (one of the values of a key) as a separate record, and a
+//!   snapshot yields records in no order. An RDB file needs each key once, with all its members. So
+//!   the reader first collects a handle of every object, then sorts the handles, and yields each
+//!   key as a set. A handle shares its record with the table, so the reader needs 24 bytes for each
+//!   object, whatever the object's size.
+//! - **Owners.** Suppose that a chat server has written `ada` with a client lease. If the file had
+//!   a plain string, Ada would be online in Redis for ever. So the exported key expires at the end
+//!   of the lease's current term. A set expires with its last member.
 //! - **Siblings.** The file gets the value that readers see.
 //!
-//! What the translation cannot express is counted in [`ExportLosses`]. The caller calls
-//! [`ExportReader::step`] until it returns false, and then reports these counts.
+//! The caller calls [`ExportReader::step`] until it returns false. [`ExportLosses`] then counts
+//! what the translation could not express.
 
 use super::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit, is_of_lease, lock};
 use crate::collections::RecordFilter;
@@ -34,18 +35,21 @@ pub enum ExportedValue<'a> {
     Set(&'a [&'a [u8]]),
 }
 
-/// Counts of what the exported keys of a table do not express.
+/// Counts of the properties of a table that its export cannot express.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ExportLosses {
-    /// Records with concurrent values that the policy has not decided. Only the newest is exported.
+    /// Number of records with an unresolved conflict. Only the newest sibling is exported.
     pub unresolved: u64,
-    /// Records that vanish with the node that owns them. They are exported without an expiry.
+    /// Number of records that the table would hide when the node that owns them goes down. They are
+    /// exported without an expiry.
     pub owned_by_nodes: u64,
-    /// Objects that have an expiry or a lease, in a set that never expires because of another one.
+    /// Number of a bag's objects that lose their expiry or lease in the export, because another
+    /// object under the same key never expires.
     pub member_expiries: u64,
 }
 
-/// How long readers see a record if nobody writes or renews it. A longer lifespan is greater.
+/// How long a record stays visible if nobody writes it or renews its lease. A longer lifespan
+/// compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lifespan {
     Until(Millis),
@@ -62,21 +66,21 @@ impl Lifespan {
     }
 }
 
-/// A record as readers saw it at the moment of the capture.
+/// A record as readers saw it at the moment of the snapshot.
 struct VisibleRecord {
     record: OwnedRecord,
     lifespan: Lifespan,
 }
 
-/// Yields the keys of a capture for an export; from [`CowSnapshot::into_export`].
+/// Yields the keys of a snapshot for an export; from [`CowSnapshot::into_export`].
 pub struct ExportReader {
     snapshot: CowSnapshot,
-    /// The time of the table at the moment of the capture.
+    /// The time of the table at the moment of the snapshot.
     now: Millis,
     offset: ClockOffset,
-    /// True if the table shows a record only while its lease or node lives.
+    /// True if the table hides a record once its owner, a client lease or a node, is gone.
     hides: bool,
-    /// The form of the records, if the table is a bag.
+    /// The encoding of the objects, if the table is a bag.
     bag: Option<Objects>,
     /// The objects of a bag that were read and not yet exported.
     ///
@@ -88,8 +92,8 @@ pub struct ExportReader {
 }
 
 impl CowSnapshot {
-    /// Begins to read this capture for an export. `now` is the time of the table at the moment of
-    /// the capture, and `offset` is the offset of that time. Nothing must have been read yet.
+    /// Begins to read this snapshot for an export. Nothing must have been read from it yet. `now`
+    /// is the table's time when the snapshot began, and `offset` is the clock offset of that time.
     pub fn into_export(self, now: Millis, offset: ClockOffset) -> ExportReader {
         let bag = self.settings.objects();
         let mut state = lock(&self.state);
@@ -116,7 +120,7 @@ impl ExportReader {
     ///
     /// # Errors
     ///
-    /// [`SnapshotOverrun`] if writers have replaced more than the capture may keep in memory.
+    /// [`SnapshotOverrun`] if writers have replaced more than the snapshot may keep in memory.
     pub fn step(
         &mut self,
         mut visit: impl FnMut(&[u8], ExportedValue<'_>, Option<SystemTime>),
@@ -167,7 +171,8 @@ impl ExportReader {
         }
         let (Some(form), Some(last)) = (&self.bag, self.objects.last()) else { return false };
         let Some((key, identity)) = composite::decode(last.record.key()) else {
-            // No reader of a bag finds such a record.
+            // The record's key is not the encoded key of an object, so no reader of the bag can see
+            // the record.
             self.objects.pop();
             return true;
         };
@@ -206,11 +211,13 @@ impl ExportReader {
         {
             self.losses.unresolved += 1;
         }
-        // Two leases may have added the same object, and it stays until both have ended. The result
-        // of a function is no copy of a sibling.
+        // Two leases may have added the same object, which then stays until both have ended. The
+        // result of a conflict function may equal no sibling, and then lasts as long as any sibling
+        // does.
         let of_copies = entries.iter().filter(is_shown).map(|entry| self.lifespan(entry)).max();
         let lifespan = of_copies.or_else(|| entries.iter().map(|it| self.lifespan(it)).max())?;
-        // `shown` is a copy if the record has siblings. A sibling shares its memory with the table.
+        // If the record has siblings, `shown` is a new copy. Keep the equal sibling instead, which
+        // shares its memory with the table.
         let shared = siblings.iter().find(|sibling| **sibling == shown).cloned();
         Some(VisibleRecord { record: shared.unwrap_or(shown), lifespan })
     }
@@ -225,8 +232,8 @@ impl ExportReader {
         }
     }
 
-    /// Returns the end of a lease's latest term. A lease that has ended since the capture began
-    /// counts as ending at that moment.
+    /// Returns the end of the latest term of `lease`. If the lease has ended since the snapshot
+    /// began, returns the time of the snapshot.
     fn end_of_term(&self, lease: LeaseId) -> Millis {
         let map = self.snapshot.records.map.pin();
         let found = ClientLease::read(lease, &|key, visit| {
@@ -238,8 +245,10 @@ impl ExportReader {
     }
 }
 
-/// Returns the records in the content of a key. In a table without collections, a key may look like
-/// that of a collection's member. The store then packs it into a page, from which it is copied.
+/// Returns the records in the content of a key.
+///
+/// Even a table without collections can have pages here: a user's key may have the form of a
+/// collection's record, and the store then packs it into a page. Such records are copied out.
 fn records_of(content: SnapshotKey) -> impl Iterator<Item = Record> {
     let mut packed = Vec::new();
     if let Some(stored) = &content.collection {

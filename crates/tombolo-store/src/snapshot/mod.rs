@@ -1,16 +1,31 @@
-//! Captures: a table as it was at one moment, read while writers go on.
+//! Copy-on-write snapshots: the table as it was at one moment, read while writes continue.
 //!
-//! A capture walks the keys in the order of their positions. Before the writer first changes a key
-//! that the walk has not passed, it hands the key's content to the capture, and the walk skips that
-//! key. So the capture yields each key once, unchanged. Records and pages are shared, so nothing is
-//! copied until the writer changes a page that the capture still has.
+//! Snapshot files, backups and exports need a consistent state of the table, but must not block
+//! writers for the seconds that reading takes. Redis forks for this. Here, the writer saves the old
+//! content of a key before changing it.
 //!
-//! The walk needs no lock of the table: a key that it reads has not changed, and cannot change
-//! while the walk holds the capture's lock. That lock comes before those of large collections.
-//! The walk never waits for a busy entry, because it skips the keys that have changed.
+//! A [`CowSnapshot`] walks the keys in the order of their positions. Suppose that the walk has
+//! passed `a` but not `z`, and a client overwrites both:
 //!
-//! A capture also keeps the policy and the visible owners of its moment. If a lease ends while a
-//! backup is being read, the backup still has all records of that lease, and not only some.
+//! - The walk has already read `a`, so the writer does nothing.
+//! - Before the first change of `z`, the writer queues the old content of `z` for the snapshot
+//!   ([`OpenSnapshots::preserve`]), and notes `z` as changed. The walk later skips `z`.
+//!
+//! Records and pages are reference-counted, so queuing them copies nothing. A page is copied only
+//! when the writer edits it while the snapshot still has it. If a slow reader makes the preserved
+//! content exceed a memory limit, the snapshot fails with [`SnapshotOverrun`]. Writers never wait
+//! for the reader to catch up.
+//!
+//! Invariant: a snapshot yields each key exactly once, with the content that the key had when the
+//! snapshot began.
+//!
+//! The walk does not need the table's lock. A key that it reads has not changed, and cannot change
+//! while the walk has the snapshot's lock. In the lock order, that lock comes before the locks of
+//! large collections. The walk never waits for a busy entry, because a busy key is noted as
+//! changed.
+//!
+//! A snapshot also keeps the conflict policy and the visible owners of its moment. If a client
+//! lease ends while a backup is being read, the backup still has all records of that lease.
 
 pub(crate) mod export;
 
@@ -27,7 +42,7 @@ use tombolo_data::time::ClockOffset;
 use tombolo_data::{Value, stored};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The position behind all keys.
+/// The value of `SnapshotState::passed` once the walk has passed all keys.
 const END: u128 = 1 << 64;
 
 /// Number of a collection's records after which [`SnapshotKey::step`] ends.
@@ -36,36 +51,37 @@ const STEP_RECORDS: usize = 256;
 /// Bytes of records after which a step of the walk ends.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Bytes that a capture needs to remember a key, or to queue its content.
+/// Estimated bytes for one item of `SnapshotState::changed` or `SnapshotState::ready`.
 const OVERHEAD: usize = 32;
 
-/// The unit in which a capture yields a table.
+/// How a snapshot presents the content of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotUnit {
-    /// Every record by itself, also those that readers do not see.
+    /// Every record separately, including the records that readers do not see.
     Records,
-    /// Every key as users know it, with all members of its collection.
+    /// Every key as clients know it, with all elements of its collection.
     Keys,
 }
 
-/// Error of a capture whose reader fell so far behind the writers that it exceeded its memory.
+/// The error of a snapshot whose reader fell so far behind the writers that the preserved content
+/// exceeded the snapshot's memory limit. The snapshot is unusable; begin a new one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotOverrun;
 
-/// The content of one key at the moment of a capture.
+/// The content of one key at the moment of a snapshot.
 pub struct SnapshotKey {
     record: Option<Record>,
     collection: Option<StoredCollection>,
 }
 
 impl SnapshotKey {
-    /// Takes the content of a key entry.
+    /// Takes references to the string and the collection of a key entry.
     fn new(records: &TableMemory, entry: &Record) -> SnapshotKey {
         let collection = records.map.collection_in(entry).map(|it| StoredCollection::of(Some(&it)));
         SnapshotKey { record: entry.string().cloned(), collection }
     }
 
-    /// The key. `None` if it held nothing.
+    /// Returns the key, or `None` if there is neither a string nor a collection.
     fn key(&self) -> Option<&[u8]> {
         self.record
             .as_ref()
@@ -73,15 +89,18 @@ impl SnapshotKey {
             .or_else(|| Some(self.collection.as_ref()?.record()?.key()))
     }
 
-    /// Bytes that the content keeps from being freed, without the pages of a large collection.
+    /// Returns the bytes that this content keeps allocated, not counting the pages of a large
+    /// collection.
     fn size(&self) -> usize {
         let collection = self.collection.as_ref().and_then(StoredCollection::record);
         OVERHEAD + self.record.iter().chain(collection).map(Record::size).sum::<usize>()
     }
 
-    /// Passes some records to `visit`, each with all its entries: first the string, then those of
-    /// the collection that follow the record `after`. Passes entire pages to `visit_page` instead
-    /// where that is possible. Returns the last record, if more may follow.
+    /// Reads the next part of the key: first the string, then the records of the collection that
+    /// follow the record `after`.
+    ///
+    /// `visit` gets each record with all its versions. Where possible, `visit_page` gets an entire
+    /// page instead. Returns the `after` for the next call, or `None` once the key is complete.
     pub(crate) fn step(
         &self,
         after: Option<&[u8]>,
@@ -117,36 +136,40 @@ impl SnapshotKey {
     }
 }
 
-/// A table as it was at one moment; from [`ConcurrentStore::cow_snapshot`]. It yields each key
-/// once, in no order. Dropping it ends the capture.
+/// A table as it was at one moment; from [`ConcurrentStore::cow_snapshot`]. The iterator yields
+/// each key once, in no particular order. Drop the snapshot to release the content that it
+/// preserves.
 ///
-/// [`ConcurrentStore::cow_snapshot`]: crate::ConcurrentStore::capture
+/// [`ConcurrentStore::cow_snapshot`]: crate::ConcurrentStore::cow_snapshot
 pub struct CowSnapshot {
     records: Arc<TableMemory>,
-    /// The policy and the visible owners at the moment of the capture.
+    /// The policy and the visible owners at the moment of the snapshot.
     settings: ReadSettings,
     unit: SnapshotUnit,
     state: Arc<Mutex<SnapshotState>>,
 }
 
-/// The state of a capture, which its reader shares with the table's writer.
+/// The state of a snapshot, which its reader shares with the table's writer.
 struct SnapshotState {
     unit: SnapshotUnit,
-    /// The position up to which the walk has passed the keys.
+    /// The walk has read all keys whose position is below this one. Invariant: it never decreases.
     passed: u128,
-    /// True if the reader keeps all records that it gets. Every record that a writer replaces then
-    /// counts against `memory_limit` until the capture ends, also one that the walk has passed.
+    /// True if the reader keeps every record that it gets, as the export of a bag does. Every
+    /// record that the writer replaces then counts against `memory_limit` until the snapshot ends,
+    /// even if the walk has passed it.
     reader_keeps_records: bool,
-    /// The keys that have changed: the position and a second hash of each. Those that the walk has
-    /// passed are here only with `reader_keeps_records`.
+    /// The keys that have changed since the snapshot began, each as its position and a second hash.
+    /// Keys that the walk has passed are listed only if `reader_keeps_records` is true.
     changed: BTreeSet<(u64, u64)>,
-    /// Content that waits for the reader, each with its share of `queued`.
+    /// Content that waits for the reader, each with the bytes that it adds to `queued`. Content
+    /// that the walk has found adds 0, because the table still has it too.
     ready: VecDeque<(SnapshotKey, usize)>,
-    /// Bytes of the content that the writer has handed over.
+    /// Bytes of the content that the writer has preserved. Invariant: this is the sum of the sizes
+    /// in `ready`, unless `is_overrun` is true.
     queued: usize,
     /// Bytes of replaced pages and records that the reader may still have.
     pinned: usize,
-    /// Limit of the bytes that the capture holds.
+    /// Limit in bytes for `queued`, `pinned` and `changed` together.
     memory_limit: usize,
     is_overrun: bool,
 }
@@ -160,7 +183,8 @@ impl Iterator for CowSnapshot {
             if state.is_overrun {
                 return Some(Err(SnapshotOverrun));
             }
-            // Content that was handed over goes first, because only that takes memory.
+            // Drain the queue before walking on, because only preserved content takes additional
+            // memory.
             if let Some((content, size)) = state.ready.pop_front() {
                 state.queued -= size;
                 if state.reader_keeps_records {
@@ -179,9 +203,11 @@ impl Iterator for CowSnapshot {
 }
 
 impl CowSnapshot {
-    /// Passes what readers saw of `content` at the time `now` to `visit`: keys with their values.
-    /// With [`SnapshotUnit::Keys`] that is one key at most. With [`SnapshotUnit::Records`] all are
-    /// strings. `offset` is that of the table's time.
+    /// Passes the keys and values that readers saw in `content` to `visit`.
+    ///
+    /// With [`SnapshotUnit::Keys`], that is at most one key. With [`SnapshotUnit::Records`], each
+    /// record is passed as a string. `now` is the table's time, by which expiry is decided, and
+    /// `offset` is the clock offset of that time.
     pub fn for_each_value(
         &self,
         content: SnapshotKey,
@@ -214,13 +240,14 @@ impl CowSnapshot {
 }
 
 impl SnapshotState {
-    /// Does the step of the walk that begins at the position `from`.
+    /// Queues the unchanged keys of the next step of the walk, which begins at the position `from`.
     fn walk(&mut self, records: &TableMemory, from: u64) {
         let pin = records.map.pin();
         let step = pin.step(from);
         let mut end = step.next.map_or(END, u128::from);
         let mut found: Vec<_> = step.items.collect();
-        // A changed entry may be busy, and its writer may be waiting for the capture's lock.
+        // Skip changed keys before reading them. Such an entry may be busy, and its writer may be
+        // waiting for the snapshot's lock, so waiting for the entry would deadlock.
         found
             .retain(|(position, entry)| !self.changed.contains(&(*position, xxh3_64(entry.key()))));
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
@@ -251,7 +278,7 @@ impl SnapshotState {
         }
     }
 
-    /// Fails the capture if it holds more than it may.
+    /// Marks the snapshot as overrun, and frees its queue, if it exceeds its memory limit.
     fn check_memory_limit(&mut self) {
         if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.memory_limit {
             self.is_overrun = true;
@@ -260,7 +287,8 @@ impl SnapshotState {
         }
     }
 
-    /// Queues the content of `key`, unless the reader has it or will get it already.
+    /// Queues the current content of `key`, which is about to change. Queues nothing if the walk
+    /// has passed the key, or if the key was preserved before.
     fn preserve(&mut self, records: &TableMemory, key: &[u8]) {
         let position = records.map.position(key);
         let is_passed = u128::from(position) < self.passed;
@@ -284,8 +312,8 @@ impl SnapshotState {
     }
 }
 
-/// Returns true for the grant or the term of a lease. These are no data, although the lens shows
-/// them for a moment after a table was altered to hide nothing.
+/// Returns true for the internal records of a client lease, which are not user data. They are
+/// usually hidden, but become visible for a moment after a table is altered to stop hiding owners.
 fn is_of_lease(key: &[u8]) -> bool {
     key.starts_with(&LeaseId::RECORDS)
 }
@@ -294,12 +322,13 @@ fn lock(state: &Mutex<SnapshotState>) -> MutexGuard<'_, SnapshotState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The open captures of a table, as its writer has them.
+/// The writer's list of the snapshots in progress. The references are weak, so dropping a
+/// [`CowSnapshot`] ends it.
 #[derive(Default)]
 pub(crate) struct OpenSnapshots(Vec<Weak<Mutex<SnapshotState>>>);
 
 impl OpenSnapshots {
-    /// Begins a capture of `records` as they are now.
+    /// Begins a snapshot of `records` as they are now.
     pub(crate) fn begin(
         &mut self,
         records: &Arc<TableMemory>,
@@ -327,8 +356,9 @@ impl OpenSnapshots {
         }
     }
 
-    /// Hands to each capture what a change under `key` would destroy. Call this before the change,
-    /// before the key's entry is marked as busy, and without the lock of a collection.
+    /// Lets each snapshot save the content of `key` before the writer changes it.
+    ///
+    /// Call this before marking the key's entry as busy, and without the lock of any collection.
     #[inline]
     pub(crate) fn preserve(&mut self, records: &TableMemory, key: &[u8]) {
         if !self.0.is_empty() {
@@ -337,7 +367,8 @@ impl OpenSnapshots {
         }
     }
 
-    /// Counts `bytes` of pages that were replaced while others had them.
+    /// Charges every snapshot for `bytes` of pages that the writer had to copy because they were
+    /// shared. The writer cannot tell which snapshot or reader has the old pages.
     #[inline]
     pub(crate) fn pin(&self, bytes: usize) {
         self.each(|state| state.pinned += bytes);

@@ -1,30 +1,36 @@
-//! The commit: shows the edits of the open keys to readers, and updates the table's totals.
+//! The second half of every write: makes the edits of the open keys visible to readers, and updates
+//! the table's totals.
 //!
-//! One key needs one step: the map gets its new entry, or its collection stops being busy.
+//! A commit of one key is a single step: the map gets the key's new entry, or the key's collection
+//! stops being busy.
 //!
-//! Several keys must change together, although the map changes one slot at a time. The commit of a
-//! short batch or a direct transaction first marks its strings as busy, as its collections are
-//! already. It releases the keys once all have their new content.
+//! Several keys must change atomically, although the map changes one slot at a time. Suppose that a
+//! batch sets the strings `a` and `b`. No reader may see the new `a` and then the old `b`. There
+//! are two mechanisms for this.
 //!
-//! Readers must not wait for a long batch, nor ever in a table without collections, whose batches
-//! all count as long. Suppose that such a batch sets the strings `a` and `b`:
+//! **Busy marks** serve short batches and direct transactions. The commit marks the strings of `a`
+//! and `b` as busy, as open collections already are. It clears the marks once all keys have their
+//! new content. Readers wait meanwhile.
 //!
-//! 1. The map gets a *pending* entry for each. That has the old entry, the new one, and a flag
-//!    which tells readers which of them to take.
-//! 2. One atomic store sets the flag, which all pending entries share.
+//! **Pending entries** serve long batches, for which readers must not wait. All batches of a table
+//! without collections count as long.
+//!
+//! 1. The map gets a *pending* entry for `a` and for `b`. Each has the old entry, the new entry,
+//!    and a flag that tells readers which of the two to use.
+//! 2. One atomic store sets the flag, which all pending entries of the batch share.
 //! 3. The new entries replace the pending ones.
 //!
-//! That costs a third more than busy marks. A short batch uses a pending entry only for a key that
+//! Pending entries cost a third more than busy marks. A short batch uses one only for a key that
 //! gains a collection, or whose collection a reader still has.
 //!
-//! Invariant: a reader that has seen one change of a batch sees all of them from then on.
+//! Invariant: a reader that has seen one change of a batch sees all of its changes from then on.
 //!
-//! Keeps the index of a bag in step with the writes to its records.
+//! # Bags
 //!
-//! Readers must not find an object in the map and miss it in the index, or the reverse. So the
-//! writer holds the lock of the index from before a change becomes visible in the map until the
-//! index has the change too. A large batch would keep readers waiting, so its changes are applied
-//! to a copy of the index beforehand, and the commit only swaps the copy in.
+//! A reader must not find an object in the map and miss it in the bag index, or the reverse. So the
+//! writer locks the index before a change becomes visible in the map, and unlocks it once the index
+//! has the change too. A large batch would block readers for long. Its changes are therefore
+//! applied to a copy of the index beforehand, and the commit only swaps the copy in.
 
 use super::ConcurrentStore;
 use super::edit::CommitMarker;
@@ -37,11 +43,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{BatchKind, EntryRef, LeaseId, Replacement, Store};
 
-/// Approximate memory of an object in the index, beside three copies of its record's key.
+/// Approximate bytes that an object takes in the bag index, in addition to its value and three
+/// copies of its record's key.
 const INDEX_OVERHEAD: usize = 60;
 
 impl ConcurrentStore {
-    /// Does [`Store::commit`].
+    /// Makes all edits since the last commit visible, and ends the batch if there is one.
     pub(crate) fn commit_open_keys(&mut self) {
         self.open.close_unchanged();
         if self.open.keys.len() > 1 || self.at_commit.owners.is_some() {
@@ -60,7 +67,7 @@ impl ConcurrentStore {
         }
     }
 
-    /// Takes those of the edited records out of the ordered index that have no value.
+    /// Removes the queued records from the ordered index, unless they have a value now.
     #[cold]
     fn apply_index_removals(&mut self) {
         for record in mem::take(&mut self.at_commit.index_removals) {
@@ -72,7 +79,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Shows the change of the only open key, if there is one.
+    /// Commits the only open key, if there is one. The two usual cases are inlined: a key without a
+    /// collection, and a collection whose edits in place have changed no total except its bytes.
     #[inline(always)]
     fn publish_one(&mut self) {
         let Some(open) = self.open.keys.first_mut() else { return };
@@ -92,7 +100,7 @@ impl ConcurrentStore {
         }
     }
 
-    /// Does [`ConcurrentStore::publish_one`] for any change of the key.
+    /// The general case of [`ConcurrentStore::publish_one`].
     #[inline(never)]
     fn publish_entry(&mut self) {
         self.records.count_change();
@@ -103,15 +111,17 @@ impl ConcurrentStore {
         self.records.count_change();
     }
 
-    /// Shows the changes of several keys, and those of the visible owners, at once.
+    /// Commits several keys atomically, together with any change of the visible owners.
     #[inline(never)]
     fn publish_together(&mut self) {
         self.prepare_bag_commit();
-        // Readers of a bag look records up while they hold a lock that the commit needs.
+        // A bag cannot use busy marks. Its readers look up records while they have the lock of the
+        // bag index, which this commit needs, so they would deadlock.
         let is_short = matches!(self.batch, Some(BatchKind::Short | BatchKind::Direct))
             && self.records.bag.is_none();
-        // A read of several keys is repeated if it overlaps with a commit, at last under the
-        // table's lock. A long batch must keep its totals out of that.
+        // A read of several keys is retried if it overlaps a commit, and finally takes the table's
+        // lock. A long batch therefore begins its count only later, after it has updated the
+        // totals.
         if is_short {
             self.records.count_commit();
         }
@@ -155,7 +165,8 @@ impl ConcurrentStore {
         self.records.collections.end_commit();
     }
 
-    /// Moves the new entry of a key into the map as a pending one, unless the key's readers wait.
+    /// Puts the new entry of a key into the map as a pending entry. Does nothing if the key needs
+    /// no new entry, or if its old entry is busy, so that readers are waiting anyway.
     #[inline]
     fn store_pending(&mut self, closed: &mut ClosedKey, flag: &mut Option<Arc<AtomicBool>>) {
         if closed.entry.is_none() {
@@ -176,7 +187,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Counts the change of an open key without a collection, and makes its readers wait.
+    /// Commits an open key without a collection, but leaves its string busy so that readers wait.
+    /// Also updates the totals.
     #[inline]
     fn store_busy_string(&mut self, number: usize) {
         let open = &mut self.open.keys[number];
@@ -195,7 +207,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Ends the wait that [`ConcurrentStore::store_busy_string`] has begun.
+    /// Clears the marks of [`ConcurrentStore::store_busy_string`], and removes the deleted strings
+    /// from the map.
     #[inline]
     fn release_busy_strings(&mut self) {
         for open in self.open.keys.iter().filter(|open| open.marker == Some(CommitMarker::Busy)) {
@@ -207,7 +220,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Ends the edits of an open key, and counts them in the table's totals.
+    /// Finishes the edits of an open key, and updates the table's totals. Readers do not see the
+    /// result before [`ConcurrentStore::release_key`].
     #[inline(always)]
     fn close_key(&mut self, number: usize) -> ClosedKey {
         let open = &mut self.open.keys[number];
@@ -227,7 +241,7 @@ impl ConcurrentStore {
         ClosedKey { number, collection, entry }
     }
 
-    /// Gives the map the key's new entry if it has one, and lets the key's readers go on.
+    /// Stores the key's new entry in the map if there is one, and lets the key's readers continue.
     #[inline(always)]
     fn release_key(&mut self, ClosedKey { number, collection, entry }: ClosedKey) {
         if let Some(entry) = entry {
@@ -241,13 +255,15 @@ impl ConcurrentStore {
         }
     }
 
-    /// Returns true if `record` belongs into the index of a bag.
+    /// Returns true if the table is a bag, and `record` is one of its objects and not an internal
+    /// record of a lease.
     #[inline]
     fn is_object(&self, record: &[u8]) -> bool {
         self.records.bag.is_some() && !record.starts_with(&LeaseId::RECORDS)
     }
 
-    /// Notes that `record` is about to be edited.
+    /// Remembers the owners that `record` has before an edit, so that the commit can update the bag
+    /// index.
     #[inline(never)]
     pub(crate) fn note_bag_change(&mut self, record: &[u8]) {
         if self.is_object(record) {
@@ -256,7 +272,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Calls `publish`, which shows the open keys to readers, and makes the index follow.
+    /// Calls `publish`, which makes the open keys visible. In a bag, this happens under the lock of
+    /// the bag index, and the index is updated before the lock is released.
     #[inline(always)]
     fn with_bag_index(&mut self, publish: impl FnOnce(&mut Self)) {
         let records = self.records.bag.is_some().then(|| Arc::clone(&self.records));
@@ -264,13 +281,14 @@ impl ConcurrentStore {
         publish(self);
         if let Some(mut state) = state {
             let replaced = mem::take(&mut self.bag_changes).apply(&mut state, &*self.records);
-            // The lock is released before a replaced index is freed.
+            // Freeing a replaced index can take long, so release the lock first.
             drop(state);
             drop(replaced);
         }
     }
 
-    /// Does the part of a commit that readers need not wait for.
+    /// Applies the changes of a large batch to a copy of the bag index, before readers have to
+    /// wait.
     fn prepare_bag_commit(&mut self) {
         let Some(index) = &self.records.bag else { return };
         let mut changes = mem::take(&mut self.bag_changes);
@@ -300,13 +318,14 @@ impl ConcurrentStore {
 struct ClosedKey {
     number: usize,
     collection: ClosedCollection,
-    /// `Some` if the map must get another entry for the key, or must lose the one that it has.
+    /// The change of the map: `None` to keep the key's entry, `Some(None)` to remove it, or the new
+    /// entry.
     entry: Option<Option<Record>>,
 }
 
 impl TableMemory {
-    /// Replaces the entry of a key that has no collection by `string`. Returns whether the key has
-    /// a value, before and after.
+    /// Commits a key that has no collection: replaces its entry by `string`, and updates the
+    /// totals. Returns whether the key had a value before, and whether it has one now.
     #[inline(always)]
     pub(crate) fn publish_string(
         &self,

@@ -1,11 +1,18 @@
-//! The one way to change a key: open it, edit it, and commit.
+//! The first half of every write: opening keys, editing them, and undoing edits.
 //!
-//! For example, `HSET h f 1 g 2` opens `h`, and replaces the row of `f` and that of `g`. The commit
-//! (`commit.rs`) updates the table's totals, and shows both rows at once. A peer's op, a sync and
-//! the garbage collector do the same. Outside of a batch, dropping the [`StoreCursor`] commits.
+//! For example, `HSET h f 1 g 2` opens `h`, replaces the row of `f`, and replaces the row of `g`.
+//! The commit (`commit.rs`) then updates the table's totals, and lets readers see both rows at
+//! once. A peer's op, a sync and garbage collection take the same path. Outside of a batch,
+//! dropping the [`StoreCursor`] commits.
 //!
-//! Readers borrow a string without a lock, so a string never changes in place. The new one waits in
-//! the open key until the commit. What happens to a collection depends on the [`BatchKind`]:
+//! # Open keys
+//!
+//! Opening a key looks it up once, and adds it to the [`OpenKeyList`]. Further reads and edits of
+//! that key need no lookup. A key that was only read is closed when the next key is opened. So only
+//! the changed keys and the last key can make their readers wait until the commit.
+//!
+//! Readers borrow a string without a lock, so a string never changes in place. The new string waits
+//! in its [`OpenKey`] until the commit. What happens to a collection depends on the [`BatchKind`]:
 //!
 //! | batch | edits | readers of the collection | undo journal |
 //! |---|---|---|---|
@@ -18,23 +25,16 @@
 //! script that writes little is `Short`. The collections of a bag are always edited in a clone.
 //!
 //! Invariant: the writer reads an open key only through its [`OpenKey`]. The entry in the map lacks
-//! the edits, and may be busy until the commit, so the writer would wait for itself.
+//! the edits. It may also be busy until the commit, so the writer would wait for itself.
 //!
-//! The keys that the writer has opened since the last commit.
+//! # The undo journal
 //!
-//! One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
-//! changes the open keys, and `commit.rs` shows them to readers.
+//! A direct transaction edits its keys while it runs, and may still fail afterwards. So each edit
+//! first saves what it replaces in the [`Journal`]. For example, `HSET h f 1 g 2` saves the old
+//! version of `f`, and the fact that `g` had none. A rollback writes the saved versions back in
+//! reverse order.
 //!
-//! A key that was only read is closed when the next one is opened, so only the changed keys and
-//! the last one can make their readers wait until the commit.
-//!
-//! The undo journal of a direct transaction.
-//!
-//! A direct transaction edits its keys at once, and may still fail. So each edit first saves what
-//! it replaces. For example, `HSET h f 1 g 2` saves the old version of `f`, and that `g` had none.
-//! A rollback writes the saved versions back, the last one first.
-//!
-//! No other change of the store can fail, so the journal is empty outside of direct transactions.
+//! No other kind of change can fail, so the journal is empty outside of direct transactions.
 
 use super::ConcurrentStore;
 use crate::collections::{self, IncomingPage, OpenCollection, RangeDeletes, UndoBounds};
@@ -52,21 +52,23 @@ use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
 
-/// Number of open keys up to which a search compares them all, which is faster than an index.
+/// Number of open keys that are searched linearly, which is faster than a hash table for so few.
 const UNINDEXED_KEYS: usize = 8;
 
-/// Number of items for which a list keeps its memory after a commit.
+/// A list whose capacity exceeds this many items is freed after a commit. Smaller lists keep their
+/// memory for the next batch.
 const RETAINED_ITEMS: usize = 64;
 
-/// Bytes for which a buffer keeps its memory after a commit.
+/// The same limit for buffers, in bytes.
 const RETAINED_BYTES: usize = 16 << 10;
 
-/// The result of [`Store::open_key`](tombolo_core::Store::open_key).
+/// The handle through which the core edits the records of one key; from
+/// [`Store::open_key`](tombolo_core::Store::open_key).
 pub(crate) struct StoreCursor<'s> {
     store: &'s mut ConcurrentStore,
     key: &'s [u8],
-    /// The number of the key among the open keys. Only the first edit opens the key, so that
-    /// readers never wait for a change that turns out to have no effect.
+    /// The index of the key in the [`OpenKeyList`], once the key is open. Only the first edit opens
+    /// the key, so readers never wait for a change that turns out to have no effect.
     number: Option<usize>,
 }
 
@@ -110,14 +112,16 @@ impl KeyCursor for StoreCursor<'_> {
         let StoreCursor { store, key, number } = self;
         debug_assert_eq!(*page.key, **key, "the page belongs to the open key");
         debug_assert_ne!(store.batch, Some(BatchKind::Direct), "an adoption cannot be undone");
-        // The ordered index of a table lists each record.
+        // An ordered index needs an entry for each record, so such a table cannot adopt entire
+        // pages.
         if store.records.index.is_some() {
             return false;
         }
         let number = *number.get_or_insert_with(|| store.open_number(key));
         let OpenKey { string, collection, .. } = &mut store.open.keys[number];
-        // The sender of an entire key has no string under it. If it has deleted this string, the
-        // sync must remove the string in the step that adds the records.
+        // A page that is an entire key says that the sender has no string under that key. The
+        // sender may have deleted this node's string. The sync must then remove the string in the
+        // same step that adds the records, so the page is refused.
         !(page.is_entire_key && string.is_some())
             && collection.adopt(&IncomingPage::already_checked(page), records)
     }
@@ -133,7 +137,7 @@ impl Drop for StoreCursor<'_> {
 }
 
 impl ConcurrentStore {
-    /// Returns the number of `key` among the open keys, and opens it if it is none of them.
+    /// Returns the index of `key` in the list of open keys, and opens the key if necessary.
     #[inline]
     fn open_number(&mut self, key: &[u8]) -> usize {
         self.open.current(key).unwrap_or_else(|| self.open_other(key))
@@ -145,14 +149,16 @@ impl ConcurrentStore {
         if let Some(number) = self.open.switch_to(hash, key) {
             return number;
         }
-        // This also applies to a key that is only read. A capture would wait for the busy entry,
-        // and hold the lock meanwhile that the next opening needs.
+        // Preserve the key even if it will only be read, because opening makes it busy. A
+        // snapshot's walk would otherwise wait for the busy entry while it has the snapshot's lock,
+        // and opening the next key would wait for that lock.
         self.snapshots.preserve(&self.records, key);
         let number = self.open.push(hash, key);
         let Some(entry) = self.writer.get_hashed(hash, key) else { return number };
         let open = &mut self.open.keys[number];
         open.string = entry.string().cloned();
-        // Readers of a bag look records up while they hold a lock that the commit needs.
+        // Readers of a bag look up records while they have the lock of the bag index, which the
+        // commit needs. Making them wait for a busy collection would deadlock.
         let edits_clone = self.batch == Some(BatchKind::Long) || self.records.bag.is_some();
         match entry.collection() {
             Some(collection) if edits_clone => open.collection.open_clone(collection),
@@ -188,8 +194,9 @@ impl ConcurrentStore {
         }
     }
 
-    /// Edits and commits a string without listing its key as open, which would make each `insert`
-    /// a tenth slower. Returns false if the commit has to do more than replace the string.
+    /// The fast path for a write to one string outside of a batch: edits and commits without
+    /// opening the key, which would cost 10 % more. Returns false, and changes nothing, if the key
+    /// has a collection or the table is a bag.
     #[inline(never)]
     fn replace_lone_string(
         &mut self,
@@ -213,6 +220,8 @@ impl ConcurrentStore {
         true
     }
 
+    /// Replaces versions of the string of the open key `number`: removes those that `removes`
+    /// selects, and adds `new`.
     #[inline(never)]
     fn edit_string(
         &mut self,
@@ -236,7 +245,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Edits the record `part`, whose encoded key is `record`.
+    /// Like [`ConcurrentStore::edit_string`] for the record `part` of a collection, whose encoded
+    /// key is `record`.
     #[inline(always)]
     fn edit_part(
         &mut self,
@@ -260,10 +270,12 @@ impl ConcurrentStore {
         collection.edit(part, &mut Removal::Chosen(&mut save), new, &mut self.range_deletes);
     }
 
-    /// Follows an edit that may have given `record` its first value, or else taken its last one.
+    /// Updates the ordered index after an edit that may have given `record` its first value, or
+    /// removed its last one.
     ///
-    /// A range shows only the records that readers see, so a record may enter the ordered index
-    /// before the commit. It must not leave the index until after the commit.
+    /// A range read skips records without a visible value, so a record may enter the index before
+    /// the commit. It must not leave the index before the commit, so removals are queued. In a
+    /// direct transaction insertions are queued too, because a rollback may undo them.
     #[cold]
     fn update_index(&mut self, record: &[u8], has_value: bool) {
         let Some(index) = self.records.index_of(record) else { return };
@@ -304,16 +316,17 @@ impl OpenKeys for ConcurrentStore {
     }
 }
 
-/// The open keys, each with a number. The list is empty between two batches.
+/// The keys that the writer has opened since the last commit. A key's *number* is its index in
+/// `keys`.
 #[derive(Default)]
 pub(crate) struct OpenKeyList {
-    /// The keys that were changed. The last one may have been read only.
+    /// Invariant: every key except the last one has been edited.
     pub(crate) keys: Vec<OpenKey>,
-    /// The bytes of these keys.
+    /// The bytes of all open keys, concatenated.
     pub(crate) key_bytes: Vec<u8>,
-    /// The numbers of the keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    /// A hash index of the numbers of the keys after the first [`UNINDEXED_KEYS`].
     ///
-    /// Invariant: the index lacks no such key but `current`.
+    /// Invariant: every such key is in the index, except possibly the `current` one.
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
@@ -335,8 +348,9 @@ impl OpenKeyList {
         (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
     }
 
-    /// Leaves the current key, and makes `key` the current one if it is open. Returns its number
-    /// then. After `None`, the caller must [push](Self::push) the key.
+    /// Makes `key` the current key and returns its number, if `key` is already open. After `None`,
+    /// the caller must [push](Self::push) the key. Either way, the last key is closed if it was
+    /// only read.
     #[inline]
     fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
         if self.keys.is_empty() {
@@ -365,7 +379,7 @@ impl OpenKeyList {
         self.current
     }
 
-    /// Gives the last key back to its readers, if it was only read.
+    /// Closes the last key if it was only read, so that its readers can continue.
     #[inline]
     pub(crate) fn close_unchanged(&mut self) {
         let is_changed = |open: &OpenKey| open.is_string_changed || open.collection.is_edited();
@@ -382,7 +396,7 @@ impl OpenKeyList {
         self.keys.truncate(self.keys.len() - 1);
     }
 
-    /// Forgets the keys after their commit.
+    /// Empties the list after a commit.
     #[inline]
     pub(crate) fn clear(&mut self) {
         if self.keys.capacity() > RETAINED_ITEMS || self.key_bytes.capacity() > RETAINED_BYTES {
@@ -399,44 +413,48 @@ impl OpenKeyList {
     }
 }
 
-/// The content of a key, with the edits so far.
+/// An open key, with its uncommitted edits.
 pub(crate) struct OpenKey {
-    /// The place of the key in [`OpenKeyList::key_bytes`].
+    /// The range of the key's bytes in [`OpenKeyList::key_bytes`].
     pub(crate) bytes: Range<usize>,
     pub(crate) hash: u64,
     pub(crate) string: Option<Record>,
     pub(crate) is_string_changed: bool,
     pub(crate) collection: OpenCollection,
-    /// Set once the commit has to visit the key's entry a second time.
+    /// Set by a commit of several keys that has to return to this key's entry after the batch
+    /// becomes visible.
     pub(crate) marker: Option<CommitMarker>,
 }
 
-/// The way in which a commit of several keys hides the change of one key until all are ready.
+/// How a commit of several keys hides the change of one key until all keys are ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommitMarker {
-    /// The map has a [pending](Record::pending) entry.
+    /// The map has a [pending](Record::pending) entry, through which readers still see the old
+    /// content.
     Pending,
-    /// The map has the new string, or the one that is to be removed, and it is busy.
+    /// The map has a busy string, for which readers wait. That is the new string, or the old one if
+    /// the key is being removed.
     Busy,
 }
 
-/// The changes of a batch that belong to no key, and wait for the commit.
+/// The changes of a batch that affect the entire table, and take effect at the commit.
 #[derive(Default)]
 pub(crate) struct TableChanges {
     /// The visible owners, if the batch changes them.
     pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
     /// The value of `TableMemory::hidden_keys`, if the batch changes it.
     pub(crate) hidden_keys: Option<usize>,
-    /// The records that may have to leave the ordered index.
+    /// The records that must leave the ordered index if they have no value after the commit.
     pub(crate) index_removals: Vec<Box<[u8]>>,
 }
 
-/// What it takes to undo the edits of a transaction, the oldest first.
+/// The undo log of a direct transaction. The oldest edit comes first.
 #[derive(Default)]
 pub(crate) struct Journal {
     /// The edits, each with the number of its open key.
     edits: Vec<(usize, Undo)>,
-    /// The saved versions, each with the range of its value.
+    /// The old versions of the edited records of collections, each with the range of its value in
+    /// `bytes`.
     versions: Vec<(EntryRef<'static>, Option<Range<usize>>)>,
     /// The names of the edited records, and the values of the saved versions.
     bytes: Vec<u8>,
@@ -449,14 +467,15 @@ impl Journal {
         self.edits.len()
     }
 
-    /// Saves the `string` that an edit has taken from the open key with this number.
+    /// Saves the old `string` of the open key with the number `key`.
     #[inline]
     fn save_string(&mut self, key: usize, string: Option<Record>) {
         self.edits.push((key, Undo::String(string)));
     }
 
-    /// Notes an edit of the record `part`, in the open key with this number. The caller must then
-    /// pass each version that the record has to [`Journal::save_version`].
+    /// Begins the undo entry for an edit of the record `part`, in the open key with the number
+    /// `key`. The caller must then pass each old version of the record to
+    /// [`Journal::save_version`].
     #[inline]
     fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
         let name = append(&mut self.bytes, part.name);
@@ -470,7 +489,7 @@ impl Journal {
         self.versions.push((EntryRef { value: None, ..*version }, value));
     }
 
-    /// Undoes all edits of the `open` keys but the first `savepoint`.
+    /// Undoes edits in reverse order, until only the first `savepoint` edits remain.
     pub(crate) fn undo(
         &mut self,
         savepoint: usize,
@@ -510,7 +529,7 @@ impl Journal {
         small_keys.into_iter().for_each(|number| open.keys[number].collection.restore_small());
     }
 
-    /// Forgets the edits after their commit.
+    /// Empties the journal after a commit.
     #[inline]
     pub(crate) fn clear(&mut self) {
         let items = self.edits.capacity().max(self.versions.capacity());
@@ -528,14 +547,16 @@ impl Journal {
     }
 }
 
+/// What is needed to undo one edit: the old string, or the old versions of a collection's record.
 enum Undo {
     String(Option<Record>),
     Part {
         role: Role,
         name: Range<usize>,
-        /// The number of the first saved version. The others follow up to those of the next edit.
+        /// Index of the record's first old version in `Journal::versions`. Its versions end where
+        /// those of the next edit begin.
         first_version: usize,
-        /// The bounds of the collection, if it was large.
+        /// The collection's bounds before the edit, if the collection was large.
         bounds: Option<UndoBounds>,
     },
 }

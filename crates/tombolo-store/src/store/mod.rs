@@ -1,13 +1,19 @@
-//! The write handle of a table.
+//! The write handle of a table: [`ConcurrentStore`], which implements the core's [`Store`] trait.
 //!
-//! Every change opens its key (`open_keys.rs`), edits it (`editing.rs`), and is shown to readers by
-//! a commit (`commit.rs`). Start with `editing.rs`.
+//! Every change takes the same three steps, whether it comes from a client, a peer's op, a sync or
+//! garbage collection: open the key, edit it, and commit. `edit.rs` has the first two steps and is
+//! the place to start reading. `commit.rs` makes the edits visible to readers.
 //!
-//! The core's questions about collections. The answers include the edits of an open batch.
+//! This file has the rest of the `Store` trait:
 //!
-//! The writer's walk over all records, which includes the edits of an open batch.
+//! - **Queries about collections.** The core does not know how records form a collection, so it
+//!   asks the store, for example whether a range tombstone covers a record.
+//! - **Walks** over all records, for syncs and garbage collection. Unlike a reader's scan, they
+//!   yield every version, including tombstones and expired values.
+//! - **Compaction,** which moves records out of sparsely used parts of the heap.
 //!
-//! The store's part in a compaction of the heap.
+//! Invariant: queries and walks include the uncommitted edits of the open batch. They read an open
+//! key from its `OpenKey`, and not from the map.
 
 mod commit;
 mod edit;
@@ -40,8 +46,8 @@ use tombolo_core::{
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Collection as _, Subject};
 
-/// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
-/// ten million records that copies about 80,000 pointers.
+/// Number of shards of a table's hash map. Each shard grows separately, which bounds the pause of
+/// the write that triggers the growth: at ten million records it copies about 80,000 pointers.
 pub const SHARDS: usize = 1 << SHARD_BITS;
 
 const SHARD_BITS: u32 = 8;
@@ -49,18 +55,22 @@ const SHARD_BITS: u32 = 8;
 /// Number of slot groups that one step of a walk examines: about 300 keys.
 const GROUPS_PER_STEP: u64 = 64;
 
-/// Limit of the bytes that the pages of one chunk take as single records. A row of three bytes
-/// becomes a record with a copy of the key, so the size of a frame does not bound that memory. A
-/// correct node stops filling a chunk at 32 KiB, and its last page unpacks to 6 MiB at most.
+/// Maximum total size of the pages in one chunk of a sync, after unpacking them into records.
+///
+/// A row of three bytes unpacks to a record with a full copy of the key, so the size limit of a
+/// frame does not bound this memory. A correct node stays below the limit: it stops filling a chunk
+/// at 32 KiB, and the last page unpacks to 6 MiB at most.
 const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
 
-/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
+/// A step of a walk continues, if necessary across several shards, until it has examined this many
+/// records.
 const MIN_STEP_RECORDS: usize = 256;
 
-/// Number of members in a page that count as one examined record, because only their dots are read.
+/// When a walk skips an entire page, this many elements count as one examined record, because only
+/// their dots were read.
 const ELEMENTS_PER_RECORD: usize = 8;
 
-/// Order of a table's keys.
+/// The order in which a table can list its keys, which decides the indexes that the store keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyOrder {
     /// Hash order, which is arbitrary.
@@ -68,23 +78,29 @@ pub enum KeyOrder {
     Hashed,
     /// Byte order. Adding and removing keys costs more, overwriting does not.
     Ordered,
-    /// Byte order, for a table whose keys are the composites of a bag. The store also keeps an
-    /// index by which the objects of a key are counted and paged in logarithmic time.
+    /// Byte order, for a bag. The key of each record consists of the bag's key and the identity of
+    /// one object. The store keeps a further index, which counts and pages the objects of a key in
+    /// logarithmic time.
     Bag,
 }
 
-/// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::open_key`]
-/// needs exclusive access.
+/// The write handle of a table; from [`TableMemory::open`].
+///
+/// Invariant: each table has exactly one writer. The type is not `Clone`, and every change needs
+/// `&mut self`.
 pub struct ConcurrentStore {
     records: Arc<TableMemory>,
     writer: MapWriter<Record>,
-    /// `None` outside of a batch.
+    /// The kind of the open batch, or `None` outside of a batch.
     batch: Option<BatchKind>,
+    /// The keys that were opened since the last commit, with their edits.
     open: OpenKeyList,
     journal: Journal,
+    /// Changes of the entire table that wait for the commit.
     at_commit: TableChanges,
     bag_changes: BagChanges,
     compaction_progress: CompactionProgress,
+    /// The log of changes that `WATCH` needs, which `tombolo-data` keeps here.
     arrivals: Arrivals,
     snapshots: OpenSnapshots,
     range_deletes: RangeDeletes,
@@ -96,8 +112,12 @@ impl ConcurrentStore {
         self.records.bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins a capture of the table as it is now, in constant time. The capture fails once it
-    /// holds `memory_limit` bytes of what writers have replaced.
+    /// Begins a copy-on-write snapshot of the table as it is now, in constant time. The snapshot
+    /// fails if it has to preserve more than `memory_limit` bytes that writers have replaced.
+    ///
+    /// # Panics
+    ///
+    /// If a batch is open.
     pub fn cow_snapshot(&mut self, unit: SnapshotUnit, memory_limit: usize) -> CowSnapshot {
         assert!(self.batch.is_none(), "a capture holds whole batches");
         self.snapshots.begin(&self.records, unit, memory_limit)
@@ -141,8 +161,10 @@ impl ConcurrentStore {
         }
     }
 
-    /// Does [`Store::note_expiry`] for the collection `key`, and returns the deadline that has
-    /// passed. That is the deadline which the table counts, whatever an open batch has written.
+    /// Stops counting the collection `key` as a key, if it has expired at `now`. Returns the
+    /// deadline that has passed, but only once for each expiry.
+    ///
+    /// This uses the committed deadline, even if the open batch has written another one.
     fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
         let entry = self.stored_collection(key)?;
         let counted = match self.opened(key) {
@@ -154,14 +176,17 @@ impl ConcurrentStore {
         self.records.collections.note_expiry(key, counted, has_string, now, current)
     }
 
-    /// Does [`Store::announce_expiry`].
+    /// Implements [`Store::announce_expiry`]: builds the keyspace notification for the expired
+    /// `records` of the hash `key`. Returns no bytes if readers did not see these records anyway,
+    /// and `None` if all their fields still exist.
     fn announce_fields(&self, key: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
         let hash = Collection::at(self.current_collection(key)?, time)?;
         let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
         if fields.peek().is_none() {
             return Some(Vec::new());
         }
-        // A field outlasts the expiry of some of its records.
+        // A field may consist of several records, such as counter shards, and can outlive some of
+        // them.
         let is_left = |name| {
             hash.of() == Some(CollectionType::Hash)
                 && hash.get(name).is_some_and(|field| field.is_visible(time))
@@ -172,8 +197,9 @@ impl ConcurrentStore {
         Some(Announcement::of_expired_fields(key, is_emptied))
     }
 
-    /// Returns the name of the field to which `record` would count at `time`, but for its expiry.
-    /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
+    /// Returns the name of the field that `record` would be part of at `time` if the record had not
+    /// expired. Returns `None` if the record was deleted, or has expired together with the entire
+    /// `hash`.
     fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
         let part = PartKey::parse(record)?;
         let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
@@ -186,21 +212,25 @@ impl ConcurrentStore {
         counts.then(|| part.member_name())
     }
 
-    /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
+    /// Does one step of a walk from the cursor `from`, and returns the next cursor. If there is an
+    /// `offer`, it may take entire pages in place of their records, as in [`Store::walk_pages`].
     fn walk_step(
         &self,
         from: &Cursor,
         offer: Option<PageOffer<'_, '_>>,
         visit: &mut Visitor<'_>,
     ) -> Option<Cursor> {
-        // In a batch, a step must not end within a collection.
+        // Pages are not offered during a batch, because taking one can end the step inside a
+        // collection, which a walk in a batch must not do.
         let mut offer = offer.filter(|_| self.batch.is_none());
         let examined = Cell::new(0);
         let mut next = Some(from.clone());
         while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
             next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
         }
-        // No walk spans a commit, so an open key may be visited at any point of its step.
+        // `walk_entries` has skipped the open keys. Visit those that belong to this step now, with
+        // their edits. Their order within the step does not matter, because no such walk continues
+        // after the commit.
         for open in &self.open.keys {
             let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
             if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
@@ -215,7 +245,7 @@ impl ConcurrentStore {
         next
     }
 
-    /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
+    /// Passes all versions of all records under `key` to `visit`, until `visit` breaks.
     fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
         let open = self.opened(key);
         let entry = if open.is_none() { self.writer.get(key) } else { None };
@@ -233,7 +263,8 @@ impl ConcurrentStore {
         flow
     }
 
-    /// Visits some entries of the map, without those of the open keys.
+    /// Visits the next few entries of the map, except those of open keys. Adds the work to
+    /// `examined`, and returns the next cursor.
     fn walk_entries(
         &self,
         from: &Cursor,
@@ -244,7 +275,8 @@ impl ConcurrentStore {
         let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
         let step = self.writer.step(walk::position(from.place)?);
         let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
-        // Without collections the step is short enough as a whole, and so needs no sorting.
+        // If the map's step has only strings, it is short enough to visit completely. That saves
+        // sorting its entries.
         if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
             examined.update(|count| count + entries.len());
             let closed = entries.iter().filter(|entry| is_closed(entry));
@@ -310,8 +342,8 @@ impl ConcurrentStore {
         )
     }
 
-    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
-    /// closed arenas. Returns the start of the next step, or `None` at the end.
+    /// Does one step of a compaction: replaces some records in the heap's closed arenas by copies.
+    /// `from` is 0 for the first step. Returns the `from` of the next step, or `None` at the end.
     pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
         block::clear_cache();
         if self.move_pages(compaction) {
@@ -331,7 +363,8 @@ impl ConcurrentStore {
         copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
         let next = next.unwrap_or(POSITIONS);
         if next >= POSITIONS {
-            // The remaining steps move the trees that belong to the whole table.
+            // The map is done. The remaining steps move the table's deadline index and its bag
+            // index.
             map.free_removed();
             self.compaction_progress.deadlines = Some(0);
             self.compaction_progress.bag = Some((0, 0));
@@ -339,7 +372,8 @@ impl ConcurrentStore {
         Some(next)
     }
 
-    /// Moves some pages of trees. Returns false if none is waiting.
+    /// Moves some pages of the next tree that waits for the compaction. Returns false if no tree is
+    /// waiting.
     fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
         let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
         if let Some(key) = keys.last() {
@@ -511,7 +545,8 @@ impl Store for ConcurrentStore {
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
         let Some(deadline) = self.note_deadline(key, time) else { return false };
-        // A string that has expired earlier only waits for the sweep.
+        // The key expires with its collection, unless its string was visible until the same
+        // deadline. A string that expired earlier does not count, although it may still be stored.
         let last = Millis(deadline.0.saturating_sub(1));
         let mut is_alone = true;
         self.entries(key, &mut |string| is_alone &= !string.is_visible(last));
@@ -629,16 +664,18 @@ impl TableMemory {
     }
 }
 
-/// The trees of pages that a compaction has met, and not finished.
+/// The trees of pages that a compaction still has to move. A tree can be large, so it takes several
+/// steps.
 #[derive(Default)]
 pub(super) struct CompactionProgress {
-    /// The keys of large collections. The last one is under way.
+    /// The keys of the large collections that wait. The last one is in progress.
     keys: Vec<Box<[u8]>>,
-    /// The place in that collection.
+    /// Where to continue in that collection: the index of a tree, and a rank in the tree.
     within: (usize, usize),
-    /// The rank among the deadlines, while these are under way.
+    /// The rank at which to continue in the deadline index, while that index is waiting.
     deadlines: Option<usize>,
-    /// The place in the index of a bag, while that is under way.
+    /// Where to continue in the bag index, while that index is waiting. It has the same form as
+    /// `within`.
     bag: Option<(usize, usize)>,
 }
 

@@ -1,7 +1,11 @@
-//! Records whose values are pages: they are put together from pieces, and change in place.
+//! Records whose values are pages: building them from pieces, and resizing them in place.
 //!
-//! The block of such a record may have free space behind the value. So a page can grow and shrink
-//! by some rows before it needs another block ([`Record::resize`]).
+//! A write to a collection usually changes the length of a page by a few bytes. Allocating a new
+//! block each time would copy the entire page. So the block of such a record may have *slack*, free
+//! space behind the value, into which [`Record::resize`] grows the page.
+//!
+//! Invariant: the value is always fully initialised, and changes only while no other owner can read
+//! it. [`ValueFiller`] ensures the first part, and [`Record::is_shared`] the second.
 
 use super::{BUSY, COLLECTION, HEADER, Header, LONG_KEY, OptionalFields, REFERENCES, Record};
 use crate::block;
@@ -10,7 +14,8 @@ use std::slice;
 use std::sync::atomic::Ordering;
 use tombolo_core::{EntryRef, Incarnation, Millis, Stamp};
 
-/// The version from which the rows of a page count their dots and timestamps.
+/// The reference version of a page. Rows store their dots and timestamps as distances from it,
+/// which makes them short.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(C, packed(4))]
 pub(crate) struct Anchor {
@@ -34,11 +39,12 @@ impl Anchor {
     }
 }
 
-/// The rest of the value of a new record, which is not written yet.
+/// The part of a new record's value that is not initialised yet. The field is private, so only code
+/// that writes the bytes can shorten it.
 pub(crate) struct ValueFiller<'a>(&'a mut [MaybeUninit<u8>]);
 
 impl ValueFiller<'_> {
-    /// Lets `fill` write all of `value`. Panics if it leaves a part.
+    /// Calls `fill` to initialise `value`. Panics unless `fill` writes all of it.
     #[inline]
     pub(crate) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut ValueFiller<'_>)) {
         let mut filler = ValueFiller(value);
@@ -60,8 +66,8 @@ impl ValueFiller<'_> {
     }
 }
 
-/// Returns the size classes that the block of a record with `length` bytes has to spare, if its
-/// memory is a multiple of `step`, a power of two.
+/// Returns the slack, in size classes, that rounds the block of a record with `length` bytes up to
+/// a multiple of `step`. `step` must be a power of two.
 #[inline]
 fn slack_classes(length: usize, step: usize) -> u8 {
     // The heap puts 8 bytes before each block.
@@ -69,8 +75,8 @@ fn slack_classes(length: usize, step: usize) -> u8 {
 }
 
 impl Record {
-    /// The step for [`Record::resize`] in which leaves grow. With few lengths, a freed leaf soon
-    /// serves another.
+    /// The granularity of the blocks of tree leaves, in bytes. With few distinct sizes, a freed
+    /// block is soon reused by another leaf.
     pub(crate) const LEAF_STEP: usize = 128;
 
     /// The largest step for [`Record::resize`].
@@ -108,7 +114,8 @@ impl Record {
     /// The anchor of the record's pages.
     #[inline]
     pub(crate) fn anchor(&self) -> &Anchor {
-        // SAFETY: Only `set_anchor` changes it, through the only reference that may read it.
+        // SAFETY: Only `set_anchor` writes the anchor. It needs `&mut self` of the only reference
+        // that may read the anchor, so it cannot run while this borrow lasts.
         unsafe { &*self.header().version.get() }
     }
 
@@ -126,7 +133,7 @@ impl Record {
         self.bytes(self.value_at(), self.header().value_length())
     }
 
-    /// The offset of the value. Most collections have nothing but their key before it.
+    /// Returns the offset of the value. The fast path is for a collection without optional fields.
     #[inline(always)]
     fn value_at(&self) -> usize {
         #[cold]
@@ -141,7 +148,8 @@ impl Record {
         }
     }
 
-    /// Does [`Record::resize`] without changing the length.
+    /// Returns the value for editing. Copies the record first if it is shared, like
+    /// [`Record::resize`].
     #[inline(always)]
     pub(crate) fn value_mut(&mut self, step: usize) -> &mut [u8] {
         self.resize(self.header().value_length(), step)
@@ -150,9 +158,10 @@ impl Record {
     /// Returns true if the record has another owner.
     #[inline]
     pub(crate) fn is_shared(&self) -> bool {
-        // `Acquire` orders the reads of owners that have gone before the writes of this one.
+        // `Acquire` makes the reads of all former owners happen before the writes of this one.
         let count = self.header().count.load(Ordering::Acquire);
-        // The map keeps its reference to a lent record, but lets nobody read the value.
+        // A lent record has two references, but the map's does not count: nobody can read the value
+        // through it.
         count & REFERENCES > 1 + u32::from(count & BUSY != 0)
     }
 
@@ -168,9 +177,10 @@ impl Record {
             self.change_length(length, step);
         }
         let start = self.value_at();
-        // SAFETY: This is the span of the value. No other reference may read it: a map counts as
-        // an owner until its readers have left, unless it has lent the record. None can be made
-        // while the record is borrowed exclusively.
+        // SAFETY: This is the span of the value, and the record is not shared. So no other
+        // reference may read the value: a map counts as an owner until its readers have left,
+        // unless it has lent the record. No new reference can be made while `self` is borrowed
+        // exclusively.
         unsafe { slice::from_raw_parts_mut(self.0.cast::<u8>().add(start).as_ptr(), length) }
     }
 
@@ -188,7 +198,8 @@ impl Record {
             return self.replace_by_copy(length, step);
         };
         if length > old_length {
-            // SAFETY: The block has room for these bytes, and nothing refers to them.
+            // SAFETY: The block has room for these bytes, because the new slack is not negative.
+            // The record is not shared, so nothing refers to them.
             unsafe { self.0.cast::<u8>().add(old_end).write_bytes(0, length - old_length) };
         }
         header.config_version_or_slack.store(slack as u8, Ordering::Relaxed);
