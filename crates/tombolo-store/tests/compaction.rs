@@ -1,5 +1,5 @@
-//! Records that stay after mass deletes are moved together. The heap belongs to the process, so
-//! this file has one test.
+//! After mass deletes, compaction moves the surviving records together, so that memory goes back to
+//! the system. All tests of a file share the process's heap, so this file has only one.
 
 #![cfg(all(feature = "huge-pages", target_os = "linux"))]
 
@@ -21,8 +21,8 @@ fn resident() -> usize {
     pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-/// The key of a string, a member of a large collection, or the member of a small one. Half of the
-/// small collections share their key with a string, and both parts stay or go together.
+/// The key of a string, an element of a large collection, or the element of a small one. Half of
+/// the small collections share their key with a string, and both parts stay or go together.
 fn key(number: usize) -> Vec<u8> {
     let name = number.to_be_bytes();
     match number % 3 {
@@ -51,7 +51,7 @@ fn expect_every_tenth(reader: &Reader) {
     assert_eq!(tombolo_data::Collection::count(&large), RECORDS / 30);
 }
 
-/// Returns the compaction that the heap asks for, if any.
+/// Returns the compaction that the heap currently needs, if any.
 fn due(pass: &mut u64) -> Option<Compaction> {
     match pin!(Compaction::next(pass)).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(compaction) => Some(compaction),

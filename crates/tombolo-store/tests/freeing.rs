@@ -1,5 +1,5 @@
 //! The memory of removed records is freed, whichever thread has removed them. The count of
-//! allocated bytes belongs to the process, so the tests of this file take turns.
+//! allocated bytes is global to the process, so the tests of this file run one at a time.
 
 #[allow(dead_code, reason = "other tests use the rest")]
 #[path = "store/common/mod.rs"]

@@ -90,7 +90,7 @@ fn read(map: &Map<Item>, key: u8) -> Option<u8> {
     map.pin().get(&[key]).map(|item: ItemRef<'_, Item>| item.value())
 }
 
-/// Runs `write` and `inspect` concurrently, on a map with `count` items.
+/// Runs `write` and `inspect` concurrently, on a map that starts with the keys `0..items`.
 fn beside(
     items: u8,
     write: impl Fn(&mut MapWriter<Item>) + Send + Sync + Copy + 'static,

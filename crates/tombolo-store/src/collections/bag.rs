@@ -1,25 +1,26 @@
-//! The index by which the objects of a bag are counted, drawn and paged without a walk.
+//! The index by which the objects of a bag are counted, sampled and paged without a walk.
 //!
-//! Each object of a bag is a record of its own, and it can vanish without a write: it expires, or
-//! its owner is hidden. So no counter could answer `SCARD`. Instead, the index keeps the objects of
-//! each key sorted by their *deadline*: the latest expiry among the copies whose owner is shown.
-//! For example, if ada, bob and eve have the deadlines 10, 20 and never, then the objects that are
-//! visible at time 15 are the ranks 1 and 2. The trees know ranks, so a count is two searches. The
-//! index contains no current time, so neither an expiry nor a clock that is set back changes it.
+//! In a bag, each key has several values, its *objects* (rule "Bags"). Each object is a record of
+//! its own, whose key is the bag's key followed by the object's *identity*. Several owners may add
+//! the same object, and each then has its own *copy*: one sibling of that record.
+//!
+//! An object can vanish without a write: it expires, or its owner is hidden. So no simple counter
+//! could answer `SCARD`. Instead, the index keeps the objects of each key sorted by their
+//! *deadline*: the latest expiry among the copies whose owner is visible. For example, if `ada`,
+//! `bob` and `eve` have the deadlines 10, 20 and never, then the objects that are visible at time
+//! 15 have the ranks 1 and 2. The trees know ranks, so a count takes two searches. The index does
+//! not depend on the current time, so neither an expiry nor a clock that is set back changes it.
 //!
 //! When an owner is hidden or shown, all its records must be indexed again. A lease may have
 //! 10,000, which is too many for one step under the table's lock. The owner is therefore only
-//! queued, and the queue is worked off in steps: one at once, the others by the table's
-//! housekeeping, or by the next reader that needs the index.
+//! queued, and the queue is processed in steps: one at once, and the others by a background task,
+//! or by the next reader that needs the index.
 //!
 //! Invariant: a reader gets a snapshot only while the queue is empty, so it never sees a stale
-//! index. The trees are persistent, so a snapshot costs four pointers.
+//! index. The trees are copy-on-write, so a snapshot takes constant time.
 //!
-//! Reads of a snapshot of a bag's index.
-//!
-//! [`BagView`] answers the questions about all keys, such as `DBSIZE`. [`BagObjects`] shows the
-//! objects of one key as a set, so that the commands of sets need no code of their own for bags.
-//! The module `bag_index` explains the trees.
+//! [`BagView`] answers the questions about all keys, such as `DBSIZE`. [`BagObjects`] presents the
+//! objects of one key as a set, so the commands of sets need no separate code for bags.
 
 use super::rows::Rows;
 use super::tree::Tree;
@@ -41,24 +42,24 @@ use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, Tally, co
 use tombolo_data::{BagSnapshot, Collection, Member, Objects, Part, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of records that are indexed while the lock of the index is held once.
+/// Maximum number of records that are indexed before the lock of the index is released again.
 const REINDEX_STEP: usize = 256;
 
 /// Number of bytes of a deadline or a hash in the name of a row.
 const NUMBER_LEN: usize = size_of::<u64>();
 
-/// Number of expired objects after which one page of a scan of a key ends.
+/// Number of expired objects after which one call of a scan of a key's objects ends early.
 const MAX_EXPIRED_OBJECTS: usize = 1_024;
 
-/// Number of expired keys after which one page of a scan of the keys ends.
+/// Number of expired keys after which one call of a scan of the keys ends early.
 const MAX_EXPIRED_KEYS: usize = 256;
 
-/// The records of a bag as readers see them, from which the index is derived.
+/// The committed records of a bag, from which the index is derived.
 pub(crate) trait BagRecords: Send + Sync {
-    /// Returns the owners whose records are shown, or `None` if the table hides none.
+    /// Returns the owners whose records are visible, or `None` if the table hides no owner.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
-    /// Calls `visit` with each committed entry of a record, hidden and expired ones too.
+    /// Calls `visit` with each committed version of `record`, including hidden and expired ones.
     fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// Returns the value that the table's policy chooses among the visible entries of a record.
@@ -68,28 +69,31 @@ pub(crate) trait BagRecords: Send + Sync {
     fn form(&self) -> Objects;
 }
 
-/// The sorted views of a bag's objects. An object without a shown copy is only in `by_owner`.
+/// The four trees of a bag's index. An object without a visible copy is only in `by_owner`.
 #[derive(Clone, Default)]
 pub(crate) struct BagTrees {
-    /// The objects by key, deadline and identity.
+    /// The objects, sorted by key, deadline and identity. Counts and ranks use this tree.
     by_deadline: Tree,
-    /// The same objects by key, hash of the identity, and identity. A renewal does not move an
-    /// object here, so scans use this order. The expiry of a row is the object's deadline. Its
-    /// value is empty if the object's is, else a byte for [`ShownObject::has_conflict`] and then
-    /// the object's value.
+    /// The same objects, sorted by key, hash of the identity, and identity. Scans use this order,
+    /// because a TTL update does not move an object in it.
+    ///
+    /// The expiry of a row is the object's deadline. The row's value is empty if the object's value
+    /// is empty. Otherwise it is one byte for [`ShownObject::has_conflict`], followed by the
+    /// object's value.
     by_hash: Tree,
-    /// The keys of these objects, by their latest deadline.
+    /// The keys of the bag, sorted by the latest deadline among their objects.
     keys: Tree,
     /// For each owner, the records in which it has a copy.
     by_owner: Tree,
 }
 
-/// A key of a bag, in the form in which the rows of its objects begin.
+/// A key of a bag, prepared for searching the trees.
 #[derive(Clone)]
 pub(super) struct BagKey {
-    /// The cursor at which a scan of the keys meets this key. It is the same on every node.
+    /// A hash of the key, by which the trees are sorted first. It also serves as the scan cursor,
+    /// and is the same on every node.
     order: u64,
-    /// The common prefix of the key's records.
+    /// The bytes with which the encoded keys of all its objects' records begin.
     prefix: Vec<u8>,
 }
 
@@ -115,7 +119,8 @@ impl BagKey {
         SortKey { order: self.order, name }
     }
 
-    /// Returns the number and the identity in a row, or `None` if the row is of another key.
+    /// Returns the deadline or hash, and the identity, from the name of `row`. Returns `None` if
+    /// the row belongs to another key.
     fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
         let name = row.name();
         let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
@@ -149,7 +154,8 @@ impl BagTrees {
 
     /// Returns the rank in `by_deadline` behind the last object of a key.
     pub(super) fn end_of(&self, key: &BagKey) -> usize {
-        // A prefix ends with a zero byte, and is the prefix of no other key.
+        // A prefix ends with a zero byte, and is not the prefix of any other key. Replacing that
+        // byte by 1 gives a name just after all objects of the key.
         let behind = Bytes::joined(&key.prefix[..key.prefix.len() - 1], &[1]);
         self.by_deadline().rank(key.sort_key(&behind))
     }
@@ -178,8 +184,9 @@ impl BagTrees {
         all.map_while(move |(order, record)| (order == owner.0).then_some(record))
     }
 
-    /// Sets what readers see of the object in `record`. This is the only function that changes
-    /// `by_deadline`, `by_hash` and `keys`.
+    /// Updates the index for the object in `record`. `shown` is what readers see of it, or `None`
+    /// if it has no visible copy. This is the only function that changes `by_deadline`, `by_hash`
+    /// and `keys`.
     pub(super) fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>) {
         let Some((name, identity)) = composite::decode(record) else { return };
         let key = BagKey::new(&name);
@@ -212,7 +219,8 @@ impl BagTrees {
         if let Some(at) = deadline {
             self.by_deadline.insert(key.sort_key(&key.row_name(at.0, identity)), None, &[]);
         }
-        // Only the object that expires last can shorten the life of its key.
+        // The key's deadline can become earlier only if this object had the latest deadline. In all
+        // other cases no search is needed.
         let may_shorten = old_deadline == last_before && deadline < last_before;
         let last = if may_shorten { self.last_deadline(&key) } else { last_before.max(deadline) };
         if last == last_before {
@@ -231,11 +239,12 @@ impl BagTrees {
 #[derive(Clone, Default)]
 pub(crate) struct BagState {
     trees: BagTrees,
-    /// The owners that were hidden or shown, each with the first record that is not indexed again.
+    /// The owners that were hidden or shown, each with the key of its first record that still has
+    /// to be indexed again.
     queued: BTreeMap<Incarnation, Box<[u8]>>,
 }
 
-/// Calls the given function with each entry of one record.
+/// A function that passes each version of one record to its argument.
 pub(crate) type Entries<'e> = &'e dyn Fn(&mut dyn FnMut(EntryRef<'_>));
 
 /// Returns the owners that have a value among `entries`, in ascending order.
@@ -248,7 +257,8 @@ pub(crate) fn owners_in(entries: Entries<'_>) -> Vec<Incarnation> {
 }
 
 impl BagState {
-    /// Follows a write of `record`, which had copies of the owners `before` and now has `entries`.
+    /// Updates the index after a write to `record`. `before` are the sorted owners that had a copy
+    /// before the write, and `entries` yields the versions after it.
     pub(crate) fn update(
         &mut self,
         record: &[u8],
@@ -266,7 +276,8 @@ impl BagState {
         self.refresh(record, entries, visible);
     }
 
-    /// Indexes `record` by those of its copies whose owner is `visible`. This is idempotent.
+    /// Recomputes the deadline and the value of the object in `record`, from the copies whose owner
+    /// is `visible`. This is idempotent.
     fn refresh(&mut self, record: &[u8], entries: Entries<'_>, visible: Option<&VisibleOwners>) {
         let mut deadline = None;
         let mut newest = None;
@@ -321,8 +332,9 @@ impl BagState {
         done
     }
 
-    /// Does what [`Tree::compact`] describes, for one tree after the other. `position` is the
-    /// number of a tree and a rank in that tree.
+    /// Does one step of [`Tree::compact`] for the four trees in turn. The first argument is the
+    /// index of a tree, and a rank in that tree. Returns that argument for the next step, or `None`
+    /// at the end.
     pub(crate) fn compact(
         &mut self,
         (number, rank): (usize, usize),
@@ -346,7 +358,8 @@ pub(crate) struct BagChanges {
 }
 
 impl BagChanges {
-    /// Notes that the batch changes `record`, which has copies of the owners `before` until now.
+    /// Notes that the batch changes `record`. `before` are the owners that have a copy now. Only
+    /// the first call for a record has an effect.
     pub(crate) fn note_record(&mut self, record: &[u8], before: Vec<Incarnation>) {
         self.records.entry(record.into()).or_insert(before);
     }
@@ -357,10 +370,11 @@ impl BagChanges {
     }
 
     /// Applies the changes of a large batch to a copy of `index`, so that readers need not wait for
-    /// them. `store` has the open batch.
+    /// them. Does nothing for a small batch. `store` provides the records with the batch's edits.
     ///
-    /// The copy uses the owners from before the batch, which [`BagChanges::apply`] corrects. It
-    /// lacks the records that readers index meanwhile, but their owners are still queued in it.
+    /// The copy is built with the visible owners from before the batch, which [`BagChanges::apply`]
+    /// corrects. It also misses any queued records that readers index meanwhile. That is harmless,
+    /// because their owners are still queued in the copy.
     pub(crate) fn prepare(
         &mut self,
         index: &BagIndex,
@@ -383,8 +397,9 @@ impl BagChanges {
         self.prepared = Some(state);
     }
 
-    /// Applies the changes to the index, once readers see them in `records`. Returns a replaced
-    /// state, for the caller to drop when it has released the lock.
+    /// Applies the changes to the index. They must already be committed in `records`. Returns the
+    /// old state if a prepared copy has replaced it, so that the caller can drop it after releasing
+    /// the lock.
     pub(crate) fn apply(self, state: &mut BagState, records: &dyn BagRecords) -> Option<BagState> {
         let replaced = self.prepared.map(|prepared| mem::replace(state, prepared));
         let visible = records.owners();
@@ -406,9 +421,9 @@ impl BagChanges {
 /// The index of one bag, which its writer and its readers share.
 #[derive(Default)]
 pub(crate) struct BagIndex {
-    /// Lock order: the table's lock, this one, the lock of a large collection.
+    /// Lock order: first the table's lock, then this one, then the lock of a large collection.
     state: Mutex<BagState>,
-    /// The snapshot that readers get without the lock.
+    /// A cached snapshot, which readers get without the lock.
     ///
     /// Invariant: this is `Some` only while it agrees with what readers see in the map.
     published: ArcSwapOption<BagTrees>,
@@ -418,7 +433,8 @@ impl BagIndex {
     /// Locks the index for a change. Lock it before readers can see the change in the map.
     pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, BagState> {
         let state = self.state.lock();
-        // Without a snapshot that shares them, the pages of the trees are changed in place.
+        // Withdraw the cached snapshot, which is about to become stale. Unless a reader still has
+        // it, the trees can then be edited in place.
         if self.published.load().is_some() {
             self.published.store(None);
         }
@@ -427,13 +443,17 @@ impl BagIndex {
 
     /// Indexes up to `limit` records of the queued owners again. Returns true if more are left.
     pub(crate) fn reindex_step(&self, records: &dyn BagRecords, limit: usize) -> bool {
-        // Nothing is published while an owner is queued.
+        // The cached snapshot need not be withdrawn: there is none while an owner is queued.
         let mut state = self.state.lock();
         state.reindex(records, limit.min(REINDEX_STEP));
         !state.queued.is_empty()
     }
 
-    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
+    /// Returns an up-to-date snapshot of the trees.
+    ///
+    /// If owners are queued, this first indexes their records, in steps. `may_go_on` gets the
+    /// number of records in each step. If it returns false, the result is `None`, and a later call
+    /// continues the work.
     pub(super) fn snapshot(
         &self,
         records: &dyn BagRecords,
@@ -456,14 +476,15 @@ impl BagIndex {
     }
 }
 
-/// The objects of a bag at one moment, with the writes of one transaction.
+/// A snapshot of a bag's index. A transaction can add its own uncommitted writes to it, which
+/// copies the affected pages.
 pub(crate) struct BagView {
     trees: Arc<BagTrees>,
     records: Arc<dyn BagRecords>,
 }
 
 impl BagView {
-    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
+    /// Takes a snapshot of `index`. See [`BagIndex::snapshot`] for `may_go_on`.
     pub(crate) fn of(
         index: &BagIndex,
         records: Arc<dyn BagRecords>,
@@ -541,7 +562,8 @@ impl BagSnapshot for BagView {
         let mut visible = 0;
         let mut expired = 0;
         while let Some((position, row_name)) = rest.element().map(|row| (row.order(), row.name())) {
-            // No cursor could resume between two keys with the same cursor.
+            // Never stop between two keys with the same cursor, because the scan could not resume
+            // there.
             if (visible >= count || expired >= MAX_EXPIRED_KEYS) && position != last {
                 return position;
             }
@@ -568,7 +590,7 @@ struct BagObjects {
     form: Objects,
     name: Box<[u8]>,
     key: BagKey,
-    /// The ranks of the objects among those of all keys. Invariant: the range is not empty.
+    /// The ranks of this key's visible objects in `by_deadline`. Invariant: the range is not empty.
     ranks: Range<usize>,
     now: Millis,
 }
@@ -584,7 +606,7 @@ impl BagObjects {
         shift(ranks.start)..shift(ranks.end)
     }
 
-    /// Returns the member for a row of the tree that is sorted by deadlines.
+    /// Returns the element for a row of the tree that is sorted by deadlines.
     fn element_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
         let (_, identity) = self.key.parse_row(row).expect("the rank is one of this key");
         if self.form.0.is_none() {
@@ -593,13 +615,13 @@ impl BagObjects {
         self.find(&identity).expect("both trees have the same objects")
     }
 
-    /// Returns the member with this identity, if it is visible.
+    /// Returns the element with this identity, if it is visible.
     fn find(&self, identity: &[u8]) -> Option<Member<'_>> {
         let name = self.key.row_name(xxh3_64(identity), identity);
         self.trees.by_hash().get(self.key.sort_key(&name), |row| self.element_by_hash(row))?
     }
 
-    /// Returns the member for a row of the tree that is sorted by hashes, if it is visible.
+    /// Returns the element for a row of the tree that is sorted by hashes, if it is visible.
     fn element_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
         let (_, identity) = self.key.parse_row(row).filter(|_| self.now < deadline_of(row))?;
         if self.form.0.is_none() {
@@ -609,13 +631,14 @@ impl BagObjects {
         let Some(has_conflict) = stored.first().map(|flag| *flag != 0) else {
             return Some(element_named(stored));
         };
-        // The record may be gone since the snapshot. The member is listed all the same, because
-        // the caller has counted it.
+        // The record may have been removed since the snapshot. List the object anyway, with its
+        // indexed value, because the caller has already counted it.
         let chosen = has_conflict.then(|| self.choice_of_policy(&identity)).flatten();
         Some(element_named(chosen.unwrap_or_else(|| stored.skipped(1))))
     }
 
-    /// Returns the version of an object that the table's policy chooses among concurrent ones.
+    /// Returns the value that the table's conflict policy chooses among the object's concurrent
+    /// versions.
     fn choice_of_policy<'a>(&self, identity: &[u8]) -> Option<Bytes<'a>> {
         let record = Bytes::joined(self.key.prefix(), identity);
         self.records.chosen_value(&record, self.now).map(Bytes::from)
@@ -668,7 +691,7 @@ impl Collection for BagObjects {
     }
 
     fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
-        // A cursor that did not come from a scan may be too large.
+        // A client may send any cursor, so it may be out of range.
         let Some(first) = cursor.checked_mul(1 << CURSOR_SHIFT) else { return 0 };
         let mut rest = self.trees.by_hash().from(self.key.sort_key(&self.key.row_name(first, &[])));
         let mut last = cursor;
@@ -678,7 +701,8 @@ impl Collection for BagObjects {
             && let Some((hash, _)) = self.key.parse_row(row)
         {
             let position = hash >> CURSOR_SHIFT;
-            // No cursor could resume between two objects with the same cursor.
+            // Never stop between two objects with the same cursor, because the scan could not
+            // resume there.
             if (visible >= count || expired >= MAX_EXPIRED_OBJECTS) && position != last {
                 return position;
             }
@@ -699,7 +723,8 @@ impl Collection for BagObjects {
         self.count() * self.trees.bytes_per_object()
     }
 
-    // The other methods concern other types, or the records of a stored collection.
+    // The remaining methods do not apply to a bag. They concern other types, or the stored records
+    // of a real collection.
 
     fn oldest(&self) -> Option<Millis> {
         None

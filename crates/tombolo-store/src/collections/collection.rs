@@ -1,4 +1,17 @@
-//! A consistent snapshot of one collection.
+//! [`Collection`]: the snapshot of one collection that commands read.
+//!
+//! A reader may keep a collection for long, for example in a script, while the writer continues. A
+//! `Collection` therefore owns references to the record and the pages. The writer copies whatever
+//! is shared before it edits, so the snapshot never changes.
+//!
+//! What a snapshot shows depends on the time. Suppose that the hash `h` expires at time 100. Its
+//! fields stay stored until garbage collection removes them, but a snapshot at time 101 must be
+//! empty. To *settle* a collection is to work out which elements its TTL record hides at a given
+//! time.
+//!
+//! After a merge, one key can have elements of several types, for example if one side ran
+//! `HSET k …` and the other `SADD k …`. Readers then see only the first type that has visible
+//! elements, in the order of `CollectionType`.
 
 use super::elements::Elements;
 use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
@@ -17,36 +30,43 @@ use tombolo_data as data;
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
 use tombolo_data::{Member, Part, Sampled, Usage};
 
-/// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
+/// Bytes that a collection takes in addition to its record: a slot of the map, and the allocator's
+/// header.
 const OVERHEAD: usize = 24;
 
-/// All members under one key, and their lifetime.
+/// An immutable snapshot of the elements under one key, and of the key's TTL record. Cloning takes
+/// constant time. Read it through the trait [`tombolo_data::Collection`].
 #[derive(Clone)]
 pub struct Collection {
-    /// The record in the map. For a large collection it only gives the key and the level of use.
+    /// The record from the map. For a large collection, it only provides the key and the LFU
+    /// counter.
     record: Record,
     form: Representation,
     ttl_record: Option<Lifetime>,
-    /// True if the fields of a hash have all expired. The table keeps them until they are swept.
+    /// True if the key has a hash whose fields have all expired individually. Readers must not see
+    /// that hash, although the fields are still stored.
     lacks_hash: bool,
-    /// The type that readers see, and the number of its shelf if there are shelves.
+    /// The type that readers see, and the index of its segment (0 in a packed collection). `None`
+    /// if no element is visible.
     first: Option<(CollectionType, usize)>,
 }
 
 #[derive(Clone)]
 enum Representation {
-    /// A small collection that is read where it lies. Its lifetime hides the first members.
+    /// A small collection that is read directly from its page. The TTL record hides the first
+    /// `hidden` elements.
     Packed {
         hidden: usize,
     },
-    /// Any other small collection, which was put on shelves for this read.
+    /// A small collection with siblings, tombstones or scattered hidden elements, which was
+    /// converted to segments for this read.
     Unpacked(Arc<LargeCollection>),
     Large(Arc<LargeCollection>),
 }
 
 impl Collection {
-    /// The collection in `record` as it is at `now`. `None` if it has neither members, not even
-    /// hidden ones, nor a lifetime.
+    /// Returns the collection in `record` as it is at `now`. Returns `None` if it has no TTL record
+    /// and no elements, not even hidden ones.
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(|slot| slot.at(now));
@@ -55,13 +75,14 @@ impl Collection {
         found.unless_bare()
     }
 
-    /// The collection in `record` as it is before its deadline, or as the last reader has left it.
+    /// Returns the collection in `record` without applying its deadline. A large collection may
+    /// still appear expired, if a reader has already settled it after the deadline.
     pub(crate) fn unexpired(record: Record) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(LargeSlot::get);
         Collection::of(record, large, |ttl_record| ttl_record.floor).unless_bare()
     }
 
-    /// Does the same as [`Collection::at`] for a snapshot.
+    /// Like [`Collection::at`], for a collection that a copy-on-write snapshot has preserved.
     pub(crate) fn captured(
         StoredCollection { record, large }: StoredCollection,
         now: Millis,
@@ -71,8 +92,9 @@ impl Collection {
         found.unless_bare()
     }
 
-    /// Returns a collection that shows no members until it is [settled](Collection::settle).
-    /// `large` is the content of the slot of `record`, if that has one.
+    /// Wraps `record` without working out what is visible. The result shows no elements until it is
+    /// [settled](Collection::settle). For a large collection, `large` is the content of the
+    /// record's slot.
     #[inline(always)]
     pub(super) fn unsettled(record: Record, large: Option<Arc<LargeCollection>>) -> Collection {
         let ttl_record = large
@@ -82,13 +104,13 @@ impl Collection {
         Collection { record, form, ttl_record, lacks_hash: false, first: None }
     }
 
-    /// Returns what [`Collection::unsettled`] was given.
+    /// Returns the record, and the segments if the collection is large.
     #[inline]
     pub(super) fn into_parts(self) -> (Record, Option<Arc<LargeCollection>>) {
         (self.record, if let Representation::Large(large) = self.form { Some(large) } else { None })
     }
 
-    /// Borrows what [`Collection::unsettled`] was given.
+    /// Borrows the record, and the segments if the collection is large.
     #[inline]
     pub(super) fn parts(&self) -> (&Record, Option<&LargeCollection>) {
         (
@@ -97,7 +119,8 @@ impl Collection {
         )
     }
 
-    /// The content of a large collection, for changes. The collection must be settled afterwards.
+    /// Returns a large collection for editing, and first copies it if it is shared. The caller must
+    /// settle the collection afterwards.
     #[inline]
     pub(super) fn large_mut(&mut self) -> Option<&mut LargeCollection> {
         if let Representation::Large(large) = &mut self.form {
@@ -107,12 +130,13 @@ impl Collection {
         }
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`, which is one at most. The
-    /// collection must be settled afterwards, unless the result is true.
+    /// Removes the versions `gone` of the record `part`, and adds `new`, which has at most one
+    /// version. Returns true if the edit cannot have changed the visible type or the hidden
+    /// elements. Otherwise the caller must settle the collection again.
     ///
     /// # Errors
     ///
-    /// Those of [`small::edit`].
+    /// [`NeedsLarge`], as for [`small::edit`].
     #[inline]
     pub(super) fn edit(
         &mut self,
@@ -132,7 +156,7 @@ impl Collection {
         Ok(false)
     }
 
-    /// Follows a change of the TTL record.
+    /// Updates the cached `ttl_record` after that record has changed.
     #[inline(never)]
     pub(super) fn reload_ttl_record(&mut self) {
         let (record, large) = self.parts();
@@ -140,7 +164,7 @@ impl Collection {
             .map_or_else(|| SmallCollection::of(record).ttl_record(), LargeCollection::ttl_record);
     }
 
-    /// Makes the collection show what it has at `now`.
+    /// Works out which elements are hidden at `now`, and which type readers see.
     #[inline(always)]
     pub(super) fn settle(&mut self, now: Millis) {
         if let Representation::Packed { hidden: 0 } = self.form
@@ -164,7 +188,8 @@ impl Collection {
         self.hide_expired_hash(now);
     }
 
-    /// `now` gives the time for a small collection with a lifetime.
+    /// Wraps `record`, and finds its visible type. For a small collection with a TTL record, `now`
+    /// chooses the time at which to read.
     #[inline]
     fn of(
         record: Record,
@@ -176,7 +201,8 @@ impl Collection {
         found
     }
 
-    /// Finds the type that readers see. `now` is the time for a small collection.
+    /// Sets `first`, and chooses the representation of a small collection for the time `now`. A
+    /// large collection must already be settled.
     #[inline(always)]
     fn find_first(&mut self, now: Millis) {
         if !matches!(self.form, Representation::Large(_)) {
@@ -222,7 +248,7 @@ impl Collection {
         (!self.is_bare()).then_some(self)
     }
 
-    /// Returns true if there are neither members, not even hidden ones, nor a lifetime.
+    /// Returns true if the collection has no TTL record and no elements, not even hidden ones.
     #[inline]
     pub(super) fn is_bare(&self) -> bool {
         let has_elements = |large: &LargeCollection| {
@@ -239,7 +265,8 @@ impl Collection {
         }
     }
 
-    /// The members of the type `of` in the page, or on the shelf with the number `at`.
+    /// Returns the elements of the type `of`: those in the page of a packed collection, or else
+    /// those in the segment with the index `at`.
     #[inline(always)]
     fn on(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
         let (rows, summary) = match &self.form {
@@ -254,13 +281,14 @@ impl Collection {
         Elements { of, key: self.record.key(), rows, summary }
     }
 
-    /// Number of the members of a packed collection that its lifetime hides.
+    /// Returns the number of elements that the TTL record hides in a packed collection.
     #[inline]
     fn hidden_in_page(&self) -> usize {
         if let Representation::Packed { hidden } = self.form { hidden } else { 0 }
     }
 
-    /// Finds the first members that are not hidden, and whose type `is_wanted`.
+    /// Finds the first type that `is_wanted` accepts and that has elements which the TTL record
+    /// does not hide. Returns the type and the index of its segment.
     #[inline(always)]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
@@ -277,7 +305,7 @@ impl Collection {
         })
     }
 
-    /// The fields of a hash, even if they have all expired.
+    /// Returns the fields of the key's hash, even if they have all expired individually.
     #[inline]
     fn hash(&self) -> Option<Elements<'_>> {
         let found = match self.first {
@@ -288,18 +316,19 @@ impl Collection {
         Some(self.on(found?))
     }
 
-    /// Finds the members of the first type after `previous`.
+    /// Finds the next visible type after `previous`, and the index of its segment.
     fn after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
         self.find(|of| Some(of) > previous && !(self.lacks_hash && of == CollectionType::Hash))
     }
 
-    /// The members of the first type.
+    /// Returns the elements that readers see.
     #[inline(always)]
     fn elements(&self) -> Option<Elements<'_>> {
         Some(self.on(self.first?))
     }
 
-    /// Calls `inspect` with the members of the first type, which it gets as a [constant](for_type).
+    /// Calls `inspect` with the elements that readers see, compiled separately for each type (see
+    /// [`for_type`]).
     #[inline(always)]
     fn with_elements<'c, R>(
         &'c self,
@@ -313,17 +342,18 @@ impl Collection {
         )
     }
 
-    /// The members that are not hidden, by type.
+    /// Returns the visible elements of every type, including the types that the first one shadows.
     fn shown(&self) -> impl Iterator<Item = Elements<'_>> {
         iter::successors(self.first, |(of, _)| self.after(Some(*of))).map(|found| self.on(found))
     }
 
-    /// Returns true if the lifetime leaves a member, even one whose own expiry has passed.
+    /// Returns true if there is an element that the TTL record does not hide, even if that
+    /// element's own expiry has passed.
     pub(crate) fn has_elements(&self) -> bool {
         self.find(|_| true).is_some()
     }
 
-    /// Returns true if the lifetime hides a member.
+    /// Returns true if the TTL record hides an element.
     pub(super) fn has_hidden_elements(&self) -> bool {
         self.hidden_in_page() > 0
             || self
@@ -331,7 +361,7 @@ impl Collection {
                 .is_some_and(|large| large.in_state(SegmentState::Hidden).next().is_some())
     }
 
-    /// Describes the collection for a search for victims, and changes its level of use by `age`.
+    /// Describes the collection as a candidate for eviction, and lowers its LFU counter by `age`.
     pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
         let in_page = || {
             SmallCollection::of(&self.record)
@@ -497,7 +527,8 @@ impl data::Collection for Collection {
                 .any(|segment| matches!(segment.state, SegmentState::Hidden | SegmentState::Reset))
         };
         match &self.form {
-            // Every removal of a member asks, and an empty iterator needs no allocation.
+            // Every removal of an element calls this method, and boxing an empty iterator allocates
+            // nothing.
             Representation::Packed { hidden: 0 } => Box::new(iter::empty()),
             Representation::Large(large) if !has_remains(large) => Box::new(iter::empty()),
             Representation::Packed { hidden } => {
@@ -548,7 +579,7 @@ impl data::Collection for Collection {
     }
 
     fn snapshot(&self) -> Arc<dyn data::Collection> {
-        // A lent record is about to change in place.
+        // A lent record is about to change in place, so the snapshot needs a copy.
         let record = match self.record.is_busy() {
             true => self.record.copy_of_collection(None),
             false => self.record.clone(),

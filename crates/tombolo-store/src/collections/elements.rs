@@ -1,14 +1,14 @@
-//! The members of one type that readers see, in their order.
+//! Elements as commands read them: by name, by rank, by score, and with their increments added up.
 //!
-//! [`Elements`] answers the reads of commands. A large collection has a [`SegmentSummary`] for
-//! questions about all members, such as the order of a sorted set by score. A small collection has
-//! none, and answers them by a pass over its one page.
+//! [`Elements`] answers the reads of commands for one type under one key. Some reads concern all
+//! elements, such as the order of a sorted set by score. A large collection keeps a
+//! [`SegmentSummary`] for these. A small collection has none, and answers them by a pass over its
+//! one page.
 //!
-//! Members as readers see them: the value that was set, with the increments of all writers.
-//!
-//! Most members are one row, which is read as it is. A member that was incremented has a row for
-//! each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
-//! and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such rows up.
+//! Most elements are one row, which is read as it is. An element that was incremented also has a
+//! row for each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the
+//! nodes A and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such
+//! rows up.
 
 use super::large::SegmentSummary;
 use super::rows::Rows;
@@ -21,18 +21,19 @@ use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
 use tombolo_data::{Member, Part};
 
-/// The members of one type under one key.
+/// The elements of one type under one key.
 #[derive(Clone, Copy)]
 pub(super) struct Elements<'a> {
     pub(super) of: CollectionType,
     pub(super) key: &'a [u8],
     pub(super) rows: Rows<'a>,
-    /// `None` for the one page of a small collection, which a pass over it sums up quickly.
+    /// `None` for a small collection, whose one page is quick to scan.
     pub(super) summary: Option<&'a SegmentSummary>,
 }
 
 impl<'a> Elements<'a> {
-    /// Number of members. Individually expired fields count until they are swept.
+    /// Returns the number of elements. Fields that have expired individually count until they are
+    /// removed.
     #[inline]
     pub(super) fn len(self) -> usize {
         self.rows.len()
@@ -66,7 +67,8 @@ impl<'a> Elements<'a> {
         self.rows.may_expire() && self.expired(now) == self.len()
     }
 
-    /// The highest position of a member.
+    /// Returns the highest position among the elements. Positions are stored with the values, and
+    /// record the order of insertion. Takes linear time.
     #[inline(always)]
     pub(super) fn last_position(self) -> u64 {
         let mut last = 0;
@@ -86,7 +88,7 @@ impl<'a> Elements<'a> {
         last
     }
 
-    /// The member with this name.
+    /// The element with this name.
     #[inline(always)]
     pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
         self.rows.get(
@@ -96,13 +98,14 @@ impl<'a> Elements<'a> {
         )
     }
 
-    /// Does [`Elements::get`] for a caller that does not have the type as a constant.
+    /// Like [`Elements::get`], but not inlined, for a caller that does not have the type as a
+    /// constant.
     #[inline(never)]
     fn any(self, name: &[u8]) -> Option<Member<'a>> {
         self.get(name)
     }
 
-    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    /// Returns the rank of an element: by score in a sorted set, and by name in a list or a stream.
     pub(super) fn rank(self, name: &[u8]) -> Option<usize> {
         let found = self.any(name)?;
         Some(match self.of {
@@ -111,7 +114,7 @@ impl<'a> Elements<'a> {
         })
     }
 
-    /// Number of members of a sorted set that sort before `score` and `name`.
+    /// Returns the number of members of a sorted set that sort before `score` and `name`.
     pub(super) fn count_before(self, score: f64, name: &[u8]) -> usize {
         let order = order_of_score(score);
         match self.index() {
@@ -120,13 +123,13 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// Number of the records of a stream whose names sort before `name`.
+    /// Returns the number of elements of a list or a stream whose names sort before `name`.
     pub(super) fn count_below(self, name: &[u8]) -> usize {
         self.rows.rank(self.rows.kind.sort_key(name))
     }
 
-    /// The records of a stream that are filed under `number`, from the name `from` to just before
-    /// `to`, with their count.
+    /// Returns the pending entries of one consumer of a stream, and their count. `number` stands
+    /// for the consumer (see [`stream_filing`]), and the names are limited to `from..to`.
     pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
@@ -139,7 +142,7 @@ impl<'a> Elements<'a> {
         (end.saturating_sub(first), Box::new(found))
     }
 
-    /// The runs that the entries of a stream belong to.
+    /// Returns the range of ids in each run of a stream's entries. See [`Extents`].
     pub(super) fn extents(self) -> Cow<'a, Extents> {
         self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
             let mut extents = Extents::default();
@@ -148,7 +151,7 @@ impl<'a> Elements<'a> {
         })
     }
 
-    /// The member with this rank.
+    /// The element with this rank.
     #[inline(always)]
     pub(super) fn nth(self, mut rank: usize) -> Option<Member<'a>> {
         match (self.of, self.index()) {
@@ -165,7 +168,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The members with these ranks, in their order.
+    /// The elements with these ranks, in their order.
     #[inline]
     pub(super) fn range(self, ranks: Range<usize>) -> ElementIter<'a> {
         match (self.of, self.index()) {
@@ -177,7 +180,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The members with these ranks, from the last to the first.
+    /// The elements with these ranks, from the last to the first.
     #[inline]
     pub(super) fn range_back(self, ranks: Range<usize>) -> ElementIter<'a> {
         match (self.of, self.index()) {
@@ -191,13 +194,13 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The members of a small sorted set with these ranks.
+    /// Sorts a small sorted set by score, and returns the members with these ranks.
     fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
         let page = self.rows.page_at(&mut 0);
         let order = |rank| order_of_score(element_in(self.of, &page, rank).score());
         let mut all = Vec::with_capacity(page.len());
         all.extend((0..page.len()).map(|rank| (order(rank), rank)));
-        // Names are read only among equal scores.
+        // Unpack names only to order equal scores.
         let name = |at| page.row(at).name();
         all.sort_unstable_by(|one, other| {
             one.0.cmp(&other.0).then_with(|| name(one.1).cmp(&name(other.1)))
@@ -206,12 +209,15 @@ impl<'a> Elements<'a> {
         chosen.map(move |(_, at)| element_in(self.of, &page, at))
     }
 
-    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `visit`, and
-    /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
-    /// Those of a small collection, a list or a stream are passed in one call.
+    /// Continues a scan from `cursor`, which is 0 at the start. Passes about `count` elements to
+    /// `visit`, and returns the next cursor, or 0 at the end.
+    ///
+    /// An element that exists during the entire scan is passed exactly once. A small collection, a
+    /// list or a stream is passed completely in one call.
     pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
-        // A cursor that did not come from a scan may be too large. A small collection honours it
-        // too: the scan may have begun when it was large, or on another node.
+        // A client may send any cursor, so it may be out of range. A small collection must respect
+        // the cursor too: the scan may have begun when the collection was large, or on another
+        // node.
         let first = cursor.checked_mul(1 << CURSOR_SHIFT);
         let Some(order) = first.filter(|_| cursor == 0 || self.rows.kind.is_hashed()) else {
             return 0;
@@ -221,7 +227,8 @@ impl<'a> Elements<'a> {
         let mut left = if self.summary.is_some() { count } else { usize::MAX };
         while let Some(row) = rest.element() {
             let position = row.order() >> CURSOR_SHIFT;
-            // No cursor could resume between two members with the same one.
+            // Never stop between two elements with the same cursor, because the scan could not
+            // resume there.
             if left == 0 && position != last {
                 return position;
             }
@@ -233,7 +240,7 @@ impl<'a> Elements<'a> {
         0
     }
 
-    /// Returns true if a member has increments.
+    /// Returns true if any element has counter shards.
     pub(super) fn has_sums(self) -> bool {
         let may_have = matches!(self.of, CollectionType::Hash | CollectionType::SortedSet);
         let in_page = || may_have && self.rows.all(has_increments).any(|it| it);
@@ -241,7 +248,7 @@ impl<'a> Elements<'a> {
             || self.summary.map_or_else(in_page, |it| it.with_shards > 0)
     }
 
-    /// Returns false if it is known without a search that no member has increments.
+    /// Returns false if it is known without a search that no field or member has counter shards.
     #[inline]
     pub(super) fn may_have_sums(self) -> bool {
         match (self.of, self.summary) {
@@ -252,7 +259,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// Calls `inspect` with the records of the member `name`, if it has increments.
+    /// Calls `inspect` with the records of the element `name`, if it has counter shards.
     #[inline]
     pub(super) fn with_shards<R>(
         self,
@@ -264,7 +271,8 @@ impl<'a> Elements<'a> {
         self.may_have_sums().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
     }
 
-    /// Does what [`Collection::sums`](tombolo_data::Collection::sums) describes.
+    /// Passes the counter shards of the element `name` to `visit`, the oldest first, and returns
+    /// the value to which they add. For a counter, passes all its shards and returns `None`.
     #[inline]
     pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
@@ -299,7 +307,7 @@ impl<'a> Elements<'a> {
         shards
     }
 
-    /// The last value that a member was set to, without its increments.
+    /// The last value that an element was set to, without its increments.
     pub(super) fn base(self, name: &[u8]) -> Option<Bytes<'a>> {
         let base = |row: RowRef<'a>| match has_increments(row) {
             true => with_increments(row, &[], |it| {
@@ -310,8 +318,8 @@ impl<'a> Elements<'a> {
         self.rows.get(self.rows.kind.sort_key(name), base)?
     }
 
-    /// A hash of the members, which is the same however they lie in pages. A fold of sums leaves it
-    /// as it is.
+    /// Returns a hash of the elements that does not depend on how they are laid out in pages.
+    /// Compacting counter shards does not change it either.
     pub(super) fn fingerprint(self) -> u64 {
         if self.of == CollectionType::Counter {
             let mut total = Total::default();
@@ -336,8 +344,11 @@ impl<'a> Elements<'a> {
 
 type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
 
-/// The records of one member: its sums, the oldest first, and then the value that was set. The last
-/// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
+/// The records of one element that has counter shards: the shards, oldest first, and then the value
+/// that was set, if any.
+///
+/// The order matters, because the last digit of a sum of floats depends on it. It is the same on
+/// every node, and compacting shards preserves it.
 #[derive(Clone, Copy)]
 pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
 
@@ -347,8 +358,11 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
     }
 
-    /// The records without the remains of an earlier field: those that had expired when the newest
-    /// one was written. No delete reaches them, so they stay until they are swept.
+    /// Returns the records that make up the element's value.
+    ///
+    /// That leaves out those that had already expired when the newest record was written. They
+    /// belong to an earlier field of the same name. No delete removes them, so they stay until
+    /// expiry cleans them up.
     fn live(self) -> impl Iterator<Item = &'s Part<'a>> {
         self.0.iter().filter(move |part| {
             let entry = part.entry();
@@ -359,28 +373,30 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         })
     }
 
-    /// The records that have not expired at `now`, if the member has.
+    /// If the element has expired at `now`, returns its records that have not. These were written
+    /// concurrently with the expiry, and would bring the element back.
     pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
         let has_expired = !self.newest().entry().is_visible(now);
         self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
     }
 
-    /// The records that count, although they have expired at `now`.
+    /// Returns the records that have expired at `now`, but still count because a concurrent write
+    /// keeps the element alive.
     pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
         self.live().filter(move |part| !part.entry().is_visible(now))
     }
 
-    /// The sums that count.
+    /// Returns the counter shards that count towards the value.
     pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
         self.live().filter(|part| part.role().is_sum())
     }
 
-    /// The position and the value that were set last, if any.
+    /// Returns the position and the value that were set last, to which the shards add.
     pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
         Some(of.split(self.live().find(|part| !part.role().is_sum())?.entry().value?))
     }
 
-    /// The position, and the value with all increments.
+    /// Returns the position and the value that readers see, with all increments added.
     fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
@@ -389,14 +405,16 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
             position = position.min(Sum::position(shard.key().name));
             total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
         }
-        // Beside the sums of an earlier field, a value such as `007` stays as it was written.
+        // If no shard counts, return the value as it was written. Adding zero would turn `007` into
+        // `7`.
         let set = || Bytes::copied(base.unwrap_or_default());
         let value = total.map_or_else(set, |total| total.added_to_member(of, base));
         (if of.has_positions() { position } else { 0 }, value)
     }
 }
 
-/// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
+/// Builds a member of a sorted set from the entry with this rank in the score `index`, without a
+/// lookup by name.
 #[inline(always)]
 fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
     let entry = index.row_as(PageKind::Index, rank);
@@ -407,7 +425,7 @@ fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
     Member::placed(entry.name(), 0, score, entry.expires())
 }
 
-/// Returns the member with this rank in a `page` of the type `of`.
+/// Returns the element with this rank in a `page` of the type `of`.
 #[inline(never)]
 fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
     for_type(
@@ -417,12 +435,12 @@ fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a
     )
 }
 
-/// The sort key of a member in score order.
+/// The sort key of an element in score order.
 fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
     (order_of_score(element.score()), element.name())
 }
 
-/// Returns the member that begins with `row`.
+/// Builds the element whose first row is `row`.
 #[inline(always)]
 pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
     if has_increments(row) {
@@ -446,7 +464,8 @@ fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
     })
 }
 
-/// Does the same as [`ElementRecords::shown`], if the member consists of one counter shard.
+/// The fast path of [`ElementRecords::shown`] for an element that is a single counter shard.
+/// Returns `None` for any other element.
 #[inline]
 fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
     let position = row.shard_position().filter(|_| row.is_alone())?;
@@ -454,7 +473,7 @@ fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'stati
     Some((if of.has_positions() { position } else { 0 }, value))
 }
 
-/// Returns the position of the member with increments that begins with `row`.
+/// Returns the position of an element that has counter shards, and whose first row is `row`.
 pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     match row.shard_position().filter(|_| row.is_alone()) {
         Some(position) => position,
@@ -462,13 +481,15 @@ pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     }
 }
 
-/// Returns true if the member that begins with `row` has increments.
+/// Returns true if the element whose first row is `row` has counter shards. Readers' rows have no
+/// siblings, so several rows imply shards.
 #[inline(always)]
 pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
 
-/// Calls `inspect` with the entry that the member shows which begins with `row`.
+/// Calls `inspect` with one version that stands for the entire element whose first row is `row`:
+/// its newest version, with the value that readers see.
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
@@ -487,7 +508,7 @@ pub(super) fn shown<R>(
     })
 }
 
-/// Calls `inspect` with the records of the member that begins with `row`, in the collection `key`.
+/// Calls `inspect` with the records of the element that begins with `row`, in the collection `key`.
 fn with_increments<'a, R>(
     row: RowRef<'a>,
     key: &'a [u8],
@@ -501,18 +522,21 @@ fn with_increments<'a, R>(
     inspect(ElementRecords(&parts))
 }
 
-/// The share of a member in the fingerprint of its collection.
+/// Returns an element's contribution to the fingerprint of its collection.
 #[inline]
 pub(super) fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
-    // The original stands for the dot, which a seal or a fold changes.
+    // Hash the original write instead of the dot, because freezing or compacting a counter shard
+    // gives it a new dot without changing its value.
     let Original { stamp, origin } = entry.original();
     let dot = Dot { origin, seq: stamp.0 };
     fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
 }
 
-/// Returns the number by which the index of its collection sorts a member, if that lists it. The
-/// index has the members of a sorted set by score, the fields of a hash that expire by that time,
-/// and the pending entries of a stream by consumer.
+/// Returns the number by which the secondary index of a collection sorts an element, or `None` if
+/// the element is not indexed.
+///
+/// The index has the members of a sorted set by score, the expiring fields of a hash by expiry
+/// time, and the pending entries of a stream by consumer.
 #[inline]
 pub(super) fn index_order(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     match of {
@@ -523,7 +547,7 @@ pub(super) fn index_order(of: CollectionType, name: &[u8], entry: &EntryRef<'_>)
     }
 }
 
-/// Returns the score that is the value of a member.
+/// Parses the value of a sorted set's member as its score. A malformed value counts as 0.
 #[inline]
 fn score_in(value: &[u8]) -> f64 {
     value.try_into().map_or(0.0, f64::from_be_bytes)
@@ -537,7 +561,7 @@ fn order_of_score(score: f64) -> u64 {
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
 
-/// Returns the value of a member whose score has this order.
+/// The inverse of [`order_of_score`]. Returns the score as the bytes of a member's value.
 #[inline]
 pub(super) fn score_of_order(order: u64) -> [u8; 8] {
     (if order >> 63 == 1 { order ^ 1 << 63 } else { !order }).to_be_bytes()

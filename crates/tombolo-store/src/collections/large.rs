@@ -1,33 +1,38 @@
-//! Large collections, and small ones with members of several types or several fates.
+//! Large collections, whose rows are grouped into segments by what they mean for readers.
 //!
 //! A collection stores more than readers see: expired elements, tombstones, siblings and reset
-//! counter shards. If those lay among the visible members, `LLEN` would have to count, and an
-//! expiry would have to touch every element. So the rows lie on [shelves](Shelf), by their kind and
-//! by what they mean for readers. Ranks count only one shelf, and an expiry or a range tombstone
-//! changes the state of entire shelves at once.
+//! counter shards. If those lay among the visible elements, `LLEN` would have to count, and an
+//! expiry would have to touch every element. So the rows are divided into [`Segment`]s, by their
+//! kind and by their [`SegmentState`]. Ranks count within one segment, and an expiry or a range
+//! tombstone changes the state of entire segments at once.
 //!
 //! For example, the list `q` expires with a million elements, and `RPUSH q a` follows. The old
-//! shelf becomes hidden, and `a` starts a new shown one. Garbage collection empties the hidden
-//! shelf later.
+//! segment becomes hidden in constant time, and `a` starts a new visible segment. Garbage
+//! collection empties the hidden segment later.
 //!
-//! [`LargeCollection::replace`] changes one record. Nearly always the kind has one shelf, and the
-//! record stays on it. Otherwise [`LargeCollection::distribute`] works out which shelves the
-//! versions belong on. [`LargeCollection::adopt`] adds an entire page.
+//! [`LargeCollection::replace`] changes one record. Nearly always the record's kind has only one
+//! segment, and the record stays there. Otherwise [`LargeCollection::distribute`] works out the
+//! segments for its versions. [`LargeCollection::adopt`] adds an entire page.
 //!
-//! Invariant: a record has at most one row on the shelves that are not spare. If it has several
-//! versions, that row is derived from them, and the versions themselves lie on a spare shelf.
+//! Invariant: a record has at most one row in the segments that are not internal. If the record has
+//! siblings, that row is *derived* from them, and the siblings themselves lie in an internal
+//! segment.
 //!
-//! Shelves: the rows of a large collection that have the same kind and the same state.
+//! # Summaries
 //!
-//! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`SegmentSummary`], so that no
-//! read has to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the
-//! tree, which is sorted by the hashes of names, and moves `m` in the summary's index, which is
+//! A segment is a [`Tree`] of rows. A segment of elements also keeps a [`SegmentSummary`], so that
+//! no read has to scan all of them. For example, `ZADD z 5 m` replaces the row of `m` in the tree,
+//! which is sorted by the hashes of names. It also moves `m` in the summary's index, which is
 //! sorted by score.
 //!
-//! Invariant: the summary counts exactly the members in the tree. [`Segment::put`] takes the old
-//! member out of the summary, and then adds the new one. [`Segment::adopt`] adds an entire page.
+//! Invariant: a summary counts exactly the elements in its tree. [`Segment::put`] subtracts the old
+//! element, and then adds the new one.
 //!
-//! The clear markers of a table, and the records that they have left to be freed.
+//! # Range tombstones
+//!
+//! A range tombstone hides the versions that it covers at once, by making their segments internal.
+//! Freeing them takes many steps, so they are queued in [`RangeDeletes`] for the core
+//! (rule "Range tombstones").
 
 use super::elements::{self, has_increments, index_order, score_of_order, share};
 use super::rows::{PageBytes, Rows};
@@ -43,32 +48,37 @@ use tombolo_data::encoding::{
     Bytes, CollectionType, Extents, Lifetime, PartKey, Reach, Role, Sum, Tally, TallySavepoint,
 };
 
-/// Memory of a large collection beside its shelves and its key, in bytes.
+/// Estimated bytes of a large collection, not counting its segments and its key.
 const LARGE_OVERHEAD: usize = 400;
 
-/// The records of one collection, on shelves.
+/// All records of one collection, in segments. A clone shares all pages, so it is a cheap snapshot.
 #[derive(Clone)]
 pub(crate) struct LargeCollection {
-    /// Sorted by kind and state, and none is empty. A kind may have several spare ones.
+    /// Invariant: the segments are sorted by kind and state, and none is empty. Only the state
+    /// `Internal` may occur several times for one kind.
     segments: Vec<Segment>,
+    /// The TTL record that applies: the greatest one if there are siblings.
     ttl_record: Option<Lifetime>,
-    /// Members that were written before this time are hidden.
+    /// The cutoff for which the segments are settled. Elements that were written before this time
+    /// are in hidden segments.
     cutoff: Millis,
-    /// The time of the earliest write to any member.
+    /// No visible or hidden element was written before this time. Removals do not raise it.
     oldest: Millis,
-    /// The time of the latest write to any member.
+    /// No visible or hidden element was written after this time. Removals do not lower it.
     newest: Millis,
-    /// The writers of the events.
+    /// The latest write of each origin to the elements, from which a delete builds its range
+    /// tombstone.
     tally: Tally,
-    /// Covers the events that any of the clear markers removes. `None` without markers.
+    /// The union of the ranges of all range tombstones, or `None` if there are none.
     tombstone_range: Option<Box<Reach>>,
-    /// Bytes of the leaves that were replaced while a clone had them, since they were last taken.
+    /// Bytes of the leaves that edits have copied because a snapshot shared them, since
+    /// [`LargeCollection::take_copied`].
     copied: usize,
 }
 
 impl LargeCollection {
-    /// Returns the collection with the members in the page `bytes`. Each of its records has one
-    /// event, for which [`is_element`] holds.
+    /// Returns a collection with the elements in the page `bytes`. Each record in the page must
+    /// have exactly one version, for which [`is_element`] is true.
     pub(super) fn of_page(kind: PageKind, anchor: &Anchor, bytes: &[u8]) -> LargeCollection {
         let mut large = LargeCollection::default();
         let segment = Segment::of_page(kind, SegmentState::Shown, anchor, bytes);
@@ -86,7 +96,7 @@ impl LargeCollection {
         &self.segments
     }
 
-    /// The shelves in this state, in the order of their kinds.
+    /// The segments in this state, in the order of their kinds.
     #[inline]
     pub(super) fn in_state(&self, state: SegmentState) -> impl Iterator<Item = &Segment> {
         self.segments.iter().filter(move |segment| segment.state == state)
@@ -97,12 +107,12 @@ impl LargeCollection {
         self.ttl_record
     }
 
-    /// The time of the oldest member, or an earlier one. `None` if there was no member.
+    /// Returns a lower bound for the write times of the elements, or `None` if there never was one.
     pub(super) fn oldest(&self) -> Option<Millis> {
         Some(self.oldest).filter(|oldest| oldest.0 < u64::MAX)
     }
 
-    /// The time of the newest member, or a later one.
+    /// Returns an upper bound for the write times of the elements.
     pub(super) fn newest(&self) -> Millis {
         self.newest
     }
@@ -111,7 +121,7 @@ impl LargeCollection {
         &self.tally
     }
 
-    /// Returns the bounds before an edit that adds `new`.
+    /// Saves the bounds before an edit that adds `new`, so that a rollback can restore them.
     #[inline]
     pub(super) fn bounds(&self, new: Option<&EntryRef<'_>>) -> UndoBounds {
         UndoBounds { oldest: self.oldest, newest: self.newest, tally: self.tally.savepoint(new) }
@@ -124,7 +134,7 @@ impl LargeCollection {
         self.tally.roll_back(bounds.tally);
     }
 
-    /// Builds the tally anew from the events. Takes time in proportion to their number.
+    /// Rebuilds the tally from all versions. Takes linear time.
     pub(super) fn recount(&mut self) {
         let mut tally = Tally::default();
         let mut count = |element: RowRef<'_>| {
@@ -147,17 +157,17 @@ impl LargeCollection {
         self.copied > 0
     }
 
-    /// Returns the bytes that changes have left to clones of the collection since the last call.
+    /// Returns the bytes of the old pages that edits have left to snapshots since the last call.
     pub(super) fn take_copied(&mut self) -> usize {
         std::mem::take(&mut self.copied)
     }
 
-    /// The trees of the collection, to move their memory.
+    /// Returns all trees of the collection, for compaction.
     pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut Tree> {
         self.segments.iter_mut().flat_map(|segment| [&mut segment.tree, &mut segment.summary.index])
     }
 
-    /// Returns true if a clear marker has removed `version` of the record `part`.
+    /// Returns true if a range tombstone has removed `version` of the record `part`.
     #[inline]
     pub(super) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         self.tombstone_range
@@ -165,7 +175,7 @@ impl LargeCollection {
             .is_some_and(|tombstone_range| tombstone_range.covers(part, version))
     }
 
-    /// Passes the events of the record at `address` to `visit`.
+    /// Passes the versions of the record at `address` to `visit`.
     #[inline]
     pub(super) fn versions(
         &self,
@@ -177,8 +187,8 @@ impl LargeCollection {
         }
     }
 
-    /// Removes the events `gone` of the record `part`, and adds the `new` ones.
-    /// `range_deletes` gets the markers, and the records that they leave to be freed.
+    /// Removes the versions `gone` of the record `part`, and adds the `new` ones. If the record is
+    /// a range tombstone, or is covered by one, `range_deletes` gets the work that remains.
     pub(super) fn replace(
         &mut self,
         part: PartKey<'_>,
@@ -189,7 +199,8 @@ impl LargeCollection {
         let address = &RecordAddress::of(part);
         let mut tally = std::mem::take(&mut self.tally);
         new.iter().for_each(|version| tally.add(part, version));
-        // Siblings are rare, so the record is first written as if it had none.
+        // Siblings are rare, so first write the record as if all old versions were removed. Those
+        // that must stay are added back below.
         let mut kept: Vec<Entry> = Vec::new();
         self.set(part, address, new, &mut |version| {
             if gone.removes(*version) {
@@ -211,9 +222,11 @@ impl LargeCollection {
         }
     }
 
-    /// Adds a page of members, which has these `records`, as a leaf of the shown shelf. Returns
-    /// false, and changes nothing, if a shelf has members in the page's range, or if a record would
-    /// be hidden.
+    /// Adds a page of elements as a new leaf of the visible segment. `records` are the page's
+    /// unpacked records.
+    ///
+    /// Returns false, and changes nothing, if the collection already has elements in the page's
+    /// range, or if readers must not see one of the records.
     pub(super) fn adopt<'r>(
         &mut self,
         pages: &PageBytes<'_>,
@@ -239,20 +252,21 @@ impl LargeCollection {
         true
     }
 
-    /// Gives a record that has the `new` versions also the `kept` ones.
+    /// Rewrites the record `part` with both the `kept` and the `new` versions.
     #[cold]
     fn add_siblings(&mut self, part: PartKey<'_>, kept: &[Entry], new: &[EntryRef<'_>]) {
         let all: Vec<_> = kept.iter().map(Entry::as_ref).chain(new.iter().copied()).collect();
         self.set(part, &RecordAddress::of(part), &all, &mut |_| ());
     }
 
-    /// Drops all members of a staged transaction's clone, after its own range tombstone.
+    /// Drops all elements. This is only for the private clone of a staged transaction that has
+    /// deleted the collection.
     pub(super) fn drop_elements(&mut self) {
         self.segments.retain(|segment| segment.element_type().is_none());
         self.forget_times();
     }
 
-    /// Gives a record these events. Passes those that it had to `visit`.
+    /// Replaces all versions of a record by `versions`, and passes the old ones to `visit`.
     #[inline]
     fn set(
         &mut self,
@@ -275,7 +289,7 @@ impl LargeCollection {
         }
     }
 
-    /// Returns the number of the shown shelf of `kind`, if the kind has no other shelf.
+    /// Returns the index of the visible segment of `kind`, if that is the only segment of its kind.
     #[inline(always)]
     fn sole_segment(&self, kind: PageKind) -> Option<usize> {
         let at = self.segments.iter().position(|segment| segment.kind == kind)?;
@@ -283,7 +297,8 @@ impl LargeCollection {
         (is_alone && self.segments[at].state == SegmentState::Shown).then_some(at)
     }
 
-    /// Returns true if readers see the only version of a record, and its time ends no lifetime.
+    /// Returns true if `version`, as the only version of its record, belongs in the visible
+    /// segment, and was not written after a deadline that the collection has yet to apply.
     #[inline(always)]
     fn is_plainly_shown(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         let written = version.original().stamp.millis();
@@ -293,8 +308,8 @@ impl LargeCollection {
             && self.cutoff_at(written) <= self.cutoff
     }
 
-    /// Does [`LargeCollection::set`] for any record: puts each version on the shelf for its state,
-    /// and removes the record from all other shelves.
+    /// The general case of [`LargeCollection::set`]: puts the record's rows into the segments for
+    /// their states, and removes the record from all other segments.
     #[inline(never)]
     fn distribute(
         &mut self,
@@ -331,13 +346,14 @@ impl LargeCollection {
         if part.role == Role::Lifetime {
             self.ttl_record =
                 versions.iter().filter_map(|version| Lifetime::parse(version.value?)).max();
-            // On a node where nobody reads the key, the members of earlier collections would
-            // otherwise count as a key, and the upkeep would not find them.
+            // Apply the new floor now. If nobody on this node reads the key, the elements of an
+            // earlier, expired collection would otherwise still count as a key, and garbage
+            // collection would not find them.
             self.settle(self.ttl_record.unwrap_or_default().floor);
         }
     }
 
-    /// Returns the shelf of this kind and state, and adds it if there is none.
+    /// Returns the segment of this kind and state, and adds it if there is none.
     fn segment(&mut self, kind: PageKind, state: SegmentState) -> &mut Segment {
         let at =
             self.segments.partition_point(|segment| (segment.kind, segment.state) < (kind, state));
@@ -346,15 +362,18 @@ impl LargeCollection {
             .get(at)
             .is_none_or(|segment| (segment.kind, segment.state) != (kind, state))
         {
-            // Nearly every key has one shelf or two, and a `Vec` would reserve room for four.
+            // Nearly every key has one or two segments, and a `Vec` would grow to four.
             self.segments.reserve_exact(1);
             self.segments.insert(at, Segment::new(kind, state));
         }
         &mut self.segments[at]
     }
 
-    /// Returns the entry that a member's record with these events shows. `merged` takes the value
-    /// of concurrent versions of a sum.
+    /// Returns what readers see of a record with these `versions`, or `None` if the record is
+    /// deleted or is not part of an element.
+    ///
+    /// That is usually the newest version. Concurrent versions of a counter shard are merged
+    /// instead, and `merged` is the buffer for the resulting value.
     #[inline]
     fn shown_of<'e>(
         &self,
@@ -368,7 +387,8 @@ impl LargeCollection {
         if !part.role.is_sum() || versions.len() == 1 || values.clone().count() == 1 {
             return Some(*newest);
         }
-        // The increments that a reset has not seen keep their own time and expiry.
+        // If a reset has not cancelled all increments, the remaining ones keep their own timestamp
+        // and expiry.
         let counting = values.clone().filter(|shard| is_element(part.role, shard.value));
         let newest = counting.max_by_key(|version| version.recency()).unwrap_or(newest);
         *merged =
@@ -376,15 +396,17 @@ impl LargeCollection {
         Some(EntryRef { value: Some(merged), ..*newest })
     }
 
-    /// Returns the state of a record that shows `entry`, and notes its time.
+    /// Returns the segment state for a record of which readers see `entry`, and widens `oldest` and
+    /// `newest` to its write time.
     #[inline]
     fn state_for(&mut self, role: Role, entry: &EntryRef<'_>) -> SegmentState {
         if !is_element(role, entry.value) {
             return SegmentState::Reset;
         }
         let written = entry.original().stamp.millis();
-        // The first member after an expiry must not mix with the old ones: the next reader would
-        // have to separate them one by one.
+        // This is the first element after the collection has expired. Hide the old elements first,
+        // as an entire segment. Otherwise the next reader would have to separate old and new one by
+        // one.
         if self.cutoff_at(written) > self.cutoff {
             self.settle(written);
         }
@@ -408,7 +430,8 @@ impl LargeCollection {
         self.newest = Millis(0);
     }
 
-    /// Follows a change of the clear marker `tombstone`, which `exists` afterwards or not.
+    /// Updates the collection after a write to the range tombstone `tombstone`. `exists` is false
+    /// if the write has removed it.
     fn follow_range_tombstone(
         &mut self,
         tombstone: PartKey<'_>,
@@ -425,8 +448,11 @@ impl LargeCollection {
         }
     }
 
-    /// Makes the members spare that a new marker with this reach removes. That takes constant time,
-    /// unless some were written concurrently.
+    /// Applies a new range tombstone with the range `new`: makes all segments of elements internal,
+    /// and queues their records for removal.
+    ///
+    /// This takes constant time if the range covers every element. If some elements were written
+    /// concurrently with the delete, it takes a pass over all elements to restore those.
     fn clear(&mut self, key: &[u8], new: &Reach, range_deletes: &mut RangeDeletes) {
         let tombstone_range = self.tombstone_range.get_or_insert_default();
         if tombstone_range.includes(new) {
@@ -455,7 +481,8 @@ impl LargeCollection {
         }
     }
 
-    /// Shows the record of `row` again, if a new marker has spared one of its events.
+    /// Makes the record of `row` visible again, if the range tombstones do not cover all its
+    /// versions.
     fn restore_survivor(&mut self, row: RowRef<'_>) {
         with_version(row, |part, version| {
             if row.is_derived() || !self.is_cleared(part, version) {
@@ -472,7 +499,7 @@ impl LargeCollection {
         self.segments.sort_by_key(|segment| (segment.kind, segment.state));
     }
 
-    /// The cutoff at `now`: members that were written before the cutoff are hidden.
+    /// The cutoff at `now`: elements that were written before the cutoff are hidden.
     #[inline]
     fn cutoff_at(&self, now: Millis) -> Millis {
         self.ttl_record.map_or(Millis(0), |ttl_record| ttl_record.cutoff(now))
@@ -484,7 +511,9 @@ impl LargeCollection {
         self.cutoff == self.cutoff_at(now)
     }
 
-    /// Hides the members that have expired at `now`, and shows the others.
+    /// Moves elements between the visible and the hidden segments, to match the cutoff at `now`.
+    /// This takes constant time if the collection expires entirely, and linear time if the cutoff
+    /// falls among its elements.
     pub(super) fn settle(&mut self, now: Millis) {
         let cutoff = self.cutoff_at(now);
         let before = std::mem::replace(&mut self.cutoff, cutoff);
@@ -500,8 +529,8 @@ impl LargeCollection {
         if self.newest < earlier || self.oldest >= later {
             return;
         }
-        // Usually a collection expires as a whole. A transaction keeps its time, so it may read
-        // after a reader whose time is later.
+        // Usually all elements move. They can also move back: a transaction keeps its starting
+        // time, so it may read after another reader whose time was later.
         let moves_all = [self.oldest, self.newest].map(|it| self.state_at(it)) == [to; 2];
         let kinds: Vec<PageKind> = self.in_state(from).map(|segment| segment.kind).collect();
         for kind in kinds {
@@ -515,7 +544,8 @@ impl LargeCollection {
                 self.move_misplaced(&source);
                 continue;
             }
-            // Fewer members move if the two shelves change their roles.
+            // Most elements must move, so swap the states of the two segments, and move the others
+            // back.
             for segment in
                 self.segments.iter_mut().filter(|it| it.kind == kind && it.element_type().is_some())
             {
@@ -532,7 +562,8 @@ impl LargeCollection {
         self.segments.retain(|segment| !segment.tree.is_empty());
     }
 
-    /// Moves the records that do not belong on a shelf, of which `source` is a clone.
+    /// Moves each record of a segment that is on the wrong side of the cutoff to the other segment.
+    /// `source` is a clone of the segment, so that the original can change during the loop.
     fn move_misplaced(&mut self, source: &Segment) {
         let mut check = |row: RowRef<'_>| {
             let state = self.state_at(row.written());
@@ -570,13 +601,13 @@ impl Default for LargeCollection {
     }
 }
 
-/// The bounds of a large collection before an edit. An edit only widens them, so writing the old
-/// versions back does not restore them.
+/// The bounds of a large collection before an edit, for a rollback. An edit only widens the bounds,
+/// so writing the old versions back does not restore them.
 ///
 /// For example, node A undoes its write A.8 to a hash, and then deletes the hash. If the tally
-/// still reached A.8, the range tombstone would name a write that nobody has made, and the commit
+/// still included A.8, the range tombstone would name a write that nobody has made, and the commit
 /// would have to visit every field to narrow it. Likewise, the time of an undone write would make
-/// [`LargeCollection::settle`] visit every member of a collection that has expired.
+/// [`LargeCollection::settle`] visit every element of a collection that has expired.
 #[derive(Clone, Copy)]
 pub(crate) struct UndoBounds {
     oldest: Millis,
@@ -584,27 +615,30 @@ pub(crate) struct UndoBounds {
     tally: TallySavepoint,
 }
 
-/// The meaning of a shelf's rows for readers.
+/// The meaning of a segment's rows for readers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum SegmentState {
-    /// Members that readers see. Each record has one row.
+    /// Elements that readers see. Each record has one row.
     Shown,
-    /// Members of an earlier collection that expired. They return if it turns out that another
-    /// island renewed the collection in time.
+    /// Elements that have expired with their collection. They become visible again if a merge
+    /// reveals that another side of a partition extended the TTL in time.
     Hidden,
-    /// Sums whose increments are all cancelled by a reset.
+    /// Counter shards whose increments have all been cancelled by a reset, such as a `SET` of the
+    /// counter.
     Reset,
-    /// Events that only the core reads: lifetimes, markers, tombstones, events that a marker has
-    /// removed, and siblings. Another shelf has a derived row for siblings.
+    /// Versions that readers never see directly: TTL records, range tombstones, tombstones,
+    /// versions that a range tombstone covers, and siblings. For siblings, another segment has a
+    /// derived row.
     Internal,
 }
 
+/// The rows of a large collection that have the same kind and the same state.
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) kind: PageKind,
     pub(super) state: SegmentState,
     pub(super) tree: Tree,
-    /// Kept while the members are shown or hidden.
+    /// Maintained only while the segment's elements are visible or hidden. Otherwise it is empty.
     pub(super) summary: SegmentSummary,
 }
 
@@ -613,7 +647,7 @@ impl Segment {
         Segment { kind, state, tree: Tree::default(), summary: SegmentSummary::default() }
     }
 
-    /// Returns the shelf that has the one page `bytes`.
+    /// Returns the segment that has the one page `bytes`.
     pub(super) fn of_page(
         kind: PageKind,
         state: SegmentState,
@@ -628,7 +662,7 @@ impl Segment {
         segment
     }
 
-    /// The type of the members, if they are shown or hidden.
+    /// Returns the type of the elements, if this is a visible or hidden segment.
     #[inline]
     pub(super) fn element_type(&self) -> Option<CollectionType> {
         match (self.kind, self.state) {
@@ -642,26 +676,26 @@ impl Segment {
         Rows::in_tree(self.kind, &self.tree)
     }
 
-    /// Memory of the shelf, in bytes.
+    /// Memory of the segment, in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Segment>() + self.tree.bytes() + self.summary.index.bytes()
     }
 
-    /// Returns true if the shelf has a row of the record at `address`.
+    /// Returns true if the segment has a row of the record at `address`.
     pub(super) fn has(&self, address: &RecordAddress<'_>) -> bool {
         let has = |element: RowRef<'_>| element.rows().any(|row| row.is_of(address));
         self.rows().get(address.sort_key, has) == Some(true)
     }
 
-    /// Adds the page of members in `pages`. The shelf must have a [gap](Rows::has_gap_for) for the
-    /// page. Returns what [`Tree::adopt`] does.
+    /// Adds the page of elements in `pages`. The segment must have a [gap](Rows::has_gap_for) for
+    /// the page. Returns the copied bytes, or `None` if [`Tree::adopt`] refuses the page.
     pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
         let copied = self.tree.adopt(self.kind, &pages.anchor, pages.elements)?;
         Some(copied + self.summary.add_page(pages.of, pages.elements()))
     }
 
-    /// Replaces the rows of the record at `address` by those of `versions`, and passes the versions
-    /// that it had to `visit`. Returns what [`Tree::put`] does.
+    /// Replaces the rows of the record at `address` by `versions`, and updates the summary. Passes
+    /// the old versions to `visit`. Returns the copied bytes, as [`Tree::put`] does.
     pub(super) fn put(
         &mut self,
         address: &RecordAddress<'_>,
@@ -701,21 +735,23 @@ impl Segment {
     }
 }
 
-/// The facts about the members of a shelf that would take a pass over all of them.
+/// Facts about all elements of a segment, which are updated with each write so that reads need not
+/// scan the segment.
 #[derive(Clone, Default)]
 pub(super) struct SegmentSummary {
-    /// The members that have an [`index_order`].
+    /// The secondary index: the elements that have an [`index_order`], sorted by it.
     pub(super) index: Tree,
-    /// The runs of a stream's entries.
+    /// For a stream, the range of ids in each run of its entries.
     pub(super) extents: Extents,
-    /// The sum of the members' shares.
+    /// The wrapping sum of the elements' contributions to the fingerprint.
     pub(super) fingerprint: u64,
-    /// Number of members that have increments.
+    /// Number of elements that have counter shards.
     pub(super) with_shards: usize,
 }
 
 impl SegmentSummary {
-    /// Adds a member or takes it away, except for the index. Returns its entry there.
+    /// Adds an element to the fingerprint and the extents, or subtracts it. Returns the element's
+    /// entry in the index, which the caller must add or remove.
     #[inline(never)]
     fn count(
         &mut self,
@@ -739,7 +775,8 @@ impl SegmentSummary {
         Some(IndexEntry { order, expires: entry.expires.filter(|_| is_scored), odd })
     }
 
-    /// Does the same as [`SegmentSummary::count`] for the member that begins with `row`.
+    /// Like [`SegmentSummary::count`], for an element of any number of rows, whose first row is
+    /// `row`.
     fn count_row(
         &mut self,
         of: CollectionType,
@@ -752,8 +789,9 @@ impl SegmentSummary {
         elements::shown(of, row, |entry| self.count(of, &row.name(), entry, is_added))
     }
 
-    /// Takes away a `element` that may have several rows, if the shelf has members of the type
-    /// `of`. Passes the versions of the record at `address` to `visit`.
+    /// Subtracts an `element` of any number of rows before it is edited. `of` is `None` for a
+    /// segment without a summary. Either way, `visit` gets the old versions of the record at
+    /// `address`.
     #[inline(never)]
     fn remove_rows(
         &mut self,
@@ -766,7 +804,7 @@ impl SegmentSummary {
         self.count_row(of?, *element, false)
     }
 
-    /// Adds the member at `sort_key`, which may have several rows, or none.
+    /// Adds the element at `sort_key` after it was edited, if it still has rows.
     #[inline(never)]
     fn add_rows(
         &mut self,
@@ -777,7 +815,7 @@ impl SegmentSummary {
         rows.get(sort_key, |element| self.count_row(of, element, true)).flatten()
     }
 
-    /// Adds all members of `page`. Returns what [`Tree::put`] does.
+    /// Adds all elements of `page`. Returns the copied bytes, as [`Tree::put`] does.
     fn add_page(&mut self, of: CollectionType, page: Page<'_>) -> usize {
         let add = |row: RowRef<'_>| match self.count_row(of, row, true) {
             None => 0,
@@ -786,7 +824,7 @@ impl SegmentSummary {
         page.elements().map(add).sum()
     }
 
-    /// Moves a member in the index. Returns what [`Tree::put`] does.
+    /// Replaces an element's entry in the index. Returns the copied bytes, as [`Tree::put`] does.
     #[inline(never)]
     fn reindex(
         &mut self,
@@ -809,27 +847,31 @@ impl SegmentSummary {
     }
 }
 
-/// The entry of a member in the index. It shows a sorted set's member without a further search.
+/// An element's entry in the secondary index. For a sorted set, it has enough to return the member
+/// without a lookup by name.
 #[derive(PartialEq)]
 struct IndexEntry {
     order: u64,
     expires: Option<Millis>,
-    /// The value, if it does not follow from the order, as with a score of -0.
+    /// The score's bytes, if they cannot be recovered from `order`. For example, -0 has the order
+    /// of 0.
     odd: Option<Bytes<'static>>,
 }
 
-/// The work that clear markers leave for later steps. Only the writer has it.
+/// The range tombstones of a table, and the records that they have deleted but that are still
+/// stored. The core frees these records in small steps. Only the writer uses this.
 #[derive(Default)]
 pub(crate) struct RangeDeletes {
-    /// The keys of the markers' records.
+    /// The encoded keys of all range tombstones in the table.
     pub(crate) tombstones: BTreeSet<Box<[u8]>>,
-    /// The keys of records that may still hold a cleared event.
+    /// The encoded keys of the records that may still have a deleted version, produced lazily.
     left: VecDeque<Box<dyn Iterator<Item = Box<[u8]>> + Send>>,
 }
 
 impl RangeDeletes {
-    /// Adds all records in `tree`, of the collection `key`. The tree and its `index` are released
-    /// as the records are taken.
+    /// Queues all records in `tree`, which belongs to the collection `key`. The tree and its
+    /// secondary `index` are freed leaf by leaf as the records are taken, so that no single step
+    /// takes long.
     fn push_all(&mut self, key: &[u8], kind: PageKind, tree: Tree, index: Tree) {
         let key: Box<[u8]> = key.into();
         let mut index = index.into_leaves();
@@ -847,7 +889,7 @@ impl RangeDeletes {
         self.left.push_back(Box::new(iter::once(record.to_bytes().into())));
     }
 
-    /// Takes the key of the next record that may still hold a cleared event.
+    /// Returns the key of the next record that may still have a deleted version.
     pub(crate) fn take(&mut self) -> Option<Box<[u8]>> {
         while let Some(first) = self.left.front_mut() {
             if let Some(record) = first.next() {
@@ -860,19 +902,22 @@ impl RangeDeletes {
     }
 }
 
-/// Returns true if `value` is that of a member which readers see, unless it is hidden.
+/// Returns true if a record with this role and value is part of an element: it is neither a
+/// tombstone, nor a counter shard whose increments were all reset.
 #[inline]
 pub(super) fn is_element(role: Role, value: Option<&[u8]>) -> bool {
     value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
 }
 
-/// Adds a copy of a version that a change leaves in place.
+/// Appends a copy of an old version that survives a write as a sibling. This is a function so that
+/// it can be `cold`.
 #[cold]
 pub(super) fn keep(kept: &mut Vec<Entry>, version: &EntryRef<'_>) {
     kept.push(version.to_entry());
 }
 
-/// Passes the record and the event of `row` to `visit`.
+/// Unpacks `row`, and passes its record's key and its version to `visit`. The collection's key is
+/// left empty.
 #[inline]
 fn with_version(row: RowRef<'_>, visit: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
     let part = row.part(&[]);

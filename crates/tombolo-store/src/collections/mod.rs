@@ -1,11 +1,39 @@
-//! The collections of a table: for each key, the count, order and lifetime of its members.
+//! Collections: hashes, sets, sorted sets, lists, streams and counters.
 //!
-//! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`), and stored as a
-//! row of a page. The collection of a key is part of the key's entry in the table's map. Readers
-//! get a collection as a consistent snapshot, and can keep it for as long as they like
-//! (`docs/internals/decisions/elements-are-rows-of-pages.md`).
+//! To the replication core, a collection is just many independent records. But commands such as
+//! `HLEN`, `LINDEX` and `ZRANGE` need counts, ranks and order. This module stores the records of
+//! each key together, as rows of [pages](crate::page), so that it can answer both.
 //!
-//! The deadlines of a table's collections.
+//! # The records of a collection
+//!
+//! `tombolo_data::encoding` defines them. The code calls one of them a *part*, and its key a
+//! `PartKey`.
+//!
+//! - An *element* is a field, a member, a list item or a stream entry.
+//! - A *counter shard* contains the increments of one writer. For example, if two sides of a
+//!   partition each run `HINCRBY h f 1`, the field `f` has two shards, which readers add up.
+//! - The *TTL record* has the collection's *deadline*. From then on, the elements that were written
+//!   before the deadline are *hidden*. The record's *floor* keeps the elements of an earlier,
+//!   expired collection under the same key hidden. The time before which elements are hidden at a
+//!   given moment is the *cutoff* (rule "Expired collections").
+//! - A *range tombstone* deletes all elements up to certain dots with one record, as `DEL` of a
+//!   large hash does (rule "Range tombstones").
+//!
+//! # Files
+//!
+//! | file | subject |
+//! |---|---|
+//! | `small.rs` | a collection that fits into the value of one record |
+//! | `large.rs`, `tree.rs` | any other collection, as trees of pages |
+//! | `rows.rs`, `elements.rs` | reading rows and elements, from either form |
+//! | `collection.rs` | the snapshot of one collection that readers get |
+//! | `open.rs` | a collection while the writer edits it |
+//! | `stored.rs` | all versions of a collection, for the core; its statistics |
+//! | `transfer.rs` | pages in syncs, snapshot files and imports |
+//! | `bag.rs` | the index of a bag |
+//!
+//! This file has [`Collections`], which finds the collection of a key, counts the collections of a
+//! table, and indexes their deadlines.
 
 mod bag;
 mod collection;
@@ -44,14 +72,15 @@ use tombolo_data::encoding::PartKey;
 use tombolo_data::{Collection as _, Due};
 use tree::Tree;
 
-/// The collections of one table.
+/// The collections of one table; from [`Reader::collections`](crate::Reader::collections).
 pub struct Collections {
     /// The key entries of the table, also those without a collection.
     map: Arc<Map<Record>>,
-    /// Number of entries with a collection, plus one during a commit. While it is 0,
-    /// readers skip the lookup.
+    /// Number of key entries with a collection, plus one during a commit. While it is 0, readers
+    /// skip the lookup.
     items: AtomicUsize,
-    /// Number of keys without a string that have members which readers see.
+    /// Number of keys that have visible elements and no string. Keys with a string are counted in
+    /// `TableMemory::strings`.
     shown: AtomicUsize,
     deadlines: RwLock<Deadlines>,
 }
@@ -67,14 +96,14 @@ impl Collections {
         self.items.load(Ordering::Acquire) == 0
     }
 
-    /// Number of keys with members, without the counters that have a string. An expired collection
-    /// counts until its expiry is noted.
+    /// Returns the number of keys that have visible elements and no string. An expired collection
+    /// still counts until the writer has processed its expiry.
     pub fn len(&self) -> usize {
         self.shown.load(Ordering::Relaxed)
     }
 
-    /// Updates the counts and the deadlines for a change of `key`. Both arguments describe the key
-    /// before and after the change.
+    /// Updates the counts and the deadline index for a change of `key`. Each array describes the
+    /// key before and after the change.
     pub(crate) fn account(
         &self,
         key: &[u8],
@@ -87,7 +116,8 @@ impl Collections {
             self.items.store(items + exists - existed, Ordering::Release);
         }
         let [before, after] = stats_change.map(Option::unwrap_or_default);
-        // A counter that was set has a string too, and is one key with it.
+        // After `SET c 10` and `INCR c`, the key has a string and a collection. It counts only as a
+        // string.
         let counted = !had_string && self.counts(key, before);
         if before.deadline != after.deadline {
             self.deadlines.write().change(key, before.deadline, after.deadline);
@@ -96,14 +126,15 @@ impl Collections {
         adjust(&self.shown, counted.into(), counts.into());
     }
 
-    /// Returns true if a collection with this standing is a key, unless it has a string.
+    /// Returns true if a collection with these statistics counts as a key, provided that the key
+    /// has no string.
     fn counts(&self, key: &[u8], stats: CollectionStats) -> bool {
         let is_noted = || stats.deadline.is_some() && self.deadlines.read().is_noted(key);
         stats.shows && (stats.is_late || !is_noted())
     }
 
-    /// Keeps readers from skipping their lookups until [`Collections::end_commit`]. The commit can
-    /// then count a collection at any time before or after readers see its change.
+    /// Makes `items` non-zero until [`Collections::end_commit`], so that readers do not skip their
+    /// lookups. The commit may then update `items` before or after a collection becomes visible.
     #[inline]
     pub(crate) fn begin_commit(&self) {
         self.items.store(self.items.load(Ordering::Relaxed) + 1, Ordering::Release);
@@ -114,11 +145,11 @@ impl Collections {
         self.items.store(self.items.load(Ordering::Relaxed) - 1, Ordering::Release);
     }
 
-    /// Stops counting the collection `key`, if it has expired at `now`. Returns its deadline, only
-    /// once. Only the writer calls this.
+    /// Stops counting the collection `key` as a key, if it has expired at `now`. Returns its
+    /// deadline, but only once for each expiry. Only the writer calls this.
     ///
-    /// `stats` and `has_string` describe the key as the table counts it. `current` returns the
-    /// collection at `now`.
+    /// `stats` and `has_string` describe the key as of the last commit. `current` returns the
+    /// collection at `now`, including the edits of an open batch.
     pub(crate) fn note_expiry(
         &self,
         key: &[u8],
@@ -131,7 +162,8 @@ impl Collections {
         if self.deadlines.read().is_noted(key) {
             return None;
         }
-        // An open batch may have overwritten the members that were shown until the deadline.
+        // Check the committed statistics first, because an open batch may have overwritten the
+        // elements that were visible until the deadline.
         let had_elements = stats.shows && !stats.is_late;
         if !had_elements && !current()?.has_hidden_elements() {
             return None;
@@ -143,7 +175,7 @@ impl Collections {
         Some(deadline)
     }
 
-    /// The record of a collection, as readers see it.
+    /// Looks up the record that contains the collection `key`, and waits while it is busy.
     #[inline]
     fn item(&self, key: &[u8]) -> Option<Record> {
         if self.is_empty() {
@@ -152,7 +184,8 @@ impl Collections {
         self.map.pin().entry_and_collection(key).1
     }
 
-    /// A copy of the record `part`, whose key is `key`. Omits events that a clear marker removed.
+    /// Returns a copy of all versions of the record `part`, whose encoded key is `key`. Versions
+    /// that a range tombstone has deleted are left out.
     pub(crate) fn record(&self, key: &[u8], part: PartKey<'_>) -> Option<Record> {
         let found = self.item(part.key)?;
         let large = LargeSlot::of(&found).map(LargeSlot::get);
@@ -173,18 +206,19 @@ impl Collections {
         !self.is_empty() && self.map.pin().entry(key).as_deref().is_some_and(Record::is_collection)
     }
 
-    /// The collection of a key as it is at `now`. `None` if the key has no members, and no lifetime
-    /// either.
+    /// Returns a snapshot of the collection `key` as it is at `now`. Returns `None` if the key has
+    /// neither elements nor a TTL record.
     #[inline]
     pub fn get(&self, key: &[u8], now: Millis) -> Option<Collection> {
         Collection::at(self.item(key)?, now)
     }
 
-    /// Continues a scan of the collections from `cursor` (0 starts one). Passes about `count` of
-    /// them to `visit`, which may have expired. Returns the next cursor, 0 at the end. The cursor
-    /// is also valid on another node.
+    /// Continues a scan of the collections from `cursor`, which is 0 at the start. Passes about
+    /// `count` collections to `visit`, including expired ones. Returns the next cursor, or 0 at the
+    /// end. The cursor is also valid on another node.
     ///
-    /// Among very many strings a call passes fewer collections, or none, so that it is never long.
+    /// If the table has very many strings, a call passes fewer collections or none, so that it
+    /// never takes long.
     pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(&Collection)) -> u64 {
         if self.is_empty() {
             return 0;
@@ -194,18 +228,18 @@ impl Collections {
             found.extend(self.map.collection_in(entry));
             found.len() >= count
         });
-        // Call `visit` without the pin, because it may take long.
+        // `visit` may take long, so call it only now, when the map is no longer pinned.
         found.into_iter().filter_map(Collection::unexpired).for_each(|found| visit(&found));
         next
     }
 
-    /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
+    /// Returns up to `limit` collections whose deadline is `now` or earlier, in the order of their
+    /// deadlines. With `after`, the list continues after that one.
     pub(crate) fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
         self.deadlines.read().due(after, now, limit)
     }
 
-    /// Moves some pages of the deadlines that `compaction` names, from the key with `rank` on.
-    /// Returns the rank at which to go on.
+    /// Does one step of [`Tree::compact`] for the deadline index.
     pub(crate) fn compact(&self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
         self.deadlines.write().compact(rank, compaction)
     }
@@ -217,11 +251,13 @@ impl fmt::Debug for Collections {
     }
 }
 
+/// The index of the collections that have a TTL, by which garbage collection finds the expired
+/// ones.
 #[derive(Default)]
 struct Deadlines {
     /// The keys that have a deadline, sorted by it.
     keys: Tree,
-    /// Those of them whose expiry was noted. They do not count as keys any more.
+    /// The keys in `keys` whose expiry was processed. They no longer count as keys.
     noted: BTreeSet<Box<[u8]>>,
 }
 
@@ -246,7 +282,7 @@ impl Deadlines {
         self.noted.insert(key.into());
     }
 
-    /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
+    /// See [`Collections::due`].
     fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
         let rows = Rows::in_tree(PageKind::Index, &self.keys);
         let first = after.map_or(0, |(at, name)| rows.rank(SortKey { order: at.0, name }));
@@ -256,22 +292,22 @@ impl Deadlines {
         later.take_while(|(deadline, _)| *deadline <= now).take(limit).collect()
     }
 
-    /// Does what [`Tree::compact`] describes.
+    /// See [`Tree::compact`].
     fn compact(&mut self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
         self.keys.compact(rank, compaction)
     }
 }
 
-/// Returns true if the lifetime of the collection in `record` hides a member at `now`, or will at
-/// its deadline.
+/// Returns true if the TTL record of the collection in `record` hides an element at `now`, or will
+/// hide one at its deadline. Removing the TTL record would then make that element visible.
 pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
     let Some(found) = Collection::at(record.clone(), now) else { return false };
     let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
     found.has_hidden_elements() || is_ahead && found.has_elements()
 }
 
-/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
-/// addition.
+/// Changes one key's contribution to `total` from `before` to `after`. Only the writer changes
+/// totals, so this needs no atomic addition.
 #[inline]
 pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
     total.store(total.load(Ordering::Relaxed) + after - before, Ordering::Relaxed);

@@ -1,18 +1,22 @@
 //! A collection that the writer has opened, to read it and to edit it in place.
 //!
 //! Opening takes the collection away from readers: a small one is [lent](Record::lend) by the map,
-//! and a large one is [taken](Slot::take) out of its slot. Readers of that key wait until
-//! [`ClosedCollection::release`]. In between, an edit changes only the bytes of its row.
+//! and a large one is [taken](LargeSlot::take) out of its slot. Readers of that key wait until
+//! [`ClosedCollection::release`]. In between, an edit changes only the bytes of its own row. For
+//! example, `INCR c` opens `c`, overwrites a few bytes, and releases `c`, usually without an
+//! allocation.
 //!
-//! A reader that got its snapshot earlier shares the memory. The first edit then copies what is
-//! shared, so that snapshots never change. A [clone](OpenCollection::open_clone) works in the same
-//! way: the map keeps the old collection like such a snapshot, and no reader waits.
+//! A reader that got its snapshot before the opening shares the memory. The first edit then copies
+//! whatever is shared.
 //!
-//! The clone of a collection that a staged transaction edits.
+//! Invariant: a snapshot never changes.
 //!
-//! A clone is an [`OpenCollection`] that the table does not know of. It begins with the record and
-//! the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
-//! table's own collection never changes.
+//! Two kinds of clones build on this copying:
+//!
+//! - A long batch [opens a clone](OpenCollection::open_clone). The map keeps the old collection
+//!   until the commit, so no reader waits.
+//! - A staged transaction, which runs without the table's lock, edits a [`ClonedCollection`] so
+//!   that it can read its own writes. The table never sees that clone.
 
 use super::collection::Collection;
 use super::large::{LargeCollection, RangeDeletes, UndoBounds};
@@ -28,18 +32,22 @@ use tombolo_data as data;
 use tombolo_data::encoding::{PartKey, Role};
 use tombolo_data::{Collection as _, KeyClone};
 
-/// The collection under one key while the writer has it. The key may have none yet.
+/// The collection under one key, from its opening until the commit. The key may have no collection
+/// yet.
 #[derive(Default)]
 pub(crate) struct OpenCollection {
-    /// `None` until the key has a collection. A small one may have lost all its rows.
+    /// `None` while the key has no collection. A small collection stays `Some` even if edits have
+    /// removed all its rows.
     collection: Option<Collection>,
-    /// False from the opening until the first read, and after an edit that changes what readers
-    /// know about the collection: its type, its lifetime, or the members that it hides.
+    /// False if the collection must be settled before the next read: after the opening, and after
+    /// an edit that may have changed its type, its TTL record or its hidden elements.
     is_settled: bool,
-    /// The standing that the table has counted. `None` if the key had no collection.
+    /// The collection's statistics as the table's totals count them, from before the edits. `None`
+    /// if the key had no collection.
     counted: Option<CollectionStats>,
     is_edited: bool,
-    /// True if the map does not have the slot: it is that of a clone, or the collection was small.
+    /// True if the collection is large, but its [`LargeSlot`] is not in the map yet, because it is
+    /// a clone or has just become large.
     has_new_slot: bool,
 }
 
@@ -62,17 +70,17 @@ impl OpenCollection {
         self.counted = Some(CollectionStats::with_ttl_record(small.parts().0, small.lifetime()));
     }
 
-    /// Opens a reader's snapshot. The result is never closed, and the table never sees its edits.
+    /// Opens a reader's snapshot for private edits. The result is never committed.
     fn detached(snapshot: Collection) -> OpenCollection {
         OpenCollection { collection: Some(snapshot), ..OpenCollection::default() }
     }
 
-    /// Lets the next [`OpenCollection::view`] have another time than the last one.
+    /// Allows the next call of [`OpenCollection::view`] to pass a different time.
     fn forget_time(&mut self) {
         self.is_settled = false;
     }
 
-    /// Drops all members of a [detached](OpenCollection::detached) collection, whose key is `key`.
+    /// Drops all elements of a [detached](OpenCollection::detached) collection, whose key is `key`.
     pub(super) fn drop_elements(&mut self, key: &[u8]) {
         self.is_settled = false;
         match self.large_mut() {
@@ -81,7 +89,8 @@ impl OpenCollection {
         }
     }
 
-    /// Does [`OpenCollection::open`] for a clone of the collection, which takes constant time.
+    /// Like [`OpenCollection::open`], but edits go to a clone, and readers keep seeing the old
+    /// collection. Takes constant time.
     pub(crate) fn open_clone(&mut self, entry: &Record) {
         if LargeSlot::of(entry).is_none() {
             return self.open_small(entry.clone());
@@ -90,8 +99,8 @@ impl OpenCollection {
         self.has_new_slot = true;
     }
 
-    /// Returns a record with the present content, which further edits do not change. Until that
-    /// record is dropped, they copy the pages that they change.
+    /// Returns a record with the current content, which further edits do not change. While that
+    /// record exists, edits copy the pages that they change.
     pub(crate) fn snapshot(&self) -> Option<Record> {
         let (record, large) = self.parts()?;
         let Some(large) = large else {
@@ -104,7 +113,7 @@ impl OpenCollection {
         Some(copy)
     }
 
-    /// Returns the standing from before the edits. `None` if the key had no collection.
+    /// Returns the statistics from before the edits. `None` if the key had no collection.
     pub(crate) fn counted(&self) -> Option<CollectionStats> {
         self.counted
     }
@@ -121,8 +130,8 @@ impl OpenCollection {
         self.is_edited
     }
 
-    /// Returns the collection as it is at `now`, which must be the same in all calls. `None` if the
-    /// key has neither members nor a lifetime.
+    /// Returns the collection with its edits, as it is at `now`. Every call must pass the same
+    /// time. Returns `None` if the key has neither elements nor a TTL record.
     #[inline]
     pub(crate) fn view(&mut self, now: Millis) -> Option<&Collection> {
         let collection = self.collection.as_mut()?;
@@ -144,7 +153,7 @@ impl OpenCollection {
         self.collection.as_mut()?.large_mut()
     }
 
-    /// Returns true if a clear marker has removed this version of the record `part`.
+    /// Returns true if a range tombstone has removed this version of the record `part`.
     pub(crate) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         self.parts().and_then(|(_, large)| large).is_some_and(|it| it.is_cleared(part, version))
     }
@@ -161,7 +170,8 @@ impl OpenCollection {
         }
     }
 
-    /// Returns the bounds before an edit that adds `new`. A small collection has none.
+    /// Saves the bounds of a large collection before an edit that adds `new`. Returns `None` for a
+    /// small collection.
     #[inline]
     pub(crate) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Option<UndoBounds> {
         Some(self.parts()?.1?.bounds(new))
@@ -172,11 +182,12 @@ impl OpenCollection {
         self.large_mut().into_iter().for_each(|large| large.restore(bounds));
     }
 
-    /// Does the work of [`OpenCollection::restore`] after edits of a small collection were undone.
-    /// The collection may have become large since, but has only the rows of a small one again.
+    /// Finishes the rollback of edits that began while the collection was small. The edits may have
+    /// made the collection large, although it now has only its old rows again.
     ///
-    /// A collection with few members becomes small again. Otherwise a transaction that was rolled
-    /// back would make it ten times as large, and its second run could be refused for that memory.
+    /// A collection with few elements becomes small again. Otherwise a transaction that was rolled
+    /// back would leave it ten times as large, and the transaction's second run could be refused
+    /// for lack of memory.
     pub(crate) fn restore_small(&mut self) {
         let Some((record, Some(large))) = self.parts() else { return };
         let Some(small) = SmallCollection::of_few_elements(record.key(), large) else {
@@ -187,7 +198,8 @@ impl OpenCollection {
         self.is_settled = false;
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`.
+    /// Removes the versions `gone` of the record `part`, and adds `new`. Creates the collection, or
+    /// converts it to a large one, if necessary.
     #[inline]
     pub(crate) fn edit(
         &mut self,
@@ -211,8 +223,10 @@ impl OpenCollection {
         }
     }
 
-    /// Adds all `records` of `page`, without packing them again. Returns false if the collection
-    /// has members in the page's range, or if readers must not see one of the records.
+    /// Adds `page` to the collection as it is, without packing its `records` again. Returns false
+    /// if that is impossible, for example because the collection has elements in the page's range,
+    /// or because readers must not see one of the records. The caller then adds the records one by
+    /// one.
     pub(crate) fn adopt(&mut self, page: &IncomingPage<'_>, records: &PageRecords) -> bool {
         if page.is_entire_key && self.collection.is_some() || !page.is_adoptable(records) {
             return false;
@@ -235,7 +249,7 @@ impl OpenCollection {
         is_adopted
     }
 
-    /// Replaces the small collection by an equal large one, and takes that out.
+    /// Converts the collection to a large one in a new slot, and returns it for editing.
     #[cold]
     fn enlarge(&mut self, key: &[u8]) -> &mut LargeCollection {
         self.has_new_slot = true;
@@ -245,9 +259,11 @@ impl OpenCollection {
         self.large_mut().expect("the collection is large")
     }
 
-    /// Accepts the edits if they were made in place, and have changed no total of the table but its
-    /// bytes. Returns the collection's bytes before and after them. The collection then counts as
-    /// unchanged. After `None`, the caller must [close](OpenCollection::close) it.
+    /// The fast path of a commit. If the edits were made in place and have changed no statistic
+    /// except the size, returns the collection's bytes before and after. The caller must then add
+    /// the difference to the table's total, and call [`OpenCollection::release_unchanged`].
+    ///
+    /// After `None`, the caller must [close](OpenCollection::close) the collection instead.
     #[inline]
     pub(crate) fn accept_resizing(&mut self) -> Option<[usize; 2]> {
         let collection = self.collection.as_ref()?;
@@ -271,7 +287,8 @@ impl OpenCollection {
         Some([before.bytes, after.bytes])
     }
 
-    /// Ends the edits.
+    /// Ends the edits, and works out what the commit has to do. A large collection that has shrunk
+    /// enough becomes small again.
     #[inline]
     pub(crate) fn close(&mut self) -> ClosedCollection {
         let before = self.counted;
@@ -305,14 +322,16 @@ impl OpenCollection {
                 closed.replacement = shrunk.or(self.has_new_slot.then(|| Some(record.clone())));
                 closed.copied = copied;
                 let loan = Loan::Large(record, large, counted);
-                // Readers find a new slot only once the map has it, so they need not wait for it.
+                // Readers cannot find a new slot before the map has it, so the collection can go
+                // back into the slot at once.
                 if self.has_new_slot { loan.end() } else { closed.loan = Some(loan) }
             }
         }
         closed
     }
 
-    /// Gives a collection back to readers that was only read, or whose edits were accepted.
+    /// Lets readers access the collection again. It must be unedited, or
+    /// [`OpenCollection::accept_resizing`] must have accepted its edits.
     #[inline]
     pub(crate) fn release_unchanged(&mut self) {
         debug_assert!(!self.is_edited, "the table must count the edits");
@@ -329,13 +348,14 @@ impl OpenCollection {
 
 /// A collection after its last edit, which readers do not see yet.
 pub(crate) struct ClosedCollection {
-    /// The standing before and after the edits. `None` stands for a key without a collection.
+    /// The statistics before and after the edits. `None` stands for a key without a collection.
     pub(crate) stats_change: [Option<CollectionStats>; 2],
-    /// `Some` if the map must get another record, or must lose the one that it has.
+    /// The change of the map: `None` to keep the collection's record, `Some(None)` to remove it, or
+    /// the new record.
     pub(crate) replacement: Option<Option<Record>>,
-    /// Bytes of replaced pages that a reader or a capture keeps.
+    /// Bytes of old pages that the edits have left to readers and snapshots.
     copied: usize,
-    /// The record that readers wait for.
+    /// The collection that readers are waiting for, if it was edited in place.
     loan: Option<Loan>,
 }
 
@@ -346,13 +366,15 @@ impl ClosedCollection {
         self.loan.is_some()
     }
 
-    /// Returns the record for a key whose string changes, so that it needs a new entry anyway.
+    /// Returns the collection's record for a new key entry. This is needed if the key's string has
+    /// changed, because an entry's string never changes in place.
     pub(crate) fn take_record(&mut self) -> Option<Record> {
         if let Some(replacement) = self.replacement.take() {
             return replacement;
         }
         match self.loan.take()? {
-            // The lent record stays busy, and leaves the map.
+            // The lent record leaves the map while it is still busy, so waiting readers look the
+            // key up again.
             Loan::Small(lent) => Some(lent.copy_of_collection(None)),
             Loan::Large(record, large, counted) => {
                 self.loan = Some(Loan::Large(record.clone(), large, counted));
@@ -361,8 +383,8 @@ impl ClosedCollection {
         }
     }
 
-    /// Shows the edits that were made in place to readers. Returns the bytes of the pages that the
-    /// edits have left to earlier snapshots.
+    /// Lets readers see the edits that were made in place. Returns the bytes of old pages that the
+    /// edits have left to snapshots.
     #[inline]
     pub(crate) fn release(self) -> usize {
         self.loan.into_iter().for_each(Loan::end);
@@ -370,6 +392,8 @@ impl ClosedCollection {
     }
 }
 
+/// What the writer must give back to end the wait of readers: a lent record, or the content of a
+/// large collection's slot.
 enum Loan {
     Small(Record),
     Large(Record, Arc<LargeCollection>, CollectionStats),

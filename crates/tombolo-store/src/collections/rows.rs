@@ -1,10 +1,12 @@
-//! Reading sorted members, whether they lie in one page or in a tree.
+//! Reads sorted rows in the same way from a small or a large collection.
 //!
-//! A small collection is one page, and a large one is a [`Tree`] of pages. [`Rows`] hides that
-//! difference from readers: it finds the page for a name or a rank, and a [`RowCursor`] continues
-//! from one page to the next.
+//! A small collection is one page, and a segment of a large one is a [`Tree`] of pages. [`Rows`]
+//! hides that difference: it finds the page for a sort key or a rank. A [`RowCursor`] continues
+//! from one page to the next. For example, `LRANGE q 100 199` descends the tree once for rank 100,
+//! and again only when it reaches the end of a leaf.
 //!
-//! The borrowed pages of a small collection or of a leaf, on their way into or out of the store.
+//! Throughout this module, an element is represented by its first row, from which [`RowRef::rows`]
+//! reaches the others.
 
 use super::tree::Tree;
 use crate::page::{self, Anchor, Page, PageKind, RecordAddress, RowRef, SortKey, elements_in};
@@ -16,7 +18,7 @@ use tombolo_core::EntryRef;
 use tombolo_data::Part;
 use tombolo_data::encoding::CollectionType;
 
-/// The members of one kind, in the order of their [`SortKey`].
+/// A read-only view of the elements of one kind, in the order of their [`SortKey`].
 #[derive(Clone, Copy)]
 pub(super) struct Rows<'a> {
     pub(super) kind: PageKind,
@@ -29,7 +31,7 @@ impl<'a> Rows<'a> {
         Rows { kind, source: RowSource::Page { anchor, bytes, skipped: 0 } }
     }
 
-    /// Leaves out the first `count` members of a page.
+    /// Leaves out the first `count` elements of a single page. Has no effect on a tree.
     #[inline(always)]
     pub(super) fn without_first(mut self, count: usize) -> Rows<'a> {
         if let RowSource::Page { skipped, .. } = &mut self.source {
@@ -43,7 +45,7 @@ impl<'a> Rows<'a> {
         Rows { kind, source: RowSource::Tree(tree) }
     }
 
-    /// Number of members.
+    /// Number of elements.
     #[inline]
     pub(super) fn len(self) -> usize {
         match self.source {
@@ -58,21 +60,23 @@ impl<'a> Rows<'a> {
         !matches!(self.source, RowSource::Page { bytes, .. } if !page::may_expire(bytes))
     }
 
-    /// Returns false if it is known without a search that no row holds increments.
+    /// Returns false if it is known without a search that no row is a counter shard of a field.
     #[inline]
     pub(super) fn may_have_increments(self) -> bool {
         !matches!(self.source, RowSource::Page { bytes, .. } if !page::may_have_increments(bytes))
     }
 
-    /// The page in which the member at `sort_key` is or would be. Calls `pass` with numbers that
-    /// add up to that of the members in earlier pages.
+    /// Returns the page in which the element at `sort_key` is or would be. `pass` gets the size of
+    /// each subtree that is skipped, so the sum of its arguments is the rank of the page's first
+    /// element.
     #[inline(always)]
     fn page_for(self, sort_key: SortKey<'_>, pass: impl FnMut(usize)) -> Page<'a> {
         let RowSource::Tree(tree) = self.source else { return self.page(None) };
         self.page(tree.leaf_for(sort_key, pass))
     }
 
-    /// The page with the member that has `rank`. Makes `rank` the member's rank in that page.
+    /// Returns the page with the element that has `rank`, and changes `rank` to the element's rank
+    /// within that page.
     #[inline(always)]
     pub(super) fn page_at(self, rank: &mut usize) -> Page<'a> {
         let RowSource::Tree(tree) = self.source else { return self.page(None) };
@@ -81,7 +85,8 @@ impl<'a> Rows<'a> {
         self.page(found.map(|(leaf, _)| leaf))
     }
 
-    /// The page of a leaf, or else the only page. That of an empty tree has no rows.
+    /// Returns the page of `leaf`. Without a leaf, returns the single page, or an empty page for an
+    /// empty tree.
     #[inline(always)]
     fn page(self, leaf: Option<&'a Record>) -> Page<'a> {
         let (anchor, bytes, skipped) = match (leaf, self.source) {
@@ -93,7 +98,7 @@ impl<'a> Rows<'a> {
         if skipped == 0 { page } else { page.without_first(skipped) }
     }
 
-    /// Calls `inspect` with the member at `sort_key`, if it is there.
+    /// Calls `inspect` with the element at `sort_key`, if it is there.
     #[inline(always)]
     pub(super) fn get<R>(
         self,
@@ -103,14 +108,14 @@ impl<'a> Rows<'a> {
         Some(inspect(self.page_for(sort_key, |_| ()).element(sort_key)?))
     }
 
-    /// Calls `inspect` with the member that has `rank`, which must exist.
+    /// Calls `inspect` with the element that has `rank`, which must exist.
     #[inline(always)]
     pub(super) fn nth<R>(self, mut rank: usize, inspect: impl FnOnce(RowRef<'a>) -> R) -> R {
         let page = self.page_at(&mut rank);
         inspect(page.row(rank))
     }
 
-    /// Passes the members with these ranks to `visit`, until it returns false.
+    /// Passes the elements with these ranks to `visit`, until it returns false.
     #[inline(always)]
     pub(super) fn each(self, ranks: Range<usize>, mut visit: impl FnMut(RowRef<'a>) -> bool) {
         let end = ranks.end.min(self.len());
@@ -128,19 +133,19 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Passes the events of the record at `address` to `visit`.
+    /// Passes the versions of the record at `address` to `visit`.
     pub(super) fn versions(self, address: &RecordAddress<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
         self.get(address.sort_key, |element| {
             element.each_of(address, |row| row.with_entry(|version| visit(*version)));
         });
     }
 
-    /// Returns the record and the event of each row, in the collection `key`.
+    /// Unpacks every row into its record's key and its version. `key` is the key of the collection.
     pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = Part<'a>> {
         self.parts_in(key, 0..usize::MAX)
     }
 
-    /// Does the same as [`Rows::parts`] for the members with these ranks.
+    /// Like [`Rows::parts`], for the elements with these ranks.
     pub(super) fn parts_in(
         self,
         key: &'a [u8],
@@ -153,7 +158,7 @@ impl<'a> Rows<'a> {
         self.range(ranks, read).flatten()
     }
 
-    /// Returns the place before the first member at `sort_key` or after it.
+    /// Returns a cursor before the first element that does not sort before `sort_key`.
     pub(super) fn from(self, sort_key: SortKey<'_>) -> RowCursor<'a> {
         let mut before = 0;
         let page = self.page_for(sort_key, |len| before += len);
@@ -161,20 +166,21 @@ impl<'a> Rows<'a> {
         RowCursor { rows: self, page, within, rank: before + within }
     }
 
-    /// Number of members before `sort_key`.
+    /// Number of elements before `sort_key`.
     pub(super) fn rank(self, sort_key: SortKey<'_>) -> usize {
         let mut before = 0;
         let page = self.page_for(sort_key, |len| before += len);
         before + page.rank(sort_key)
     }
 
-    /// Returns true if no member lies in the range from the first to the last member of `page`.
+    /// Returns true if no element lies between the first and the last element of `page`, inclusive.
+    /// `page` must have elements.
     pub(super) fn has_gap_for(self, page: &Page<'_>) -> bool {
         let next = page.row(0).with_sort_key(|first| self.from(first).element());
         next.is_none_or(|next| next.follows(&page.row(page.len() - 1)))
     }
 
-    /// Returns the place before the member with `rank`, or the end.
+    /// Returns a cursor before the element with `rank`, or at the end if there is no such element.
     #[inline]
     pub(super) fn at(self, rank: usize) -> RowCursor<'a> {
         let len = self.len();
@@ -184,7 +190,7 @@ impl<'a> Rows<'a> {
         RowCursor { rows: self, page, within, rank: rank.min(len) }
     }
 
-    /// Returns the results of `read` for the members with these ranks, in their order.
+    /// Returns the results of `read` for the elements with these ranks, in their order.
     #[inline]
     pub(super) fn range<T>(
         self,
@@ -194,7 +200,7 @@ impl<'a> Rows<'a> {
         self.map_ranks(ranks, move |page, rank| read(page.row(rank)))
     }
 
-    /// Does the same as [`Rows::range`] from the last member to the first.
+    /// Like [`Rows::range`], in reverse order.
     #[inline]
     pub(super) fn range_back<T>(
         self,
@@ -204,7 +210,8 @@ impl<'a> Rows<'a> {
         self.map_ranks_back(ranks, move |page, rank| read(page.row(rank)))
     }
 
-    /// Does [`Rows::range`], but passes the page of each member and its rank there.
+    /// Like [`Rows::range`], but `read` gets each element's page and its rank in that page, and
+    /// parses the row itself.
     #[inline]
     pub(super) fn map_ranks<T>(
         self,
@@ -219,7 +226,7 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Does the same as [`Rows::map_ranks`] from the last member to the first.
+    /// Like [`Rows::map_ranks`], in reverse order.
     #[inline]
     pub(super) fn map_ranks_back<T>(
         self,
@@ -233,7 +240,7 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Returns the results of `read` for all members.
+    /// Returns the results of `read` for all elements.
     #[inline]
     pub(super) fn all<T>(self, read: impl FnMut(RowRef<'a>) -> T) -> impl Iterator<Item = T> {
         self.range(0..usize::MAX, read)
@@ -242,7 +249,7 @@ impl<'a> Rows<'a> {
 
 #[derive(Clone, Copy)]
 enum RowSource<'a> {
-    /// A page without some of its first members.
+    /// A single page, without its first `skipped` elements.
     Page {
         anchor: &'a Anchor,
         bytes: &'a [u8],
@@ -251,24 +258,26 @@ enum RowSource<'a> {
     Tree(&'a Tree),
 }
 
-/// A place among [`Rows`], from which their members are read one after the other.
+/// A position between two elements of [`Rows`]. It keeps the current page, so moving to a neighbour
+/// usually needs no search.
 pub(super) struct RowCursor<'a> {
     rows: Rows<'a>,
     page: Page<'a>,
-    /// The number of members before the place in `page`.
+    /// Number of elements before the cursor in `page`.
     within: usize,
-    /// The number of members before the place.
+    /// Number of elements before the cursor in all pages.
     rank: usize,
 }
 
 impl<'a> RowCursor<'a> {
-    /// The member after the place.
+    /// Returns the element after the cursor, without advancing.
     #[inline(always)]
     pub(super) fn element(&mut self) -> Option<RowRef<'a>> {
         self.has_element().then(|| self.page.row(self.within))
     }
 
-    /// Returns true if a member follows the place, and goes to its page.
+    /// Returns true if an element follows the cursor. At the end of a page, moves to the next page
+    /// first.
     #[inline(always)]
     fn has_element(&mut self) -> bool {
         if self.within == self.page.len() && self.rank < self.rows.len() {
@@ -277,21 +286,21 @@ impl<'a> RowCursor<'a> {
         self.within < self.page.len()
     }
 
-    /// Returns the leaf that begins at the place, if one does.
+    /// Returns the next leaf of a tree, if the cursor is exactly at its beginning.
     pub(super) fn leaf(&mut self) -> Option<&'a Record> {
         let RowSource::Tree(tree) = self.rows.source else { return None };
         (self.has_element() && self.within == 0).then_some(())?;
         tree.leaf_at(self.rank).map(|(leaf, _)| leaf)
     }
 
-    /// Passes all members of the leaf that [`RowCursor::leaf`] has returned.
+    /// Advances over the entire leaf that [`RowCursor::leaf`] has returned.
     pub(super) fn skip_leaf(&mut self) {
         note_visits(1);
         self.within = self.page.len();
         self.rank += self.page.len();
     }
 
-    /// Passes the member that [`RowCursor::element`] has returned.
+    /// Advances over the element that [`RowCursor::element`] has returned.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
         note_visits(1);
@@ -299,7 +308,7 @@ impl<'a> RowCursor<'a> {
         self.rank += 1;
     }
 
-    /// Goes back over a member, which must exist.
+    /// Goes back over an element, which must exist.
     #[inline]
     fn retreat(&mut self) {
         note_visits(1);
@@ -310,14 +319,15 @@ impl<'a> RowCursor<'a> {
         }
     }
 
-    /// Goes to the page of the member with `rank`.
+    /// Goes to the page of the element with `rank`.
     #[cold]
     fn turn(&mut self, rank: usize) {
         *self = self.rows.at(rank);
     }
 }
 
-/// A page of members, and the page of the TTL record if that has the same anchor.
+/// The borrowed pages of a small collection or of one leaf, on their way into or out of the store.
+/// Both pages have the same anchor, and `ttl_records` is empty for a leaf.
 #[derive(Clone, Copy)]
 pub(super) struct PageBytes<'a> {
     pub(super) anchor: Anchor,

@@ -1,21 +1,31 @@
-//! Small collections, each in the value of one record.
+//! Small collections, each stored in the value of one [`Record`].
 //!
-//! Most keys are counters or hashes with a few fields, for which the shelves and trees of a
-//! [`LargeCollection`] would take ten times the memory of the data. The record of such a key has
-//! two bytes of head, the page of the TTL record, and the page of the members. Both pages have the
-//! record's version as their anchor.
+//! Most keys are counters or hashes with a few fields. The segments and trees of a
+//! [`LargeCollection`] would take ten times the memory of their data. So, like a listpack in Redis,
+//! a small collection is one block:
 //!
-//! Readers use the pages where they lie. [`edit`] changes one row of a page, in place if nobody
-//! else has the record. For example, `INCR c` overwrites the few bytes of the counter's only row.
+//! ```text
+//! head (2 bytes) | page of the TTL record | page of the elements
+//! ```
 //!
-//! Invariant: the members have one type, were all written before the deadline, and fit into
-//! [`MAX_PAGE_BYTES`] bytes. A change that would break this returns [`NeedsLarge`], and the
-//! collection becomes large.
+//! Both pages use the anchor in the record's header. Readers use the pages directly. [`edit`]
+//! changes one row of a page, in place if nobody else has the record. For example, `INCR c`
+//! overwrites the few bytes of the counter's only row.
 //!
-//! A collection of up to [`MAX_IRREGULAR`] members also stays small if some of them are siblings,
-//! tombstones, or left from an expired collection. Readers skip expired rows at the start of the
-//! page. That is the case of a rate limiter, whose new counter shard follows the old one. In the
-//! other cases each reader unpacks the collection into a [`LargeCollection`].
+//! Invariant: the elements have one type, were all written before the deadline, and fit into
+//! [`MAX_PAGE_BYTES`] ([`MAX_SET_PAGE_BYTES`] for a set). A change that would break this returns
+//! [`NeedsLarge`], and the caller converts the collection.
+//!
+//! # Irregular collections
+//!
+//! A version is *irregular* if it has a sibling, is a tombstone, or is a counter shard that was
+//! reset. Readers cannot use the ranks of a page with such versions. The same is true if the TTL
+//! record hides only some elements.
+//!
+//! A collection of up to [`MAX_IRREGULAR`] elements stays small even then. If the hidden elements
+//! come first, readers simply skip them. That is the case for a rate limiter, whose new counter
+//! shard follows the expired one. In the other cases, each reader unpacks the collection into a
+//! temporary [`LargeCollection`].
 
 use super::large::{LargeCollection, RangeDeletes, SegmentState, is_element, keep};
 use super::rows::{PageBytes, Rows};
@@ -30,23 +40,22 @@ use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
 
-/// Size limit of the members' page, in bytes.
+/// Size limit of the elements' page, in bytes.
 const MAX_PAGE_BYTES: usize = 2_048;
 
-/// The same for a set. A tree would add much to the memory of some hundred integers, and no
-/// lookup in a set passes over all members.
+/// The higher limit for a set. A tree would add much to the memory of a few hundred integers, and
+/// no lookup in a set has to scan all members.
 const MAX_SET_PAGE_BYTES: usize = 8_192;
 
-/// Number of members up to which a collection stays small although readers must unpack it, because
-/// some events are odd or hidden. It also limits the odd events. An event is odd if it has a
-/// sibling, or [is no member](is_member).
+/// Maximum number of elements in a small collection that has irregular versions or is partly
+/// hidden. It is also the maximum number of irregular versions.
 const MAX_IRREGULAR: usize = 15;
 
-/// Length of the head: the type, the number of odd events and [`SHOWS`], then the length of the
-/// lifetime's page.
+/// Length of the head. The first byte has the type in bits 0 to 2, the number of irregular versions
+/// in bits 3 to 6, and [`SHOWS`]. The second byte is the length of the TTL record's page.
 const HEAD: usize = 2;
 
-/// The bit of the head which says that readers see a member, until the deadline.
+/// The bit of the head which says that an element is visible, at least until the deadline.
 const SHOWS: u8 = 0x80;
 
 /// The types, in the order of their numbers in the head.
@@ -55,11 +64,11 @@ pub(super) const TYPES: [CollectionType; 6] = {
     [Counter, Hash, SortedSet, Set, List, Stream]
 };
 
-/// Error for a change that makes a collection large.
+/// The error for a change after which the collection no longer qualifies as small.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NeedsLarge;
 
-/// A view of a small collection.
+/// A borrowed, read-only view of a small collection.
 #[derive(Clone, Copy)]
 pub(super) struct SmallCollection<'a> {
     anchor: &'a Anchor,
@@ -89,25 +98,26 @@ impl<'a> SmallCollection<'a> {
         self.elements.is_empty() && self.ttl_records.is_empty()
     }
 
-    /// The type of the members, whether or not readers see them.
+    /// The type of the elements, whether or not readers see them.
     #[inline]
     pub(super) fn element_type(self) -> Option<CollectionType> {
         TYPES.get(usize::from(self.head & 7)).copied().filter(|_| !self.elements.is_empty())
     }
 
-    /// Number of odd events.
+    /// Returns the number of irregular versions.
     #[inline]
     fn irregular(self) -> usize {
         usize::from(self.head >> 3 & 15)
     }
 
-    /// Returns true if readers see a member, until the deadline.
+    /// Returns true if an element is visible, at least until the deadline.
     #[inline]
     pub(super) fn shows(self) -> bool {
         self.head & SHOWS != 0
     }
 
-    /// Returns the type of the members if readers see all of them at any time, as they lie.
+    /// Returns the type of the elements if the collection is *plain*: it has no TTL record, no
+    /// expiring field and no irregular version. Readers then see every row at any time.
     #[inline(always)]
     pub(super) fn plain_elements(self) -> Option<CollectionType> {
         let is_plain = self.ttl_records.is_empty() && self.irregular() == 0;
@@ -120,13 +130,13 @@ impl<'a> SmallCollection<'a> {
         Rows::in_page(kind, self.anchor, self.bytes(kind))
     }
 
-    /// The rows of the members, which are of the type `of`.
+    /// The rows of the elements, which are of the type `of`.
     #[inline]
     pub(super) fn rows_of(self, of: CollectionType) -> Rows<'a> {
         Rows::in_page(PageKind::Of(of), self.anchor, self.elements)
     }
 
-    /// The rows of the lifetime, and those of the members.
+    /// The rows of the lifetime, and those of the elements.
     pub(super) fn all(self) -> impl Iterator<Item = Rows<'a>> {
         iter::once(PageKind::TtlRecord)
             .chain(self.element_type().map(PageKind::Of))
@@ -147,13 +157,14 @@ impl<'a> SmallCollection<'a> {
         Page::new(kind, self.anchor, self.bytes(kind))
     }
 
-    /// The page of the members.
+    /// The page of the elements.
     #[inline]
     pub(super) fn elements(self) -> Option<Page<'a>> {
         self.element_type().map(|of| self.page(PageKind::Of(of)))
     }
 
-    /// Returns both pages, if there are members, and no record has a sibling.
+    /// Returns both pages if a sync can send them as they are: there are elements, no irregular
+    /// versions, and at most one version of the TTL record.
     pub(super) fn regular_pages(self) -> Option<PageBytes<'a>> {
         let SmallCollection { anchor, ttl_records, elements, .. } = self;
         let is_regular = self.irregular() == 0 && self.page(PageKind::TtlRecord).rows() <= 1;
@@ -161,7 +172,7 @@ impl<'a> SmallCollection<'a> {
         Some(PageBytes { anchor: *anchor, of, ttl_records, elements })
     }
 
-    /// The lifetime that counts.
+    /// Returns the TTL record that applies: the greatest one if there are siblings.
     #[inline(always)]
     pub(super) fn ttl_record(self) -> Option<Lifetime> {
         if self.ttl_records.is_empty() {
@@ -171,8 +182,9 @@ impl<'a> SmallCollection<'a> {
         }
     }
 
-    /// Returns the number of members that `ttl_record` hides at `now`. `None` unless they are the
-    /// first ones, and no event is odd: readers must then unpack the collection.
+    /// Returns the number of elements at the start of the page that `ttl_record` hides at `now`.
+    /// Returns `None` if readers must unpack the collection, because a hidden element follows a
+    /// visible one, or because a version is irregular.
     #[inline(always)]
     pub(super) fn hidden_prefix(
         &self,
@@ -185,12 +197,15 @@ impl<'a> SmallCollection<'a> {
             _ if self.irregular() > 0 => None,
             _ if cutoff.0 == 0 || len == 0 => Some(0),
             Some(ttl_record) if cutoff >= ttl_record.deadline => Some(len),
-            // The floor hides all of so many members, or none.
+            // A small collection with this many elements is never partly hidden, so the head has
+            // the answer.
             _ if len > MAX_IRREGULAR => Some(if self.shows() { 0 } else { len }),
             _ => self.prefix_before(cutoff),
         }
     }
 
+    /// Counts the elements that were written before `cutoff`. Returns `None` unless they are the
+    /// first ones, and no element has rows on both sides of the cutoff.
     #[inline(never)]
     fn prefix_before(&self, cutoff: Millis) -> Option<usize> {
         let mut hidden = 0;
@@ -203,7 +218,7 @@ impl<'a> SmallCollection<'a> {
         Some(hidden)
     }
 
-    /// Returns the earliest and the latest time at which the value of a member's row was made.
+    /// Returns the earliest and the latest write time among the rows of the elements.
     #[inline(never)]
     pub(super) fn written(self) -> Option<[Millis; 2]> {
         let mut times = [Millis(u64::MAX), Millis(0)];
@@ -224,7 +239,7 @@ impl<'a> SmallCollection<'a> {
         Some(times)
     }
 
-    /// Returns the same collection on shelves.
+    /// Converts the collection to segments.
     pub(super) fn to_large(self) -> LargeCollection {
         let regular_kind = self.element_type().filter(|_| self.irregular() == 0).map(PageKind::Of);
         let mut large = regular_kind
@@ -245,14 +260,15 @@ impl<'a> SmallCollection<'a> {
         large
     }
 
-    /// Returns the record of `large`, if that has shrunk to half of what a small collection holds.
-    /// `None` if it has no records.
+    /// Converts `large` back to a small collection, if its elements take at most half of
+    /// [`MAX_PAGE_BYTES`] in one leaf. The margin keeps a collection from changing its form with
+    /// every write. Returns `Ok(None)` if `large` has no records at all.
     #[inline]
     pub(super) fn of_large(
         key: &[u8],
         large: &LargeCollection,
     ) -> Result<Option<Record>, NeedsLarge> {
-        // Every write to a large collection asks.
+        // Every write to a large collection gets here, so the usual refusal is inlined.
         match large.segments().last() {
             Some(segment)
                 if segment.kind != PageKind::TtlRecord && segment.tree.only_leaf().is_none() =>
@@ -287,9 +303,9 @@ impl<'a> SmallCollection<'a> {
         Ok(record)
     }
 
-    /// Returns the record of `large` if that has [`MAX_IRREGULAR`] members, even if some of them
-    /// are hidden. Unlike [`SmallCollection::of_large`], this adds the rows one by one, which is
-    /// too slow for each write.
+    /// Converts `large` back to a small collection if it has at most [`MAX_IRREGULAR`] elements,
+    /// even if some are hidden. Unlike [`SmallCollection::of_large`], this adds the rows one by
+    /// one, which is too slow to try after every write.
     pub(super) fn of_few_elements(key: &[u8], large: &LargeCollection) -> Option<Record> {
         let of_elements =
             large.segments().iter().filter(|segment| segment.kind != PageKind::TtlRecord);
@@ -299,7 +315,8 @@ impl<'a> SmallCollection<'a> {
         let mut record = None;
         let elements =
             large.segments().iter().flat_map(|segment| segment.rows().all(|element| element));
-        // A derived row only repeats siblings, which are on another shelf.
+        // Skip derived rows: the siblings that they stand for are in another segment, and are added
+        // from there.
         for row in elements.flat_map(|element| element.rows()).filter(|row| !row.is_derived()) {
             let part = row.part(key);
             edit(&mut record, part.key(), &mut Removal::These(&[]), Some(part.entry())).ok()?;
@@ -307,13 +324,15 @@ impl<'a> SmallCollection<'a> {
         record
     }
 
-    /// Returns true if readers see a member until the deadline, after a change of a collection that
-    /// has members. Fails if each reader would have to sort many members out.
+    /// Computes the [`SHOWS`] bit after an edit, for a collection that has elements. Fails if the
+    /// collection must become large: because an element is newer than the deadline, or because
+    /// readers would have to unpack too many elements.
     #[inline(never)]
     fn check_visibility(&self, edited: &EditInfo) -> Result<bool, NeedsLarge> {
         let Lifetime { deadline, floor, .. } = self.ttl_record().unwrap_or_default();
         let is_few = elements_in(self.elements) <= MAX_IRREGULAR;
-        // The invariant covers the members that the change has not touched.
+        // Try to decide from the edit alone, without a pass over the page. The elements that the
+        // edit has not touched already satisfy the module's invariant.
         let (is_in_time, shows_one) = match edited.change {
             EditedRecord::TtlRecord(old) => (old.deadline <= deadline && old.floor == floor, false),
             EditedRecord::Element(written) => {
@@ -326,7 +345,8 @@ impl<'a> SmallCollection<'a> {
         }
         let [oldest, newest] = self.written().expect("the collection has members");
         match self.irregular() {
-            // Members from after the deadline are a new collection, which must count as a key.
+            // Elements from after the deadline form a new collection under the same key. That must
+            // count as a key, which only the statistics of a large collection can express.
             _ if newest >= deadline => Err(NeedsLarge),
             0 if oldest >= floor => Ok(true),
             0 if newest < floor => Ok(false),
@@ -338,7 +358,7 @@ impl<'a> SmallCollection<'a> {
     }
 }
 
-/// Returns the greatest lifetime in a page of TTL records, which must have rows.
+/// Returns the greatest version in a page of TTL records, which must have rows.
 #[inline(never)]
 fn ttl_record_in(anchor: &Anchor, bytes: &[u8]) -> Option<Lifetime> {
     let first = Page::new(PageKind::TtlRecord, anchor, bytes).row(0);
@@ -353,18 +373,20 @@ fn greatest_ttl_record(first: RowRef<'_>) -> Option<Lifetime> {
 /// What [`SmallCollection::check_visibility`] must know about an edit.
 struct EditInfo {
     change: EditedRecord,
-    /// True if readers saw more than [`MAX_IRREGULAR`] members before, so that none was hidden.
+    /// True if the collection had more than [`MAX_IRREGULAR`] elements and was visible, which
+    /// implies that none of them was hidden.
     showed_many: bool,
 }
 
 enum EditedRecord {
-    /// The TTL record has changed. This lifetime counted before.
+    /// The TTL record was edited. This one applied before.
     TtlRecord(Lifetime),
-    /// A member has changed. It has gained a value from this time, if any.
+    /// An element was edited. This is the write time of its new version, or `None` for a removal.
     Element(Option<Millis>),
 }
 
-/// Returns the length that the page of members of this type, or else that of lifetimes, may have.
+/// Returns the size limit in bytes for a page of elements of the type `of`, or with `None` for the
+/// page of the TTL record.
 #[inline(always)]
 fn limit(of: Option<CollectionType>) -> usize {
     of.map_or(u8::MAX.into(), |of| {
@@ -372,7 +394,7 @@ fn limit(of: Option<CollectionType>) -> usize {
     })
 }
 
-/// Returns the number of odd events among the `versions` of a record.
+/// Returns the number of irregular versions among all `versions` of one record.
 #[inline(always)]
 fn irregular_versions(role: Role, versions: &[EntryRef<'_>]) -> usize {
     match versions {
@@ -382,15 +404,16 @@ fn irregular_versions(role: Role, versions: &[EntryRef<'_>]) -> usize {
     }
 }
 
-/// Changes the record `part` of the small collection in `record`: removes the versions `gone`, and
-/// adds `new`. `record` is `None` if the collection has no records, before or after.
+/// Removes the versions `gone` of the record `part`, and adds `new`, in the small collection in
+/// `record`. `record` is `None` while the collection has no records.
 ///
-/// A record without another owner changes in place if its block fits.
+/// The edit happens in place if `record` has no other owner, and its block is large enough.
 ///
 /// # Errors
 ///
-/// If the collection must become large. `record` may have the change already, and its head may be
-/// wrong. Either way, the caller converts it and repeats the change with the same `gone`.
+/// [`NeedsLarge`] if the collection must become large. `record` may or may not contain the change
+/// then, and its head may be wrong. Either way, the caller converts it, and repeats the change with
+/// the same `gone`.
 pub(crate) fn edit(
     record: &mut Option<Record>,
     part: PartKey<'_>,
@@ -406,9 +429,9 @@ pub(crate) fn edit(
     Ok(())
 }
 
-/// Does [`edit`] for a collection that has a record, and leaves that even without rows. `new` has
-/// one version at most. Returns true if the members are [plain](Small::plain_members) before and
-/// after.
+/// Like [`edit`], for a collection that already has a record. The record is kept even if it loses
+/// all rows. `new` has at most one version. Returns true if the collection is
+/// [plain](SmallCollection::plain_elements) both before and after the edit.
 #[inline(never)]
 pub(super) fn edit_record(
     record: &mut Record,
@@ -424,7 +447,8 @@ pub(super) fn edit_record(
     if of.is_none() || of != part.role.of() || !new.first().is_none_or(is_plain) {
         return edit_any(record, part, gone, new, None).map(|()| false);
     }
-    // The head stays as it is, unless the record turns out to keep a sibling.
+    // The fast path, for a plain collection. The head does not change, unless an old version
+    // survives as a sibling.
     let placement = placement_of(HEAD..HEAD + small.elements.len(), of, true);
     let mut old_versions = OldVersions::default();
     old_versions.edit(record, &placement, part, gone, new)?;
@@ -435,8 +459,8 @@ pub(super) fn edit_record(
     Ok(record.value().len() > HEAD)
 }
 
-/// Does [`edit_record`] for any collection. With `old_versions`, it continues an edit that met
-/// siblings.
+/// The general case of [`edit_record`]. If the fast path has found siblings, `old_versions` has
+/// what it found, and this continues its edit.
 #[inline(never)]
 fn edit_any(
     record: &mut Record,
@@ -478,7 +502,8 @@ fn edit_any(
     if old_versions.kept.is_empty() {
         old_versions.edit(record, &placement, part, gone, new)?;
     }
-    // The caller repeats the change after an error. A function must not get a version twice.
+    // After an error, the caller repeats the change with `gone`. A filter function must not see a
+    // version twice, so replace it by the decisions that it has made.
     *gone = Removal::AllBut(old_versions.kept.iter().map(|version| version.dot).collect());
     irregular += match old_versions.kept.is_empty() {
         true => irregular_versions(part.role, new),
@@ -498,31 +523,34 @@ fn edit_any(
     })
 }
 
-/// Returns the placement of the page of members of the type `of`, or else of that of lifetimes.
+/// Returns the placement for a page of elements of the type `of`, or with `None` for the page of
+/// the TTL record.
 #[inline(always)]
 fn placement_of(
     bytes: Range<usize>,
     of: Option<CollectionType>,
     owns_anchor: bool,
 ) -> PagePlacement {
-    // The free space is below an eighth of a larger record, and a thirty-second on average.
+    // Grow in steps that are proportional to the size. In a larger record, the slack then stays
+    // below 1/8, and is 1/32 on average.
     let step = 1 << ((bytes.end | 256).ilog2() - 4);
     PagePlacement { bytes, limit: limit(of), is_leaf: false, owns_anchor, step, step_at_ends: step }
 }
 
-/// The versions that a record had before an edit.
+/// What an edit has learned about the old versions of its record.
 #[derive(Default)]
 struct OldVersions {
     versions: usize,
-    /// True if the last of them is no member.
+    /// True if the last old version was a tombstone or a reset counter shard.
     is_irregular: bool,
-    /// Those that the edit does not remove.
+    /// The old versions that the edit does not remove, and that become siblings.
     kept: Vec<Entry>,
 }
 
 impl OldVersions {
-    /// Replaces all versions of the record `part` by `new`, unless `gone` leaves some. Siblings are
-    /// rare, so the caller then makes a second edit. After an error, `gone` was not used.
+    /// Replaces all versions of the record `part` by `new`, if `gone` removes all of them.
+    /// Otherwise changes nothing, and collects the survivors in `kept` for a second edit. After an
+    /// error, `gone` was not used.
     #[inline(always)]
     fn edit(
         &mut self,
@@ -564,13 +592,15 @@ impl OldVersions {
         element.each_of(of, |row| row.with_entry(|version| self.note(role, gone, version)));
     }
 
-    /// Returns what [`irregular_versions`] does for the versions of a member.
+    /// Returns the number of irregular versions that the element's record had, like
+    /// [`irregular_versions`].
     fn irregular_versions(&self) -> usize {
         if self.versions == 1 { self.is_irregular.into() } else { self.versions }
     }
 }
 
-/// Returns false if the record `part` with the version `new` makes any collection large.
+/// Returns false if no small collection can contain this record: it is a range tombstone, or is too
+/// long.
 #[inline(always)]
 fn may_be_small(part: PartKey<'_>, new: Option<&EntryRef<'_>>) -> bool {
     let is_long =
@@ -578,7 +608,8 @@ fn may_be_small(part: PartKey<'_>, new: Option<&EntryRef<'_>>) -> bool {
     part.role != Role::Cleared && !new.is_some_and(is_long)
 }
 
-/// Gives the record `part` the versions `kept` and `new`. Returns the number of odd ones.
+/// Rewrites the record `part` with both the `kept` and the `new` versions. Returns the number of
+/// irregular versions that it has then.
 #[cold]
 fn write_siblings(
     record: &mut Record,
@@ -593,7 +624,7 @@ fn write_siblings(
     Ok(irregular_versions(part.role, &all))
 }
 
-/// Returns the record of a collection that has only the version `new` of the record `part`.
+/// Creates a small collection whose only content is the version `new` of the record `part`.
 #[inline(never)]
 pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, NeedsLarge> {
     if !may_be_small(part, Some(new)) {
@@ -613,7 +644,7 @@ pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, Ne
     })
 }
 
-/// Returns the record of the collection `key` that consists of `pages`, in which no event is odd.
+/// Creates the small collection `key` from `pages`, which must have no irregular version.
 pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLarge> {
     let PageBytes { anchor, of, ttl_records, elements } = *pages;
     if elements.len() > limit(Some(of)) {
@@ -621,13 +652,13 @@ pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLa
     }
     let head = [of as u8, ttl_records.len() as u8];
     let mut record = Record::packed(key, anchor, &head, &[ttl_records, elements]);
-    // The members are judged as if the TTL record had just been added to them.
+    // Check the elements as if the TTL record had just been added to them.
     let edited =
         EditInfo { change: EditedRecord::TtlRecord(Lifetime::default()), showed_many: false };
     finish(&mut record, head, &edited).map(|()| record)
 }
 
-/// Gives a changed record its `head`, with [`SHOWS`] if readers see a member.
+/// Completes an edit: computes the [`SHOWS`] bit, stores `head`, and counts the write as a use.
 #[inline(always)]
 fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Result<(), NeedsLarge> {
     let value = changed.value();
@@ -645,7 +676,8 @@ fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Resu
     shows.map(drop)
 }
 
-/// Counts a write as a use. Eviction would otherwise prefer the keys that are written often.
+/// Raises the LFU counter to at least one use. Eviction would otherwise prefer keys that are
+/// written often but never read.
 #[inline(always)]
 pub(super) fn note_write(record: &Record) {
     record.change_usage(|usage| usage.max(Usage::ONCE));

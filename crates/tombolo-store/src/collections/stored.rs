@@ -1,7 +1,15 @@
-//! Collections as the map holds them, and as the core reads them: all events, whatever they mean.
+//! Collections as the map stores them, and as the replication core reads them.
 //!
-//! The record of a small collection has its pages. That of a large one has a [`LargeSlot`], whose
-//! content the writer takes out to change it in place.
+//! Readers see a collection through its TTL record and range tombstones. The core must see every
+//! version instead. For example, a sync has to send the fields of an expired hash, because the peer
+//! may have extended the TTL. [`StoredCollection`] is a snapshot that walks all versions, and can
+//! offer entire pages to a sync.
+//!
+//! The record of a small collection contains its pages. The record of a large collection contains a
+//! [`LargeSlot`], whose content the writer takes out to edit it in place.
+//!
+//! [`CollectionStats`] is what the table's totals need to know about a collection. [`growth`]
+//! predicts how its size would change, for the memory limit.
 
 use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
 use super::open::OpenCollection;
@@ -20,26 +28,28 @@ use tombolo_core::{EntryRef, Millis, PageChoice, Replacement};
 use tombolo_data::Part;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 
-/// Bytes that a large collection takes more than a small one.
+/// Estimated bytes that a large collection takes beyond a small one with the same rows.
 const LARGE_EXTRA_BYTES: i64 = 1_100;
 
 const TAKEN_ONCE: &str = "the writer puts a collection back before it changes it in another way";
 
-/// The records of collections that a walk passes.
+/// Selects the records of collections that a scan visits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordFilter {
     /// All records.
     All,
-    /// Only the sums of counters, of which a collection has few.
+    /// Only the shards of counters, of which a key has few.
     Counters,
 }
 
-/// The facts about a collection that its table counts.
+/// The facts about a collection from which the table's totals and its deadline index are
+/// maintained.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CollectionStats {
-    /// True if readers see a member, until the deadline.
+    /// True if an element is visible, at least until the deadline.
     pub(super) shows: bool,
-    /// True if there may be a member from after the deadline.
+    /// True if an element may have been written after the deadline. The key then still exists after
+    /// the deadline.
     pub(super) is_late: bool,
     pub(super) deadline: Option<Millis>,
     pub(crate) bytes: usize,
@@ -51,13 +61,13 @@ impl CollectionStats {
             .map_or_else(|| CollectionStats::of_small(record), |slot| slot.0.read().counted)
     }
 
-    /// Returns the standing of a small collection.
+    /// Computes the statistics of a small collection.
     #[inline]
     fn of_small(record: &Record) -> CollectionStats {
         CollectionStats::with_ttl_record(record, SmallCollection::of(record).ttl_record())
     }
 
-    /// Returns the standing of a small collection whose lifetime is known.
+    /// Computes the statistics of a small collection whose TTL record is already parsed.
     #[inline]
     pub(super) fn with_ttl_record(
         record: &Record,
@@ -74,27 +84,29 @@ impl CollectionStats {
     }
 }
 
-/// The place of a large collection.
+/// The mutable cell through which a key entry owns a large collection. The lock is taken only
+/// briefly, to clone or exchange the pointer, or to settle or compact the collection.
 pub(crate) struct LargeSlot(RwLock<SlotContent>);
 
 #[derive(Clone)]
 struct SlotContent {
-    /// `None` while the writer has [taken](Slot::take) the collection.
+    /// `None` while the writer has [taken](LargeSlot::take) the collection.
     large: Option<Arc<LargeCollection>>,
-    /// The standing after the last write. Readers may hide members since.
+    /// The statistics as of the last commit, which the table's totals count. A reader that settles
+    /// the collection does not update them.
     counted: CollectionStats,
 }
 
 impl LargeSlot {
-    /// The slot in the record of a collection, if that is large.
+    /// Returns the slot in a collection's record, or `None` if the collection is small.
     #[inline]
     pub(crate) fn of(record: &Record) -> Option<&LargeSlot> {
         let Indirect::Attached(attached) = record.as_indirect()? else { return None };
         (&**attached as &dyn Any).downcast_ref()
     }
 
-    /// Returns a record with a new slot for the collection `key`, whose record is `old`. Changes of
-    /// one of them leave the other as it is.
+    /// Returns a record with a new slot that contains a clone of the collection in `old`, converted
+    /// to segments if it is small. Edits of the clone do not affect `old`.
     pub(crate) fn copy(key: &[u8], old: Option<&Record>) -> Record {
         let content =
             old.and_then(LargeSlot::of).map(|slot| slot.0.read().clone()).unwrap_or_else(|| {
@@ -109,17 +121,18 @@ impl LargeSlot {
         record
     }
 
-    /// A snapshot of the collection.
+    /// Returns a snapshot of the collection, and waits while the writer has taken it.
     #[inline]
     pub(super) fn get(&self) -> Arc<LargeCollection> {
         retry(|| self.0.read().large.clone())
     }
 
-    /// A snapshot of the collection as it is at `now`.
+    /// Like [`LargeSlot::get`], but the snapshot is settled for `now`.
     #[inline]
     pub(super) fn at(&self, now: Millis) -> Arc<LargeCollection> {
         Some(self.get()).filter(|large| large.is_settled(now)).unwrap_or_else(|| {
-            // The lifetime has ended since the last read. The first reader hides the members.
+            // The cutoff has changed since the last read. Settle the shared collection, so that
+            // later readers need not repeat the work.
             retry(|| {
                 let mut content = self.0.write();
                 let large = content.large.as_mut()?;
@@ -136,19 +149,21 @@ impl LargeSlot {
         (content.large.take().expect(TAKEN_ONCE), content.counted)
     }
 
-    /// Shows the collection to readers again, with the standing that the table has counted.
+    /// Returns the collection to its slot, so that readers continue. `counted` are the statistics
+    /// that the table's totals now count.
     #[inline]
     pub(super) fn put_back(&self, large: Arc<LargeCollection>, counted: CollectionStats) {
         *self.0.write() = SlotContent { large: Some(large), counted };
     }
 
-    /// Returns true if a clear marker has removed `version` of the record `part`.
+    /// Returns true if a range tombstone has removed `version` of the record `part`.
     pub(crate) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         self.get().is_cleared(part, version)
     }
 
-    /// Moves some pages that `compaction` names, from `from` on: the number of a tree, and a rank.
-    /// Returns the place at which to go on.
+    /// Does one step of [`Tree::compact`](super::tree::Tree::compact) for the collection's trees.
+    /// The first argument is the index of a tree, and a rank in that tree. Returns that argument
+    /// for the next step, or `None` at the end.
     pub(crate) fn compact(
         &self,
         (tree, rank): (usize, usize),
@@ -180,14 +195,16 @@ pub(super) fn stats_of_large(key: &[u8], large: &LargeCollection) -> CollectionS
 
 /// The result of changes of a large collection.
 pub(super) struct LargeEditResult {
-    /// Bytes of replaced pages that a reader or a capture keeps.
+    /// Bytes of old pages that the edits have left to readers and snapshots.
     pub(crate) copied: usize,
-    /// The record to take the place of the slot's, if the collection has become small or empty.
+    /// `Some` if the collection is no longer large: the record of the small collection, or
+    /// `Some(None)` if no record is left.
     pub(crate) shrunk: Option<Option<Record>>,
 }
 
 impl LargeEditResult {
-    /// Sums up the changes of `large`, which belongs to `record`, and updates its standing.
+    /// Evaluates the edits of `large`, which belongs to `record`, and stores its new statistics in
+    /// `counted`.
     #[inline]
     pub(super) fn of(
         record: &Record,
@@ -204,19 +221,21 @@ impl LargeEditResult {
     }
 }
 
-/// Passes the events of the record `part` in the collection `found` to `visit`.
+/// Passes the versions of the record `part` in the collection `found` to `visit`.
 #[inline]
 pub(crate) fn versions(found: &Record, part: PartKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
     let address = RecordAddress::of(part);
     match LargeSlot::of(found) {
-        // Without the lock, because `visit` may read the collection too.
+        // Read from a snapshot and not under the slot's lock, because `visit` may read the
+        // collection too.
         Some(slot) => slot.get().versions(&address, visit),
         None => SmallCollection::of(found).rows(address.kind).versions(&address, visit),
     }
 }
 
-/// Measures `changes` of the collection `found`, by making them to a copy. Returns the bytes that
-/// it gains for certain, and those that the structure of its trees gains beside them.
+/// Predicts how many bytes the collection `found` would grow by `changes`, by applying them to a
+/// clone. Returns the growth that is certain, and separately the additional growth of the structure
+/// of its trees. A negative number means that memory is freed.
 pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64, i64) {
     let bytes =
         |it: Option<&Record>| it.map_or(0, |it| CollectionStats::of_record(it).bytes as i64);
@@ -228,7 +247,9 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
     let growth = bytes(after.as_ref()) - before;
     match after.as_ref().and_then(LargeSlot::of) {
         None => (growth, 0),
-        // The next step of a walk may find the rest dead too, and would not see the trees go.
+        // The changes only remove records. Credit them with a proportional share of the trees'
+        // fixed overhead. A walk that removes the collection in several steps measures each step
+        // separately, so none of them would see that overhead go.
         Some(_) if changes.iter().all(|it| it.new.is_empty()) => (
             growth
                 + LARGE_EXTRA_BYTES * growth.min(0)
@@ -239,8 +260,7 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
     }
 }
 
-/// Makes `change` to the collection in `copy`, which nobody else has. Returns about the bytes that
-/// its rows gain.
+/// Applies `change` to the private `copy`. Returns an estimate of the bytes that its rows gain.
 fn try_out(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     let part = PartKey::parse(change.key).expect("it belongs to the collection");
     let address = &RecordAddress::of(part);
@@ -258,13 +278,14 @@ fn try_out(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     rows
 }
 
-/// A function that may take a page in place of its records.
+/// A callback that is offered each page of a walk, and decides whether the walk still has to visit
+/// the page's records.
 pub(crate) type PageOffer<'o, 'f> = &'o mut (dyn FnMut(&OutgoingPage<'_>) -> PageChoice + 'f);
 
-/// A snapshot of all events of a collection.
+/// A snapshot of all versions of a collection, including those that readers do not see.
 #[derive(Clone)]
 pub(crate) struct StoredCollection {
-    /// `None` if the collection has no events.
+    /// `None` if the collection has no versions.
     pub(super) record: Option<Record>,
     pub(super) large: Option<Arc<LargeCollection>>,
 }
@@ -281,11 +302,12 @@ impl StoredCollection {
         self.record.as_ref()
     }
 
-    /// Passes the key of each record after `after` to `visit`, with its events, until `visit`
-    /// breaks. The records of one member are passed together. Returns the last key, if `visit` has
-    /// broken.
+    /// Passes the encoded key and the versions of each record that follows `after` to `visit`. If
+    /// `visit` breaks, the walk finishes the current element, and returns the key of its last
+    /// record. Returns `None` at the end.
     ///
-    /// The order is the same whether the collection is small or large.
+    /// The order is the same for a small and a large collection, so a walk can continue after the
+    /// collection has changed its form.
     pub(crate) fn walk(
         &self,
         parts: RecordFilter,
@@ -295,7 +317,8 @@ impl StoredCollection {
         self.walk_leaves(parts, after, None, visit)
     }
 
-    /// Returns the pages of a small collection, unless one of its records has a sibling.
+    /// Returns the collection as one page for a sync, if it is small, has no irregular version, and
+    /// is within the size limits of the protocol.
     pub(crate) fn entire_page(record: &Record) -> Option<OutgoingPage<'_>> {
         let pages = LargeSlot::of(record)
             .is_none()
@@ -304,8 +327,8 @@ impl StoredCollection {
         page.is_within_limits().then_some(page)
     }
 
-    /// Does [`StoredCollection::walk`], but first passes each leaf of a large collection to
-    /// `offer`, if the leaf has all events in its range.
+    /// Like [`StoredCollection::walk`], but first offers each visible leaf of a large collection to
+    /// `offer`. A leaf is offered only if no other segment has a row in its range.
     pub(crate) fn walk_leaves(
         &self,
         parts: RecordFilter,
@@ -328,7 +351,7 @@ impl StoredCollection {
         kinds.find_map(|segments| {
             let kind = segments[0].kind;
             let after = after.filter(|after| after.kind == kind);
-            // The shown shelf is the first of its kind.
+            // The shown segment is the first of its kind.
             let shown = self.large.as_ref().and_then(|large| {
                 large.in_state(SegmentState::Shown).find(|segment| segment.kind == kind)
             });
@@ -338,8 +361,8 @@ impl StoredCollection {
     }
 }
 
-/// Returns the leaf that begins at the first of `cursors`, which is that of the `shown` shelf, if
-/// no other shelf has a member before the leaf's end.
+/// Returns the next leaf of the visible segment `shown`, if it can be sent as a page: the first of
+/// `cursors` is at its beginning, and no other segment has an element before its end.
 fn next_leaf<'a>(
     key: &'a [u8],
     shown: &Segment,
@@ -356,8 +379,8 @@ fn next_leaf<'a>(
     (is_alone && outgoing.is_within_limits()).then_some(outgoing)
 }
 
-/// Does [`StoredCollection::walk_leaves`] for the `segments` of one kind, by merging them. `offer`
-/// comes with the first shelf, if that is the shown one.
+/// Walks the `segments` of one kind for [`StoredCollection::walk_leaves`], by merging them in sort
+/// order. `offer` comes with the first segment, if that is the visible one.
 fn walk<'a>(
     key: &'a [u8],
     segments: &[Rows<'a>],

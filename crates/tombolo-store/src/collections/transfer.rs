@@ -1,23 +1,26 @@
-//! Pages on their way between nodes, or through a snapshot.
+//! Pages on their way between nodes, through a snapshot file, or from an import.
 //!
-//! `tombolo_core::ChunkPage` explains why pages are sent as they lie in memory. A walk offers an
-//! [`OutgoingPage`]: a small collection with its TTL record, or one leaf of a large collection. The
-//! receiver reads the bytes as an [`IncomingPage`], which validates them.
+//! Sending a collection record by record would unpack every row on the sender, and pack it again on
+//! the receiver. So a sync sends pages as they lie in memory (`tombolo_core::ChunkPage`). A walk
+//! offers an [`OutgoingPage`]: a small collection with its TTL record, or one leaf of a large
+//! collection. The receiver validates the bytes as an [`IncomingPage`], and *adopts* the page: it
+//! links the page into its own collection unchanged.
 //!
 //! | part | bytes | content |
 //! |---|---|---|
 //! | anchor | 24 | origin, sequence number and HLC timestamp, little-endian |
-//! | type | 1 | the type of the members, as in the head of a small collection |
+//! | type | 1 | the type of the elements, as in the head of a small collection |
 //! | length | 1 | the length of the next part; 0 for a leaf |
 //! | TTL record | | the page of the TTL record |
-//! | members | | the page of the members |
+//! | elements | | the page of the elements |
 //!
-//! Builds the pages of a transaction before its commit, without the table's lock.
+//! # Pages of a large transaction
 //!
-//! The dots and timestamps of the rows are not known before the commit. But a row stores them only
-//! as distances from the anchor of its page, which is the version of the first row. So the rows get
-//! consecutive numbers as placeholders, and the commit replaces each anchor without touching a row.
-//! The core then adopts the pages like those of a sync (`tombolo_core::PrebuiltPages`).
+//! A transaction such as `RESTORE` of a large hash builds its pages before the commit, without the
+//! table's lock ([`build_pages`]). The dots and timestamps of the rows are not known yet. But a row
+//! stores them only as distances from the anchor of its page, which is the version of the first
+//! row. So the rows get consecutive numbers as placeholders, and the commit replaces each anchor
+//! without touching a row ([`rebase_page`]). The core then adopts the pages like those of a sync.
 
 use super::large::is_element;
 use super::rows::PageBytes;
@@ -31,8 +34,8 @@ use tombolo_core::{
 use tombolo_data::NewRows;
 use tombolo_data::encoding::PartKey;
 
-// Unpacking repeats the key for each record. These limits bound the memory that this takes. A page
-// beyond them is sent as single records.
+// Unpacking a page repeats the key for each record. These two limits bound the memory that this
+// takes on the receiver. A page beyond them is sent as single records.
 const MAX_KEY_BYTES: usize = 1_024;
 const MAX_PAGE_BYTES: usize = 16 << 10;
 
@@ -41,7 +44,8 @@ const MAX_PAGE_BYTES: usize = 16 << 10;
 pub(crate) struct OutgoingPage<'a> {
     pub(super) key: &'a [u8],
     pub(super) pages: PageBytes<'a>,
-    /// The number of members of a large collection. `None` if `pages` are a small collection.
+    /// For a leaf, the number of visible elements in its entire collection. `None` if `pages` are a
+    /// complete small collection.
     pub(super) elements_of_large: Option<usize>,
 }
 
@@ -51,7 +55,7 @@ impl OutgoingPage<'_> {
         self.key.len() <= MAX_KEY_BYTES && self.pages.elements.len() <= MAX_PAGE_BYTES
     }
 
-    /// Number of members in the page.
+    /// Number of elements in the page.
     pub(crate) fn len(&self) -> usize {
         self.pages.elements().len()
     }
@@ -98,13 +102,15 @@ fn encode_anchor(anchor: Anchor) -> [[u8; 8]; 3] {
     [anchor.origin.0, anchor.seq, anchor.stamp.0].map(u64::to_le_bytes)
 }
 
-/// Does [`Store::rebase_page`](tombolo_core::Store::rebase_page).
+/// Sets the anchor of a page from [`build_pages`] to the version `first`. That gives all its rows
+/// their real dots and timestamps.
 pub(crate) fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
     let numbers = encode_anchor(Anchor::of(first));
     page.bytes[..size_of_val(&numbers)].copy_from_slice(numbers.as_flattened());
 }
 
-/// A page from a peer or a file, whose rows can be read.
+/// A page from a peer or a file whose structure was validated, so that reading its rows cannot
+/// panic.
 pub(crate) struct IncomingPage<'a> {
     pub(super) key: &'a [u8],
     pub(super) pages: PageBytes<'a>,
@@ -141,8 +147,8 @@ impl<'a> IncomingPage<'a> {
         IncomingPage { key: &page.key, pages, is_entire_key: page.is_entire_key }
     }
 
-    /// Replaces the content of `records` by the records of the page. Fails for a dot that no frame
-    /// could carry either.
+    /// Replaces the content of `records` by the records of the page. Fails if a sequence number
+    /// exceeds the limit that also applies to single records.
     pub(crate) fn unpack(&self, records: &mut PageRecords) -> Result<(), MalformedPage> {
         records.clear();
         // The encoded keys of all records with the same role begin with the same bytes.
@@ -162,8 +168,9 @@ impl<'a> IncomingPage<'a> {
         Ok(())
     }
 
-    /// Returns true if the page, which has these `records`, may become part of a collection: it can
-    /// be edited, it has one TTL record at most, and all its other records are members.
+    /// Returns true if the page, whose unpacked records are `records`, may be adopted: it is
+    /// editable, has at most one version of the TTL record, and has no tombstones or reset counter
+    /// shards. Pages that this node has built itself are trusted.
     pub(super) fn is_adoptable(&self, records: &PageRecords) -> bool {
         debug_assert!(!records.are_prebuilt() || self.is_valid_for(records));
         records.are_prebuilt() || self.is_valid_for(records)
@@ -187,7 +194,7 @@ pub(super) fn parts_of(
     records.iter().map(|(key, entry)| (PartKey::parse(key).expect("a page has parts"), entry))
 }
 
-/// Packs `rows` into full leaves.
+/// Packs `rows`, which must be in page order, into full leaves with placeholder versions.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
     let NewRows { key, of, origin, mark, members: elements } = rows;
     let finish = |builder: PageBuilder| {

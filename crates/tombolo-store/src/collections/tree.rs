@@ -1,18 +1,20 @@
-//! Trees of pages, which know the rank of each member.
+//! B+ trees of pages, which also find an element by its rank.
 //!
-//! A write moves the bytes of a page, so a large collection needs many pages. They are the leaves
-//! of a B+ tree. Each inner node also counts the members below each child, so that `LINDEX q 5000`
-//! or `ZRANK` finds its leaf as quickly as a lookup by name does.
+//! A write moves the bytes of its page, so pages must stay small, and a large collection needs
+//! many. They are the leaves of a B+ tree. Each inner node also counts the elements below each
+//! child, which makes it an order-statistic tree: `LINDEX q 5000` or `ZRANK` finds its leaf as
+//! quickly as a lookup by name does.
 //!
-//! Clones share all nodes. A change copies the nodes on its path that are shared, and changes the
-//! others in place. So a reader can keep a snapshot for the cost of a pointer, while the writer
-//! continues.
+//! The tree is copy-on-write. Clones share all nodes. A change copies the shared nodes on its path,
+//! and changes the others in place. So a reader can keep a snapshot for the cost of a pointer,
+//! while the writer continues.
 //!
 //! [`Tree::put`] changes one record. It descends to a leaf and edits the row there. If the leaf is
-//! full, it is split first: the way back up adds the new child, and the change begins again. A leaf
-//! that has become small is merged with a neighbour. [`Tree::adopt`] adds an entire leaf.
+//! full, it is split first: the parents add the new child, and the change starts again from the
+//! root. A leaf that has become small is merged with a neighbour. [`Tree::adopt`] adds an entire
+//! leaf.
 //!
-//! Invariant: all leaves have the same depth, none is empty, and no member spans two leaves.
+//! Invariant: all leaves have the same depth, no leaf is empty, and no element spans two leaves.
 
 mod cow_arc;
 
@@ -27,11 +29,12 @@ use std::{iter, mem};
 use tombolo_core::Millis;
 use tombolo_data::encoding::Bytes;
 
-/// Returns the size in bytes that a leaf with several members has at most. With the headers of its
-/// record and its block, it then takes 2 or 4 KiB.
+/// Returns the size limit in bytes for a leaf with several elements. With the headers of its record
+/// and its block, a full leaf takes 2 or 4 KiB.
 ///
-/// Members in the order of their hashes leave a third of that unused on average, and the overhead
-/// of a leaf counts for more. They also need the fewest steps to be found in a large leaf.
+/// Hashed kinds get the larger size. Random insertions leave their leaves a third empty on average,
+/// so the fixed overhead of a leaf weighs more. Their tags also keep the search of a large leaf
+/// fast.
 #[inline]
 pub(super) fn leaf_limit(kind: PageKind) -> usize {
     (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
@@ -40,10 +43,14 @@ pub(super) fn leaf_limit(kind: PageKind) -> usize {
 /// Largest number of children of a node.
 const MAX_CHILDREN: usize = 32;
 
-/// Bytes that a leaf takes beside its page: its place in the parent, and the rest of its block.
+/// Estimated bytes that a leaf takes in addition to its page: its slot in the parent, and the
+/// headers and the slack of its block.
 const LEAF_OVERHEAD: usize = size_of::<Child>() + 108;
 
-/// Members in the order of their [`SortKey`]. Every operation on one takes logarithmic time.
+/// A copy-on-write B+ tree of elements, in the order of their [`SortKey`]. Finding, adding or
+/// removing an element takes logarithmic time, and cloning takes constant time.
+///
+/// Invariant: `root` is `None` exactly if `len` is 0.
 #[derive(Clone, Default)]
 pub(super) struct Tree {
     root: Option<Node>,
@@ -59,7 +66,8 @@ enum Node {
 
 #[derive(Clone)]
 struct Child {
-    /// The lower bound of the members below. That of a node's first child means nothing.
+    /// No element below this child sorts before this bound. The bound of a node's first child is
+    /// not used.
     low: LowerBound,
     len: usize,
     node: Node,
@@ -72,7 +80,8 @@ struct LowerBound {
 }
 
 impl LowerBound {
-    /// Returns the lowest bound above `element`, or nearly so. `next` follows that member.
+    /// Returns a separator just above `element`, so that the gap after it belongs to the next leaf.
+    /// `next` is the order of the element that follows.
     fn above(element: &RowRef<'_>, next: u64) -> LowerBound {
         match element.order() {
             order if order < next => LowerBound { order: order + 1, name: Bytes::default() },
@@ -80,7 +89,9 @@ impl LowerBound {
         }
     }
 
-    /// Returns the highest bound up to `element`, or nearly so. `previous` precedes that member.
+    /// Returns a separator at or just below `element`, so that the gap before it belongs to the
+    /// previous leaf. `previous` is the order of the element that precedes it. The name is left out
+    /// if the orders differ.
     fn at(element: &RowRef<'_>, previous: u64) -> LowerBound {
         let order = element.order();
         LowerBound {
@@ -101,21 +112,22 @@ impl LowerBound {
     }
 }
 
-/// One change of a tree on its way down and up again.
+/// The state of one [`Tree::put`], as it descends to a leaf and returns.
 struct TreeEdit<'p, 'f> {
     change: &'p RecordChange<'p>,
     visit: OnOldElement<'p, 'f>,
     /// The bytes of the tree before the change.
     tree_bytes: usize,
-    /// False if the leaf was only split, so that the change must begin again.
+    /// False if the leaf was only split, and the change must start again from the root.
     is_done: bool,
-    /// The change of the number of members, wrapping.
+    /// The change of the number of elements. A decrease is a wrapped negative number.
     len: usize,
-    /// The change of the bytes, wrapping.
+    /// The change of the tree's bytes. A decrease is a wrapped negative number.
     bytes: usize,
-    /// Bytes of the leaves that others keep, and that were replaced.
+    /// Bytes of the old leaves that were copied because a snapshot shares them.
     copied: usize,
-    /// The new node that follows the node just changed, which its parent must insert.
+    /// After a split, the new right sibling of the node that was just changed. The parent must
+    /// insert it.
     split: Option<Box<Child>>,
 }
 
@@ -129,7 +141,7 @@ impl Tree {
         Tree { len: elements_in(leaf.value()), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
     }
 
-    /// Number of members.
+    /// Number of elements.
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.len
@@ -150,8 +162,8 @@ impl Tree {
         if let Node::Leaf(leaf) = self.root.as_ref()? { Some(leaf) } else { None }
     }
 
-    /// The leaf in which the member at `sort_key` is or would be. Calls `pass` with the number of
-    /// the members in each subtree before it.
+    /// Returns the leaf in which the element at `sort_key` is or would be. Calls `pass` with the
+    /// number of elements in each subtree that it skips.
     #[inline]
     pub(super) fn leaf_for(
         &self,
@@ -170,7 +182,7 @@ impl Tree {
         }
     }
 
-    /// The leaf that holds the member with `rank`, and the member's rank there.
+    /// The leaf that holds the element with `rank`, and the element's rank there.
     #[inline]
     pub(super) fn leaf_at(&self, mut rank: usize) -> Option<(&Record, usize)> {
         let mut node = self.root.as_ref().filter(|_| rank < self.len)?;
@@ -186,7 +198,8 @@ impl Tree {
         }
     }
 
-    /// Adds an entry to an index, or replaces it. Returns what [`Tree::put`] does.
+    /// Adds or replaces an entry in a tree of the kind `Index`. Returns the copied bytes, as
+    /// [`Tree::put`] does.
     pub(super) fn insert(
         &mut self,
         sort_key: SortKey<'_>,
@@ -197,14 +210,17 @@ impl Tree {
         self.put(&RecordChange::new(&RecordAddress::in_index(sort_key), entry), None)
     }
 
-    /// Removes an entry from an index, if it is there. Returns what [`Tree::put`] does.
+    /// Removes an entry from a tree of the kind `Index`, if it exists. Returns the copied bytes, as
+    /// [`Tree::put`] does.
     pub(super) fn remove(&mut self, sort_key: SortKey<'_>) -> usize {
         self.put(&RecordChange::new(&RecordAddress::in_index(sort_key), &[]), None)
     }
 
-    /// Gives a record its new versions. Before that it calls `visit` with the record's member, if
-    /// the tree has it, as [`page::edit`] does. Returns the bytes that stay allocated because a
-    /// clone has them.
+    /// Replaces all versions of a record. If the element exists, `visit` first gets its old
+    /// content, as in [`page::edit`].
+    ///
+    /// Returns the *copied bytes*: the size of the old leaves that stay allocated because a
+    /// snapshot shares them.
     #[inline(never)]
     pub(super) fn put(
         &mut self,
@@ -239,11 +255,11 @@ impl Tree {
         if is_done { copied } else { copied + self.put(change, visit) }
     }
 
-    /// Adds the page `bytes` as a leaf. The tree must have no member in the range of that page.
-    /// Returns what [`Tree::put`] does.
+    /// Adds the page `bytes` as a leaf. The tree must have no element in the range of that page.
+    /// Returns the copied bytes, as [`Tree::put`] does.
     ///
-    /// Returns `None`, and changes nothing, if the bound between two leaves lies within the page's
-    /// range.
+    /// Returns `None`, and changes nothing, if the separator between two leaves lies within the
+    /// page's range.
     pub(super) fn adopt(&mut self, kind: PageKind, anchor: &Anchor, bytes: &[u8]) -> Option<usize> {
         let page = Page::new(kind, anchor, bytes);
         let [first, last] = [0, page.len() - 1].map(|rank| {
@@ -270,7 +286,8 @@ impl Tree {
         Some(insertion.copied)
     }
 
-    /// Adds a level above the root and the node `split`, or removes needless levels.
+    /// Adds a level if the root was split and `split` is its new sibling. Then removes roots that
+    /// have only one child.
     #[cold]
     fn change_root(&mut self, split: Option<Box<Child>>) {
         let Some(root) = self.root.as_mut().filter(|_| self.len > 0) else {
@@ -287,8 +304,9 @@ impl Tree {
         }
     }
 
-    /// Moves the leaves that `compaction` names, among some from the member with `rank` on. Returns
-    /// the rank at which to go on.
+    /// Does one step of a compaction: examines up to [`MAX_CHILDREN`] leaves from the element with
+    /// `rank` on, and copies those that lie in a closed arena. Returns the rank for the next step,
+    /// or `None` at the end.
     pub(super) fn compact(
         &mut self,
         mut rank: usize,
@@ -312,7 +330,8 @@ impl Tree {
         Some(rank)
     }
 
-    /// Takes all leaves in their order, and frees each node when its leaves are taken.
+    /// Consumes the tree, and yields its leaves in order. Inner nodes are freed gradually, as the
+    /// iterator passes them.
     pub(super) fn into_leaves(self) -> impl Iterator<Item = Record> + Send {
         let mut open: Vec<Node> = self.root.into_iter().collect();
         iter::from_fn(move || {
@@ -342,7 +361,7 @@ impl Child {
         Child { low, len, node }
     }
 
-    /// The share of its limit that the node fills, in quarters.
+    /// Returns how full the node is, in quarters of its limit, rounded down.
     fn quarters(&self, kind: PageKind) -> usize {
         match &self.node {
             Node::Leaf(leaf) => 4 * leaf.value().len() / leaf_limit(kind),
@@ -357,16 +376,16 @@ fn child_of(children: &[Child], sort_key: &SortKey<'_>) -> usize {
     if sort_key.order == 0 {
         return child_by_name(children, sort_key);
     }
-    // Names matter only if a bound has the order of the spot.
+    // Names matter only if a separator has the same order as the sort key.
     let at = child_by_order(children, sort_key.order);
     if children[at].low.order == sort_key.order { child_by_name(children, sort_key) } else { at }
 }
 
-/// Index of the last child whose lower bound has at most this `order`, or else 0.
+/// Returns the index of the last child whose lower bound has at most this `order`, or 0.
 ///
-/// A binary search would wait for five cache misses, one after the other. Hashes are spread evenly,
-/// and neighbouring scores and deadlines mostly are. So the search begins where `order` would lie
-/// between the outer bounds (interpolation search), and goes on child by child from there.
+/// A binary search would wait for five cache misses, one after the other. But hashes are spread
+/// evenly, and so are most neighbouring scores and deadlines. So this is an interpolation search:
+/// it guesses the child from the first and the last bound, and continues child by child from there.
 #[inline(always)]
 fn child_by_order(children: &[Child], order: u64) -> usize {
     let [_, second, ..] = children else { return 0 };
@@ -392,10 +411,12 @@ fn child_by_order(children: &[Child], order: u64) -> usize {
 
 #[inline(never)]
 fn child_by_name(children: &[Child], sort_key: &SortKey<'_>) -> usize {
-    // Invariant: the child `low` admits the spot, and those from `high` on do not.
+    // Invariant: the lower bound of the child `low` is at most the sort key, and the bounds from
+    // `high` on are greater.
     let mut low = 0;
     let mut high = children.len();
-    // Lists and streams have no order beside their names, and change at their ends.
+    // Lists and streams are sorted only by name, and mostly change at their ends. Try the ends
+    // first.
     if sort_key.order == 0 && high > 1 {
         if !children[1].low.admits(sort_key) {
             return 0;
@@ -415,7 +436,9 @@ fn child_by_name(children: &[Child], sort_key: &SortKey<'_>) -> usize {
     low
 }
 
-/// Index of the child that has the member with `rank` among `len`. Makes that the rank there.
+/// Returns the index of the child that has the element with `rank`, and changes `rank` to the rank
+/// within that child. `len` is the number of elements below all children. Counts from the nearer
+/// end.
 #[inline]
 fn child_at(children: &[Child], len: usize, rank: &mut usize) -> usize {
     let is_early = 2 * *rank < len;
@@ -455,7 +478,8 @@ impl TreeEdit<'_, '_> {
         }
     }
 
-    /// Follows a change that has split the child `at`, or has left little or nothing of it.
+    /// Repairs `children` after an edit has split the child `at`, has emptied it, or has left it
+    /// less than a quarter full.
     #[inline(never)]
     fn rebalance(&mut self, children: &mut Vec<Child>, at: usize) {
         if let Some(split) = self.split.take() {
@@ -474,7 +498,8 @@ impl TreeEdit<'_, '_> {
         let length = leaf.value().len();
         let len = elements_in(leaf.value());
         let was_shared = leaf.is_shared();
-        // The leaves at the ends of a long queue keep their whole blocks while they fill or drain.
+        // The first and the last leaf of a long queue fill or drain constantly. Resize them in
+        // larger steps, so that they are rarely copied.
         let share = if kind.is_queue() { self.tree_bytes / 8 } else { 0 };
         let placement = PagePlacement {
             bytes: 0..length,
@@ -496,7 +521,8 @@ impl TreeEdit<'_, '_> {
         self.bytes = leaf.value().len().wrapping_sub(length);
     }
 
-    /// Follows a change for which `leaf` is too full. The change's member was `found` there.
+    /// Makes space for a change that does not fit into `leaf`. `found` is the result of the search
+    /// for the change's element in that leaf.
     #[cold]
     fn split_leaf(&mut self, leaf: &mut Record, found: Result<usize, usize>) {
         let kind = self.change.address.kind;
@@ -505,7 +531,7 @@ impl TreeEdit<'_, '_> {
             Err(rank) if rank == 0 || rank == page.len() => return self.add_leaf(leaf, rank > 0),
             Ok(rank) | Err(rank) => rank,
         };
-        // A long member would not fit into either half.
+        // A long element might not fit into either half, so cut the leaf right at that element.
         let is_long = self.change.min_length() > leaf_limit(kind) / 2;
         let cut = if is_long { rank } else { page.middle() }.clamp(1, page.len() - 1);
         let low = LowerBound::at(&page.row(cut), page.row(cut - 1).order());
@@ -518,10 +544,11 @@ impl TreeEdit<'_, '_> {
         *leaf = left;
     }
 
-    /// Puts a new member into a leaf of its own, behind the full `leaf` or before it.
+    /// Puts a new element into a leaf of its own, after the full `leaf` or before it.
     ///
-    /// So a list that grows at one end leaves full leaves behind. The new leaf gets the whole gap,
-    /// so that members which arrive in the opposite order fill it too.
+    /// So a list that grows at one end leaves full leaves behind, and not half-full ones. The new
+    /// leaf gets the entire gap in the sort order, so it also fills up if elements arrive in the
+    /// opposite order.
     fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
         let RecordAddress { kind, sort_key, .. } = self.change.address;
         let mut new = self.change.to_leaf();
@@ -572,22 +599,22 @@ impl TreeEdit<'_, '_> {
     }
 }
 
-/// A new leaf on its way down a tree.
+/// The state of one [`Tree::adopt`], as it descends and returns.
 struct LeafInsertion<'p> {
     kind: PageKind,
     page: Page<'p>,
-    /// The record of `page`. It is left here if the insertion has only split an old leaf around the
-    /// page's range, and must begin again.
+    /// The new leaf, until it is inserted. If the page belongs in the middle of an old leaf, the
+    /// first descent only splits that leaf, and the insertion must start again.
     leaf: Option<Record>,
-    /// The change of the tree's bytes, wrapping.
+    /// The change of the tree's bytes. A decrease is a wrapped negative number.
     bytes: usize,
     /// See [`TreeEdit::copied`].
     copied: usize,
 }
 
 impl LeafInsertion<'_> {
-    /// Adds the leaf, whose first member has this `sort_key`, below or beside `node`. Returns the
-    /// new node that follows `node`.
+    /// Inserts the leaf, whose first element has this `sort_key`, into the subtree `node`. If
+    /// `node` was split, returns its new right sibling.
     fn below(&mut self, node: &mut Node, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
         let children = match node {
             Node::Leaf(old) => return Some(Box::new(self.beside(old, sort_key))),
@@ -601,12 +628,13 @@ impl LeafInsertion<'_> {
         insert_child(children, at + 1, *split)
     }
 
-    /// Makes two leaves of `old` and the new leaf, or of the two halves of `old`. Leaves the first
-    /// in the place of `old`, and returns the second.
+    /// Turns the leaf `old` into two leaves: `old` and the new leaf, or the two halves of `old` if
+    /// the new leaf belongs between them. Stores the first in `old`, and returns the second.
     fn beside(&mut self, old: &mut Record, sort_key: &SortKey<'_>) -> Child {
         let page = Page::of(self.kind, old);
         let rank = page.rank(*sort_key);
-        // The new leaf gets the rest of the gap, because the next page probably follows it.
+        // The new leaf gets the gap that follows it, because the next page of a sync probably
+        // belongs there.
         let low = match rank == page.len() {
             true => LowerBound::above(&page.row(rank - 1), sort_key.order),
             false => LowerBound::at(&page.row(rank), self.page.row(self.page.len() - 1).order()),
@@ -632,13 +660,14 @@ impl LeafInsertion<'_> {
 /// half.
 fn insert_child(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<Child>> {
     let is_last = at == children.len();
-    // Most trees have few leaves, and a `Vec` would double its room.
+    // Most trees have few leaves, and a `Vec` would double its capacity.
     children.reserve_exact(1);
     children.insert(at, new);
     if children.len() <= MAX_CHILDREN {
         return None;
     }
-    // A tree that grows at one end leaves full nodes behind.
+    // If the new child is at either end, split there. A tree that grows at one end then leaves full
+    // nodes behind.
     let cut = match at {
         _ if is_last => at,
         1 => 1,

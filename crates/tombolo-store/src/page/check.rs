@@ -1,16 +1,18 @@
 //! Validation of pages that come from a peer or from a file.
 //!
-//! The readers and the editors of pages trust their bytes. A length that points beyond its row
-//! would make them panic, and a member in the wrong place could never be found again. So a foreign
+//! The code that reads and edits pages trusts their bytes. A length that points beyond its row
+//! would make it panic, and an element in the wrong order could never be found again. So a foreign
 //! page passes two checks:
 //!
 //! - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
-//! - [`Page::is_editable`] verifies what edits rely on: the members are
-//!   sorted, the tags and the header agree with them, and packing each row gives the same bytes.
+//! - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the tags and the
+//!   header agree with them, and packing each row again gives the same bytes.
 //!
-//! A page that passes only the first check is still usable: its records are merged one by one.
+//! A page that passes only the first check cannot be adopted, but is still usable: its records are
+//! merged one by one.
 //!
-//! Invariant: [`check_row`] takes the same parts from a row as `RowRef::new` and its readers do.
+//! Invariant: [`check_row`] consumes the same parts of a row as `RowRef::new` and the methods of
+//! `RowRef` do. A change of the row format must change both.
 
 use super::row::{
     CONFIG_VERSION, DERIVED, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, ORIGIN, ORIGINAL,
@@ -24,8 +26,8 @@ use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet
 use tombolo_data::encoding::{Lifetime, PartKey, Sum, try_take_number};
 
 impl<'a> Page<'a> {
-    /// Returns the number of rows in `bytes`, or `None` if the bytes are no page of records. Empty
-    /// bytes are a page without rows.
+    /// Validates the structure of the page `bytes`. Returns its number of rows, or `None` if it is
+    /// malformed. Empty bytes are a valid page without rows.
     pub(crate) fn check(kind: PageKind, anchor: &'a Anchor, bytes: &'a [u8]) -> Option<usize> {
         if bytes.is_empty() {
             return Some(0);
@@ -49,8 +51,9 @@ impl<'a> Page<'a> {
         Some(rows)
     }
 
-    /// Returns true if the page may be edited, and no record has several rows. `records` must yield
-    /// the record of each row of this [checked](Page::check) page.
+    /// Returns true if the page is exactly what this crate would have written, and no record has
+    /// siblings. The page must have passed [`Page::check`], and `records` must yield the unpacked
+    /// record of each row, in order.
     pub(crate) fn is_editable<'r>(
         &self,
         records: &mut impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)>,
@@ -77,7 +80,8 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// Returns true if `version` has the bytes `row` in this page, and the header has its flags.
+    /// Returns true if packing `version` for this page gives the bytes `row`, and the page's header
+    /// has the flags that the version needs.
     #[inline]
     fn packs_to(&self, address: &RecordAddress<'_>, version: &EntryRef<'_>, row: &[u8]) -> bool {
         let change = RecordChange::new(address, slice::from_ref(version));
@@ -105,7 +109,7 @@ fn check_cell(bases: PageBases<'_>, cell: &[u8]) -> Option<usize> {
     Some(count)
 }
 
-/// Returns `None` if the row is malformed, or is no version of a record.
+/// Returns `None` if the row is malformed, or is a derived row, which no peer may send.
 #[inline]
 fn check_row(bases: PageBases<'_>, row: &[u8]) -> Option<()> {
     let (&first, mut rest) = row.split_first()?;
@@ -137,7 +141,8 @@ fn check_row(bases: PageBases<'_>, row: &[u8]) -> Option<()> {
     if flags != 0 {
         check_marks(bases, flags, &mut rest)?;
     }
-    // The first number of a version says if two more follow. A reader looks only at its first byte.
+    // The lowest bit of a version's first number says that no further numbers follow. Test it in
+    // the first byte, exactly as readers do.
     let is_short = rest.first()? & 1 == 1;
     skip_numbers(&mut rest, if is_short { 1 } else { 3 })?;
     let is_increments = has(INCREMENTS) || may_have_increments && has_numbers;

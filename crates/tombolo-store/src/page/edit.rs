@@ -1,25 +1,27 @@
-//! Changes the rows of one replicated record in place, without building their page anew.
+//! Edits of a page in place, and the construction of new pages.
 //!
-//! A write should cost the bytes of its row, and not those of its page. Suppose that `HSET h f 2`
-//! overwrites a field. [`edit`] finds the cell of `f`, and stores the new version and value over
-//! the old ones. If the length differs, the bytes behind them move, and the later ends in the
-//! directory change by the difference. A new member also gets an end and a tag. No other row is
-//! read.
+//! # Editing
 //!
-//! [`edit_as`] handles the usual cases: it inserts a member, removes one, or overwrites the end of
-//! a row whose flags and marks stay the same. [`edit_rows`] can replace any member.
+//! A write should not have to decode and rebuild its page. Suppose that `HSET h f 2` overwrites a
+//! field. [`edit`] finds the cell of `f`, and stores the new version and value over the old ones.
+//! If the length differs, the bytes behind the cell move, and the later offsets in the directory
+//! change by the difference. A new element also gets an offset and a tag. No other row is decoded.
+//!
+//! [`edit_as`] handles the usual cases: it inserts an element, removes one, or overwrites the end
+//! of a row whose flags and marks stay the same. [`edit_rows`] can replace any element.
 //!
 //! The page lies in the value of a [`Record`]. That is the store's block of memory, and not the
-//! replicated record of a member. The block has some free space behind the value, so most edits
+//! replicated record of an element. The block has some free space behind the value, so most edits
 //! allocate nothing ([`Record::resize`]).
 //!
-//! Invariant: an edit that fails has changed nothing.
+//! Invariant: an edit that fails or is cancelled has changed nothing.
 //!
-//! Building pages: for a first record, and from the members of other pages.
+//! # Building
 //!
-//! A tree builds pages when it splits a leaf or merges two, and an edit does when its row names a
-//! process that the page does not list yet. A [`PageBuilder`] copies cells as they are if their
-//! page has the same bases, which is the usual case. Otherwise it packs each row anew.
+//! A tree builds pages when it splits a leaf or merges two. An edit builds one when its row refers
+//! to an incarnation that the page does not list yet. A [`PageBuilder`] copies cells unchanged if
+//! their old page has the same anchor and base, which is the usual case. Otherwise it packs each
+//! row again.
 
 use super::row::{PackedRow, SEVERAL, is_usual, length_of, packed_value, put_version, rows_in};
 use super::{
@@ -32,45 +34,55 @@ use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::Bytes;
 
-/// Number of processes up to which a new page takes over the list of the old one. A longer list is
-/// made anew, without the processes that no row names any more.
+/// A new page inherits the old page's list of incarnations if that has at most this many. A longer
+/// list is rebuilt, which drops the incarnations that no row refers to any more.
 const INHERITED_PROCESSES: usize = 4;
 
-/// The place of a page in its record, and the rules for its growth.
+/// Where a page lies in its [`Record`], and how it may grow.
 #[derive(Clone)]
 pub(crate) struct PagePlacement {
     /// The page's bytes in the value of the record.
     pub(crate) bytes: Range<usize>,
     /// The length beyond which the page must not grow.
     pub(crate) limit: usize,
-    /// True if a page with only one member may have any length.
+    /// True for the leaf of a tree. A leaf with only one element may exceed `limit`, because it
+    /// cannot be split.
     pub(crate) is_leaf: bool,
     /// True if no other page has the same anchor, so that the edit may change it.
     pub(crate) owns_anchor: bool,
-    /// The step for [`Record::resize`].
+    /// The granularity in bytes with which the record's block grows and shrinks. See
+    /// [`Record::resize`].
     pub(crate) step: usize,
-    /// The step after a change of the first or the last member.
+    /// The granularity to use instead of `step` when the first or the last element changes.
     pub(crate) step_at_ends: usize,
 }
 
-/// Error for an edit that would make its page too long. It tells where the member lies.
+/// The error for an edit that would make its page too long. It contains the rank of the edited
+/// element, so that the caller can choose where to split.
 #[derive(Debug)]
 pub(crate) struct PageFull(pub(crate) SearchResult);
 
-/// The member that an edit is about to change.
+/// The old content of the element that an edit is about to change.
 #[derive(Clone, Copy)]
 pub(crate) enum OldElement<'a> {
-    /// The member consists of this one version of the record, which holds no increments of a field.
+    /// The usual case: the element is just this version of the edited record, and is neither
+    /// derived nor a counter shard of a field.
     Version(&'a EntryRef<'a>),
-    /// The first row of any other member.
+    /// Any other case: the first row of the element. Some rows may belong to other records of the
+    /// same element.
     Rows(&'a RowRef<'a>),
 }
 
-/// A function that gets the member before an edit. It returns false to cancel the edit.
+/// An optional callback that inspects the element just before an edit. It returns false to cancel
+/// the edit.
 pub(crate) type OnOldElement<'s, 'f> = Option<&'s mut (dyn FnMut(OldElement<'_>) -> bool + 'f)>;
 
-/// Gives the record of `change` its new versions, in a page that lies in `record`. If the page has
-/// the record's member and room for the change, the member is first passed to `visit`.
+/// Replaces all versions of the record of `change`, in the page that lies in `record`. If the
+/// element exists and the change fits, `visit` first gets the old element, and may cancel the edit.
+///
+/// # Errors
+///
+/// [`PageFull`] if the page would exceed the limit of `placement`. `visit` was not called then.
 #[inline(never)]
 pub(crate) fn edit(
     record: &mut Record,
@@ -84,7 +96,7 @@ pub(crate) fn edit(
     )
 }
 
-/// Does [`edit`], and leaves all but the usual cases to [`edit_rows`].
+/// The fast path of [`edit`], compiled once for each `kind`. Falls back to [`edit_rows`].
 #[inline(always)]
 fn edit_as(
     kind: PageKind,
@@ -127,7 +139,8 @@ fn edit_as(
         }
         return Ok(());
     };
-    // A counter has one row, which stays short as its own anchor.
+    // If the page has only this row, as most counters do, make the new version the anchor. The row
+    // then stays short however often it is overwritten.
     let is_only_row = page.len == 1 && placement.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
     let keeps_marks = new.mark.owner == owner && is_usual(page.bases.anchor.origin, change, new);
@@ -156,8 +169,8 @@ fn edit_as(
     Ok(())
 }
 
-/// Passes a member to `visit` that is one row of the edited record. Returns false if that cancels
-/// the edit.
+/// Passes an element that consists of one row of the edited record to `visit`. Returns false if
+/// `visit` cancels the edit.
 #[inline(always)]
 fn offer_old(old: RowRef<'_>, visit: OnOldElement<'_, '_>) -> bool {
     let Some(visit) = visit else { return true };
@@ -170,7 +183,8 @@ fn offer_old(old: RowRef<'_>, visit: OnOldElement<'_, '_>) -> bool {
     }
 }
 
-/// Does [`edit`] for any member, which was `found` in the page.
+/// The general case of [`edit`], which rewrites the element's entire cell. `found` is the result of
+/// the search for the element.
 #[inline(never)]
 fn edit_rows(
     record: &mut Record,
@@ -197,7 +211,8 @@ fn edit_rows(
     let Some(cell) = cell else { return add_processes(record, placement, change, visit) };
     let splice = Splice::new(&page, found, length_of(&cell));
     splice.check(placement, change, found)?;
-    // A lone row of another record is no version of this one.
+    // A single row that belongs to another record of the element must not be reported as an old
+    // version of this record.
     let goes_on = match (old, visit) {
         (Some(old), visit) if is_only_record => offer_old(old, visit),
         (Some(old), Some(visit)) => visit(OldElement::Rows(&old)),
@@ -209,8 +224,8 @@ fn edit_rows(
     Ok(())
 }
 
-/// Returns the cell with the rows of `change`, and those of other records in the `old` cell. `None`
-/// if `bases` lack a process.
+/// Builds a cell from the rows of `change`, and the rows of the element's other records in the
+/// `old` cell. Returns `None` if a new row refers to an incarnation that `bases` do not list.
 #[inline(never)]
 fn cell_with(bases: PageBases<'_>, old: &[u8], change: &RecordChange<'_>) -> Option<Vec<u8>> {
     let is_other = |row: &&[u8]| !RowRef::first_in(bases, row).is_of(change.address);
@@ -222,7 +237,7 @@ fn cell_with(bases: PageBases<'_>, old: &[u8], change: &RecordChange<'_>) -> Opt
     append_rows(&mut cell, bases, change, are_several).then_some(cell)
 }
 
-/// Does [`edit`] for a page without members.
+/// The case of [`edit`] in which the page is empty.
 #[inline(never)]
 fn add_page(
     record: &mut Record,
@@ -242,7 +257,8 @@ fn add_page(
     })
 }
 
-/// Does [`edit`] for rows that name a process which the page does not list.
+/// The case of [`edit`] in which a new row refers to an incarnation that the page does not list.
+/// Rebuilds the page with a longer list, and edits that copy.
 #[cold]
 fn add_processes(
     record: &mut Record,
@@ -299,14 +315,14 @@ fn write<'r>(target: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
 #[derive(Clone, Copy)]
 struct Splice {
     rank: usize,
-    /// The bounds of the old cell. For a new member, both are the start of its cell.
+    /// The bounds of the old cell. For a new element, both are the start of its cell.
     start: usize,
     old_end: usize,
     /// The change of the cell's length.
     cell_growth: isize,
-    /// The change of the number of members: -1, 0 or 1.
+    /// The change of the number of elements: -1, 0 or 1.
     added: isize,
-    /// The number of members afterwards.
+    /// The number of elements afterwards.
     elements: usize,
     /// The old offset of the directory.
     directory: usize,
@@ -314,7 +330,8 @@ struct Splice {
 }
 
 impl Splice {
-    /// Prepares a cell of `length` bytes for the member that was `found`. 0 removes the member.
+    /// Plans a new cell of `length` bytes for the element that was `found`. A length of 0 removes
+    /// the element.
     #[inline(always)]
     fn new(page: &Page<'_>, found: SearchResult, length: usize) -> Splice {
         let rank = found.unwrap_or_else(|rank| rank);
@@ -333,7 +350,8 @@ impl Splice {
         }
     }
 
-    /// The change of the page's length, if members remain.
+    /// Returns the change of the page's length, including the directory. Only valid if the page
+    /// keeps an element.
     #[inline(always)]
     fn growth(&self) -> isize {
         self.cell_growth + self.added * (2 + isize::from(self.has_tags))
@@ -373,8 +391,8 @@ impl Splice {
         write(write(write(write(&mut page[self.start..], first), second), third), fourth);
     }
 
-    /// Gives the cell its new length. Returns the record's value from the start of the page on.
-    /// `tag` is that of a new member.
+    /// Resizes the cell, and returns the record's value from the start of the page on. `tag` is
+    /// used only if an element is added.
     #[inline(always)]
     fn prepare<'r>(
         self,
@@ -406,7 +424,8 @@ impl Splice {
     fn shift_bytes(&self, page: &mut [u8], page_end: usize, tag: u8) {
         let Splice { rank, cell_growth, added, elements, directory, .. } = *self;
         let old_elements = elements.wrapping_add_signed(-added);
-        // The last member has no end in the directory. It gains or loses that of its predecessor.
+        // The last element has no end in the directory. So adding or removing the last element adds
+        // or removes the end of its predecessor.
         let end_at = directory + 2 * rank.min(elements.max(old_elements).saturating_sub(2));
         let tag_at = directory + 2 * (old_elements - 1) + rank;
         let removed = usize::from(added < 0);
@@ -418,7 +437,8 @@ impl Splice {
         let cells = self.old_end..end_at;
         let ends = end_at + 2 * removed..if self.has_tags { tag_at } else { page_end };
         let tags = ends.end + removed..page_end;
-        // In these orders no bytes are overwritten before they have moved.
+        // Move the last piece first when growing, and the first piece first when shrinking, so that
+        // no bytes are overwritten before they have moved.
         if added == 0 {
             shift(self.old_end..page_end, cell_growth);
         } else if added > 0 {
@@ -442,7 +462,7 @@ impl Splice {
     }
 }
 
-/// A page that is being built, member by member.
+/// A page that is being built, element by element.
 pub(crate) struct PageBuilder {
     kind: PageKind,
     anchor: Anchor,
@@ -461,7 +481,7 @@ impl PageBuilder {
         PageBuilder { kind, anchor, numbers, flags: 0, cells: vec![], ends: vec![], tags: vec![] }
     }
 
-    /// Returns an empty page with the bases of `page`, which must have members.
+    /// Returns an empty builder with the anchor and the base of `page`, which must have elements.
     pub(crate) fn like(page: &Page<'_>) -> PageBuilder {
         let PageBases { kind, anchor, .. } = page.bases;
         let mut builder = PageBuilder::new(kind, *anchor, page.bases.base());
@@ -471,7 +491,8 @@ impl PageBuilder {
         builder
     }
 
-    /// Returns a page whose first member is the record of `change`, which has one version.
+    /// Returns a builder whose first element and anchor are the one version of `change`. `capacity`
+    /// is the expected size of the page in bytes.
     pub(crate) fn beginning_with(change: &RecordChange<'_>, capacity: usize) -> PageBuilder {
         let anchor = Anchor::of(&change.versions[0]);
         let mut builder =
@@ -481,7 +502,7 @@ impl PageBuilder {
         builder
     }
 
-    /// Appends the record of `change` as the last member. It must have one version. Returns false,
+    /// Appends the record of `change` as the last element. It must have one version. Returns false,
     /// and changes nothing, if the page would be longer than `limit` bytes.
     #[inline]
     pub(crate) fn try_push(&mut self, change: &RecordChange<'_>, limit: usize) -> bool {
@@ -501,10 +522,13 @@ impl PageBuilder {
         true
     }
 
-    /// Returns a leaf with the members of `page` that have these ranks. There must be some.
+    /// Returns a new leaf with the elements of `page` that have these `ranks`. The range must not
+    /// be empty.
     pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
         let mut builder = PageBuilder::like(page);
-        // Neighbours in an index have similar orders. Those in other pages may have any versions.
+        // The entries of an index are sorted by their order, so a new base makes the distances
+        // short again. In other pages the rank says nothing about the versions, so the old anchor
+        // is as good as any.
         if builder.kind == PageKind::Index && ranks.start > 0 {
             let first = page.row(ranks.start);
             let anchor = Anchor::of(&RecordChange::index_entry(first.expires(), &[]));
@@ -518,10 +542,11 @@ impl PageBuilder {
         PageBases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers }
     }
 
-    /// Lists the processes that the rows of `change` name.
+    /// Adds the incarnations that the rows of `change` refer to, to the page's list.
     fn admit(&mut self, change: &RecordChange<'_>) {
         let origin = self.anchor.origin;
-        // An owner is listed even if it is the anchor's origin, because its flag has another use.
+        // An owner is listed even if it is the anchor's origin, because a missing `OWNER` flag
+        // means that the row has no separate owner.
         let owners = change.versions.iter().filter_map(|version| version.mark.owner);
         for process in change.processes(origin).filter(|it| *it != origin).chain(owners) {
             if !self.bases().processes().contains(&process.0.to_le_bytes()) {
@@ -530,7 +555,7 @@ impl PageBuilder {
         }
     }
 
-    /// Appends the members of `page` that have these ranks.
+    /// Appends the elements of `page` that have these ranks.
     pub(crate) fn extend(&mut self, page: &Page<'_>, ranks: Range<usize>) {
         let bytes = page.start_of(ranks.start)..page.start_of(ranks.end);
         self.tags.extend_from_slice(page.tags.get(ranks.clone()).unwrap_or_default());
@@ -571,7 +596,8 @@ impl PageBuilder {
         }
     }
 
-    /// Calls `store` with the bytes of the page, which must have members.
+    /// Calls `store` with the bytes of the page, as consecutive pieces. The page must have
+    /// elements.
     fn finish<R>(mut self, store: impl FnOnce(&[&[u8]]) -> R) -> R {
         let short = |number: usize| u16::try_from(number).expect("a page is short").to_le_bytes();
         let processes = self.bases().processes().len();
@@ -584,20 +610,20 @@ impl PageBuilder {
         store(&[header, &self.numbers, &self.cells, ends.as_flattened(), &self.tags])
     }
 
-    /// Returns the anchor and the bytes of the page, which must have members.
+    /// Returns the anchor and the bytes of the page, which must have elements.
     pub(crate) fn into_bytes(self) -> (Anchor, Vec<u8>) {
         (self.anchor, self.finish(|page| page.concat()))
     }
 
-    /// Returns the page, which must have members, as the leaf of a tree.
+    /// Returns the page, which must have elements, as the leaf of a tree.
     pub(crate) fn into_leaf(self) -> Record {
         let anchor = self.anchor;
         self.finish(|page| Record::leaf(anchor, page))
     }
 }
 
-/// Appends the rows of `change` to a cell, each behind its length if the cell has several. Returns
-/// false if `bases` lack a process.
+/// Appends the rows of `change` to a cell, each with a length prefix if `are_several` is true.
+/// Returns false if a row refers to an incarnation that `bases` do not list.
 fn append_rows(
     cell: &mut Vec<u8>,
     bases: PageBases<'_>,
@@ -612,7 +638,7 @@ fn append_rows(
     })
 }
 
-/// Does [`append_rows`] for one row that is packed already.
+/// Like [`append_rows`], for one row that is already packed.
 #[inline]
 fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
     if are_several {
@@ -622,13 +648,15 @@ fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
 }
 
 impl RecordChange<'_> {
-    /// Calls `store` with the bytes of a page that has only this record, which must have versions.
+    /// Calls `store` with the pieces of a new page that contains only this record. The record must
+    /// have a version.
     #[inline]
     pub(crate) fn with_page<R>(&self, anchor: &Anchor, store: impl FnOnce(&[&[u8]]) -> R) -> R {
         let kind = self.address.kind;
         let base = self.address.base(anchor);
         let tag = &[self.address.sort_key.tag()][..kind.is_hashed().into()];
-        // Every new key takes this way, which allocates nothing.
+        // Every new collection passes through here, so the case of one row avoids the builder and
+        // its allocations.
         let mut front = [0; HEADER + 8];
         front[..HEADER].copy_from_slice(&(1 | self.header_flags()).to_le_bytes());
         front[HEADER..].copy_from_slice(&base.to_le_bytes());

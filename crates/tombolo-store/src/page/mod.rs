@@ -4,36 +4,38 @@
 //! Stored in full, these would take several times the memory of a typical element. But neighbours
 //! have similar numbers. For example, `RPUSH q a b c` on node A makes the dots A.700, A.701 and
 //! A.702 in one millisecond. The page has the first of these versions as its [`Anchor`], and the
-//! three elements store the distances 0, 1 and 2 in a byte each.
+//! three elements store the distances 0, 1 and 2 in one byte each.
 //!
-//! Each version is a [*row*](row). The rows of one member (its value, its counter shards and their
-//! siblings) form its *cell*. A directory behind the cells finds the cell with any rank at once, as
-//! in the slotted pages of a database:
+//! # Layout
+//!
+//! Each version is a [*row*](row). The rows of one element (its value, its counter shards and their
+//! siblings) form the element's *cell*. An element's *rank* is its index in sort order. A directory
+//! behind the cells finds the cell with any rank at once, as in the slotted pages of a database:
 //!
 //! | part | bytes | content |
 //! |---|---|---|
-//! | header | 2, or 4 | number of members, and flags; number of processes, if there are any |
+//! | header | 2, or 4 | number of elements, and flags; number of processes, if there are any |
 //! | base | 8 | in a list, a stream or an index: the number from which names count |
-//! | processes | 8 each | the processes that rows name, except for the anchor's origin |
-//! | cells | | the members, in the order of their [`SortKey`] |
+//! | processes | 8 each | the incarnations that rows name, except for the anchor's origin |
+//! | cells | | the elements, in the order of their [`SortKey`] |
 //! | ends | 2 each | the offset at which each cell ends, except for the last |
-//! | tags | 1 each | in a hash, a set or a sorted set: a byte of each member's hash |
+//! | tags | 1 each | in a hash, a set or a sorted set: one byte of each element's hash |
 //!
-//! The anchor lies in the header of the [`Record`], the block of memory that contains the page.
-//! A page depends on nothing else.
+//! The anchor lies in the header of the [`Record`], the block of memory that contains the page. A
+//! page depends on nothing else, so a sync can send it as it is.
 //!
-//! [`search`] finds a member, and [`row`] reads it. A write [`pack`]s one row, and [`mod@edit`]
-//! moves the bytes behind it. No other row is decoded. [`build`] makes pages from other pages.
-//! [`check`] validates the pages of peers and files.
+//! Invariant: a page with several elements is shorter than 64 KiB. A page without elements has no
+//! bytes.
 //!
-//! Invariant: a page with several members is shorter than 64 KiB. One without members has no bytes.
+//! # Searching
 //!
-//! Finding a member in a page.
+//! A lookup in a hash, a set or a sorted set compares many tags at a time, and then usually reads
+//! only one name. Only an insertion needs the rank of a missing element, and finds it by a binary
+//! search that hashes some names. All other pages use binary search. Lists and streams mostly
+//! change at their ends, so their search tries the ends first.
 //!
-//! - A lookup in a hash, a set or a sorted set compares many tags at a time, and then mostly reads
-//!   one name. Only a new member needs its rank, which a binary search finds by hashing some names.
-//! - All other pages are searched by bisection. Queues change at their ends, so the search tries
-//!   those first.
+//! [`row`] reads and packs single rows. [`mod@edit`] changes a page in place, and builds new pages.
+//! [`check`] validates the pages from peers and files.
 
 mod check;
 mod edit;
@@ -53,16 +55,17 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Length of the header of a page without processes.
 const HEADER: usize = 2;
 
-/// The bits of the header that count the members.
+/// The bits of the header that count the elements.
 const ELEMENT_COUNT: u16 = (1 << 13) - 1;
 /// Flag of the header: the page lists processes.
 const HAS_PROCESSES: u16 = 1 << 13;
-/// Flag of the header: a row has or had an expiry.
+/// Flag of the header: a row may have an expiry. Removing that row does not clear the flag.
 const MAY_EXPIRE: u16 = 1 << 14;
-/// Flag of the header: a row holds or held increments.
+/// Flag of the header: a row may be a counter shard of a field. Removing that row does not clear
+/// the flag.
 const MAY_HAVE_INCREMENTS: u16 = 1 << 15;
 
-/// A view of a page.
+/// A borrowed, read-only view of a page. Creating one takes constant time.
 #[derive(Clone, Copy)]
 pub(crate) struct Page<'a> {
     bases: PageBases<'a>,
@@ -77,7 +80,8 @@ pub(crate) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Returns a view of the page `bytes`.
+    /// Returns a view of the page `bytes`. The bytes must have been written by this crate, or have
+    /// passed [`Page::check`].
     #[inline(always)]
     pub(crate) fn new(kind: PageKind, anchor: &'a Anchor, bytes: &'a [u8]) -> Page<'a> {
         let header = header_of(bytes);
@@ -103,7 +107,8 @@ impl<'a> Page<'a> {
         Page::new(kind, record.anchor(), record.value())
     }
 
-    /// Leaves out the first `count` members. The result is only for readers.
+    /// Returns a view without the first `count` elements. The result must not be used to edit the
+    /// page.
     #[inline(always)]
     pub(crate) fn without_first(self, count: usize) -> Page<'a> {
         Page {
@@ -115,18 +120,19 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Number of members.
+    /// Number of elements.
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Number of rows. Takes time in proportion to the number of members.
+    /// Number of rows. Takes time in proportion to the number of elements.
     pub(crate) fn rows(&self) -> usize {
         (0..self.len).map(|rank| row::rows_in(self.cell(rank)).count()).sum()
     }
 
-    /// Returns the offset of the cell with this rank. Behind the last rank, the end of the cells.
+    /// Returns the offset of the cell with this rank. For `rank == self.len()`, returns the end of
+    /// the cells.
     #[inline(always)]
     fn start_of(&self, rank: usize) -> usize {
         rank.checked_sub(1).map_or(self.start, |previous| self.end_of(previous))
@@ -142,26 +148,26 @@ impl<'a> Page<'a> {
         &self.cells[self.start_of(rank)..self.end_of(rank)]
     }
 
-    /// Returns the rank that divides the bytes of the cells in half.
+    /// Returns the rank at which to split the page so that both halves have about the same bytes.
     pub(crate) fn middle(&self) -> usize {
         let half = self.start.midpoint(self.cells.len());
         1 + self.ends.partition_point(|end| usize::from(u16::from_le_bytes(*end)) < half)
     }
 
-    /// The first row of the member with this rank, which must exist.
+    /// The first row of the element with this rank, which must exist.
     #[inline(always)]
     pub(crate) fn row(&self, rank: usize) -> RowRef<'a> {
         self.row_as(self.bases.kind, rank)
     }
 
-    /// Does [`Page::row`] for a caller that has the page's kind as a [constant](for_type).
+    /// Like [`Page::row`], but faster if `kind` is a compile-time constant (see [`for_type`]).
     #[inline(always)]
     pub(crate) fn row_as(&self, kind: PageKind, rank: usize) -> RowRef<'a> {
         debug_assert_eq!(kind, self.bases.kind);
         RowRef::first_in(PageBases { kind, ..self.bases }, self.cell(rank))
     }
 
-    /// The first row of each member.
+    /// The first row of each element.
     #[inline]
     pub(crate) fn elements(self) -> impl Iterator<Item = RowRef<'a>> {
         (0..self.len).map(move |rank| self.row(rank))
@@ -173,7 +179,7 @@ impl<'a> Page<'a> {
         self.elements().flat_map(RowRef::rows)
     }
 
-    /// Returns the first row of the member at `sort_key`.
+    /// Returns the first row of the element at `sort_key`.
     #[inline(always)]
     pub(crate) fn element(&self, sort_key: SortKey<'_>) -> Option<RowRef<'a>> {
         let is_hashed = self.bases.kind.is_hashed();
@@ -182,7 +188,8 @@ impl<'a> Page<'a> {
         Some(self.row(rank?))
     }
 
-    /// Finds the member at `sort_key`. Unless it `may_be_added`, the rank in an error is arbitrary.
+    /// Finds the element at `sort_key`. If it is missing, the rank in the error is correct only
+    /// with `may_be_added`, because finding that rank takes a second search.
     #[inline(always)]
     fn find(&self, sort_key: SortKey<'_>, may_be_added: bool) -> SearchResult {
         if !self.bases.kind.is_hashed() {
@@ -194,7 +201,8 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Returns the number of members before `sort_key`, whose order need not be that of its name.
+    /// Returns the number of elements that sort before `sort_key`. The key's `order` need not be
+    /// the hash of its name, so this can also find the position of a scan cursor.
     #[inline]
     pub(crate) fn rank(&self, sort_key: SortKey<'_>) -> usize {
         bisect(self, sort_key).unwrap_or_else(|rank| rank)
@@ -202,7 +210,7 @@ impl<'a> Page<'a> {
 
     #[inline(always)]
     fn search_tags(&self, sort_key: SortKey<'_>) -> Option<usize> {
-        // The end of the member is probably needed next.
+        // The directory entry of the element is probably needed next, so load it during the search.
         prefetch_line(self.ends.as_ptr().wrapping_add(self.len / 2));
         let mut rank = 0;
         loop {
@@ -219,27 +227,30 @@ impl<'a> Page<'a> {
     }
 }
 
-/// The records that a page holds.
+/// What the rows of a page are. All rows of one page have the same kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum PageKind {
+    /// The versions of the collection's TTL record.
     TtlRecord,
+    /// The collection's range tombstones.
     RangeTombstones,
-    /// The members of a type, with their increments.
+    /// The elements of one collection type, including their counter shards.
     Of(CollectionType),
-    /// No records, but names in the order of a number.
+    /// The entries of a local secondary index: names, sorted by a number such as a score or a
+    /// deadline. They are not replicated, and have no versions.
     Index,
 }
 
 impl PageKind {
-    /// Returns true if members are in the order of their hashes, which is the same on every node.
-    /// So a scan can continue on any node.
+    /// Returns true if the elements are sorted by the hashes of their names. That order is the same
+    /// on every node, so a scan can continue on any node.
     #[inline]
     pub(crate) fn is_hashed(self) -> bool {
         use CollectionType::{Hash, Set, SortedSet};
         matches!(self, PageKind::Of(Hash | Set | SortedSet))
     }
 
-    /// Returns true if members mostly come and go at the ends.
+    /// Returns true for lists and streams, whose elements are mostly added and removed at the ends.
     #[inline]
     pub(crate) fn is_queue(self) -> bool {
         matches!(self, PageKind::Of(CollectionType::List | CollectionType::Stream))
@@ -251,7 +262,7 @@ impl PageKind {
         if self.is_queue() || self == PageKind::Index { 8 } else { 0 }
     }
 
-    /// Does [`for_type`] for any kind.
+    /// Like [`for_type`], for any kind of page.
     #[inline(always)]
     fn specialize<R>(self, run: impl FnOnce(PageKind) -> R) -> R {
         match self {
@@ -265,7 +276,7 @@ impl PageKind {
         }
     }
 
-    /// Returns the sort key of the member with this name.
+    /// Returns the sort key of the element with this name.
     #[inline(always)]
     pub(crate) fn sort_key(self, name: &[u8]) -> SortKey<'_> {
         SortKey { order: if self.is_hashed() { xxh3_64(name) } else { 0 }, name }
@@ -283,52 +294,57 @@ impl From<Role> for PageKind {
     }
 }
 
-/// The sort key of a member.
+/// The position of an element in its collection: elements are sorted by `order`, and then by
+/// `name`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SortKey<'a> {
+    /// The hash of the name in a hash, a set or a sorted set; the indexed number in an index;
+    /// otherwise 0.
     pub(crate) order: u64,
     pub(crate) name: &'a [u8],
 }
 
 impl SortKey<'_> {
-    /// The member's tag. It is the lowest byte, because the members of a leaf share the highest.
+    /// Returns the element's tag. It is the lowest byte of the hash, because the elements of one
+    /// leaf have similar high bytes.
     #[inline]
     fn tag(self) -> u8 {
         self.order as u8
     }
 }
 
-/// All that the rows of a page are relative to.
+/// The page-wide values that are needed to decode a row.
 #[derive(Clone, Copy)]
 struct PageBases<'a> {
     kind: PageKind,
     anchor: &'a Anchor,
-    /// The base, and then the processes.
+    /// The bytes of the base, and then those of the processes.
     numbers: &'a [u8],
 }
 
 impl<'a> PageBases<'a> {
-    /// The base of a page that has one.
+    /// Returns the number from which the numeric names in a list, a stream or an index count.
     #[inline]
     fn base(self) -> u64 {
         self.numbers.first_chunk().map_or(0, |base| u64::from_le_bytes(*base))
     }
 
-    /// The processes that rows name by their index.
+    /// Returns the list of incarnations. A row refers to an incarnation by its index in this list.
     #[inline]
     fn processes(self) -> &'a [[u8; 8]] {
         self.numbers[self.kind.base_length()..].as_chunks().0
     }
 }
 
-/// The rank of a member, or else the rank that the member would have.
+/// `Ok` with the rank of an element, or `Err` with the rank at which a missing element belongs, as
+/// from `binary_search`.
 pub(crate) type SearchResult = Result<usize, usize>;
 
-/// Calls `run` with `of` as a constant.
+/// Calls `run` with `of` as a compile-time constant.
 ///
-/// Reading or packing a row asks for the type a dozen times. If `run` is inlined, the compiler
-/// makes a copy of it for each type, and answers those questions in advance. That halves the work
-/// of a command, which runs only one of the copies.
+/// Reading or packing a row branches on the collection type a dozen times. If `run` is inlined, the
+/// compiler makes one copy of it for each type, without those branches. That halves the work of a
+/// command.
 #[inline(always)]
 pub(crate) fn for_type<R>(of: CollectionType, run: impl FnOnce(CollectionType) -> R) -> R {
     match of {
@@ -346,7 +362,7 @@ fn header_of(bytes: &[u8]) -> u16 {
     bytes.first_chunk().map_or(0, |header| u16::from_le_bytes(*header))
 }
 
-/// Returns the number of members in the page `bytes`.
+/// Returns the number of elements in the page `bytes`.
 #[inline]
 pub(crate) fn elements_in(bytes: &[u8]) -> usize {
     usize::from(header_of(bytes) & ELEMENT_COUNT)
@@ -358,13 +374,13 @@ pub(crate) fn may_expire(bytes: &[u8]) -> bool {
     header_of(bytes) & MAY_EXPIRE != 0
 }
 
-/// Returns false if no row of the page `bytes` holds increments.
+/// Returns false if no row of the page `bytes` is a counter shard of a field.
 #[inline]
 pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
     header_of(bytes) & MAY_HAVE_INCREMENTS != 0
 }
 
-/// Returns the place of the base and the processes, in a page that has processes.
+/// Returns the byte range of the base and the processes, in a page that lists processes.
 #[cold]
 fn numbers_with_processes(kind: PageKind, bytes: &[u8]) -> std::ops::Range<usize> {
     let processes = usize::from(header_of(&bytes[HEADER..]));
@@ -389,7 +405,8 @@ fn bisect_as(kind: PageKind, page: &Page<'_>, sort_key: SortKey<'_>) -> SearchRe
     let numbers = numbers_in(kind, sort_key.name, page.bases.anchor.origin);
     let mut low = 0;
     let mut high = page.len;
-    // `ZPOPMIN` and expiry take the first entry of an index.
+    // Try the first element first: queues change there, and both `ZPOPMIN` and expiry take the
+    // first entry of an index.
     if high > 0 && !kind.is_hashed() {
         match compare(&page.row_as(kind, 0), sort_key, numbers) {
             Ordering::Less => low = 1,
@@ -411,7 +428,8 @@ fn bisect_as(kind: PageKind, page: &Page<'_>, sort_key: SortKey<'_>) -> SearchRe
     Err(low)
 }
 
-/// Compares the member of `row` with that at `sort_key`, whose name may consist of `numbers`.
+/// Compares the element of `row` with `sort_key`. `numbers` is the key's name as [`numbers_in`]
+/// parses it, which saves unpacking the row's name.
 #[inline(always)]
 fn compare(row: &RowRef<'_>, sort_key: SortKey<'_>, numbers: Option<[u64; 3]>) -> Ordering {
     match (row.numbered_name(), numbers, row.order()) {
@@ -421,10 +439,12 @@ fn compare(row: &RowRef<'_>, sort_key: SortKey<'_>, numbers: Option<[u64; 3]>) -
     }
 }
 
-/// Starts to load some of `bytes`. A search would otherwise wait for one line after the other.
+/// Prefetches the cells of a page. A binary search would otherwise wait for one cache miss after
+/// the other.
 #[inline(always)]
 fn prefetch_cells(bytes: &[u8]) {
-    // The processor loads pairs of lines. A page that is longer has only one member.
+    // The processor loads cache lines in pairs. A page above 8 KiB has only one element, and needs
+    // no search.
     for pair in bytes[..bytes.len().min(8 << 10)].chunks_exact(2 * CACHE_LINE) {
         prefetch_line(&raw const pair[CACHE_LINE]);
     }
@@ -435,7 +455,8 @@ fn prefetch_cells(bytes: &[u8]) {
 fn position_of(tag: u8, tags: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 0xff;
     let mut rest = tags;
-    // The compiler compares such a block in a few instructions.
+    // Skip blocks of 32 tags without a match. The compiler turns this loop into vector
+    // instructions.
     while let Some((block, later)) = rest.split_first_chunk::<32>() {
         let mut has = false;
         for other in block {
@@ -447,7 +468,8 @@ fn position_of(tag: u8, tags: &[u8]) -> Option<usize> {
         rest = later;
     }
     while let Some((word, later)) = rest.split_first_chunk() {
-        // The lowest byte of `different` that is 0 is the lowest one with a bit in `equal`.
+        // Compare eight tags at once: the lowest set bit of `equal` is in the lowest byte of
+        // `different` that is zero.
         let different = u64::from_le_bytes(*word) ^ (ONES * u64::from(tag));
         let equal = different.wrapping_sub(ONES) & !different & ONES << 7;
         if equal != 0 {

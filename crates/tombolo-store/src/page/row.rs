@@ -1,4 +1,6 @@
-//! Rows: the bytes of one version of one record, and how they are read.
+//! Rows: the bytes of one version of one record in a page.
+//!
+//! [`RowRef`] reads a row, and [`PackedRow`] writes one. A row has these parts:
 //!
 //! | part | present in |
 //! |---|---|
@@ -6,31 +8,25 @@
 //! | further flags; the length, if it does not fit into the first byte | few rows |
 //! | name | all but those whose name consists of numbers |
 //! | numbers | list elements, stream entries, counter shards, entries of an index |
-//! | marks: other processes, expiry, original, epoch | few rows |
+//! | *marks*: other processes, expiry, original, configuration version | few rows |
 //! | version: the dot and the HLC timestamp | all but entries of an index |
-//! | value, up to the end of the row | all rows |
+//! | *payload*: the stored form of the value, up to the end of the row | all rows |
 //!
 //! All numbers are LEB128 varints, and most are distances from the page's anchor or base. A reader
-//! that wants only the name or the value skips the version without decoding it.
+//! that wants only the name or the value skips the version without decoding it. A cell with several
+//! rows begins with the byte [`SEVERAL`], and has a length before each row.
 //!
-//! Much of a record consists of numbers in disguise. For example, the name of a list's element is
+//! # Short forms
+//!
+//! Many names and values really consist of numbers. For example, the name of a list's element is
 //! three numbers of eight bytes, and a counter shard has 34 bytes that are mostly 0. Rows store
-//! these in a short form, which [`pack`](crate::page::row) describes.
+//! these in a short form:
 //!
-//! A cell with several rows begins with [`SEVERAL`], and has each row behind its length.
-//!
-//! Invariant: every name and every value is read back exactly as it was written. Whatever does not
-//! have the expected form is stored as it is.
-//!
-//! Packing a version of a record into a [row](crate::page::row).
-//!
-//! These names and values have a short form:
-//!
-//! | record | short form |
+//! | name or value | short form |
 //! |---|---|
 //! | an integer in a set | its lowest bytes |
-//! | the place of a list's element, the id of a stream's entry | two numbers |
-//! | the name of a counter shard, or its end after that of a field | two numbers |
+//! | the position of a list's element, the id of a stream's entry | two numbers |
+//! | the name of a counter shard, or the part of it after a field's name | two numbers |
 //! | the order of an index's entry | its distance from the base, without trailing zero bits |
 //! | the value of a set's member without a position | no bytes |
 //! | a score | its bytes without trailing zeros |
@@ -38,8 +34,11 @@
 //!
 //! A version is three numbers: the distance of its millisecond from the anchor's, the counter of
 //! its timestamp, and the distance of its dot. The writes of one command mostly follow the anchor
-//! in the same millisecond, so that dot and timestamp have the same distance. Then that one number
-//! is enough, and its lowest bit says so.
+//! within the same millisecond, so that dot and timestamp have the same distance. That one number
+//! is then enough, and its lowest bit says so.
+//!
+//! Invariant: every name and every value is read back exactly as it was written. Whatever does not
+//! have the expected form is stored verbatim.
 
 use super::{Anchor, MAY_EXPIRE, MAY_HAVE_INCREMENTS, PageBases, PageKind, SortKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
@@ -55,45 +54,54 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) const HAS_FLAGS: u8 = 0x80;
 /// Bit of the first byte: the row has the flag [`NUMBERS`].
 pub(super) const HAS_NUMBERS: u8 = 0x40;
-/// The length in the first byte which says that the true length follows.
+/// The value of the first byte's length field which says that the true length follows as a varint.
 pub(super) const LONG: u8 = 62;
 /// The first byte of a cell with several rows.
 pub(super) const SEVERAL: u8 = 63;
 
-// Each of the first seven flags says that the row has a mark. The marks follow in this order.
+// Each of the first seven flags announces a mark, which is an optional field of the row. The marks
+// are stored in the order of their flags.
 
-/// Flag: the writer in the name is not the anchor's origin.
+/// Flag: the process that is part of the record's name, such as the writer of a counter shard, is
+/// not the anchor's origin.
 pub(super) const WRITER: u32 = 1;
 /// Flag: the origin of the dot is not the anchor's.
 pub(super) const ORIGIN: u32 = 1 << 1;
 pub(super) const OWNER: u32 = 1 << 2;
 pub(super) const EXPIRY: u32 = 1 << 3;
-/// Flag: the version has an original, whose timestamp takes two numbers.
+/// Flag: the version names an *original*, the earlier write that created its value. The original's
+/// timestamp takes two numbers.
 pub(super) const ORIGINAL: u32 = 1 << 4;
 /// Flag: the origin of the original is not the anchor's.
 pub(super) const ORIGINAL_ORIGIN: u32 = 1 << 5;
 pub(super) const CONFIG_VERSION: u32 = 1 << 6;
+/// All flags that announce a mark.
 const MARKS: u32 = (1 << 7) - 1;
-/// Flag: the value is stored as it is, although such values are usually packed.
+/// Flag: the value is stored verbatim, because it does not have the form that its type usually
+/// packs.
 pub(super) const VERBATIM: u32 = 1 << 7;
 pub(super) const TOMBSTONE: u32 = 1 << 8;
 pub(super) const RESOLUTION: u32 = 1 << 9;
-/// Flag: the row is no version, but shows the result of several that lie elsewhere.
+/// Flag: the row is *derived*. It is not a version itself, but what readers see of several
+/// siblings, which are stored in another segment.
 pub(super) const DERIVED: u32 = 1 << 10;
-/// Flag: the record holds increments of its member. It is not stored if [`NUMBERS`] implies it.
+/// Flag: the record is a counter shard of its element, as `HINCRBY` writes one. The flag is not
+/// stored if [`NUMBERS`] implies it.
 pub(super) const INCREMENTS: u32 = 1 << 11;
 /// Flag: the name has the short form of its kind.
 const NUMBERS: u32 = 1 << 12;
-/// Flag: the cell has several rows. It is never stored.
+/// Flag: the row's cell has several rows. It is only set in a [`RowRef`], and never stored.
 const SHARED: u32 = 1 << 13;
 
-/// The bit by which the numbers of a list's places differ from signed numbers.
+/// The first number of a list position is a signed number with this bit flipped. Its distance from
+/// this value is therefore small.
 const SIGN: u64 = 1 << 63;
 
-/// Room for all parts of a row but its name and its value. They take fewer than 100 bytes.
+/// Size of the buffer for all parts of a row except its name and its value. Those parts take fewer
+/// than 100 bytes.
 const NUMBERS_LENGTH: usize = 128;
 
-/// Takes a row that lies behind its length.
+/// Splits one length-prefixed row off the front of `rows`.
 #[inline(always)]
 fn take_row<'a>(rows: &mut &'a [u8]) -> &'a [u8] {
     let length = take_number(rows) as usize;
@@ -111,7 +119,7 @@ pub(super) fn rows_in(cell: &[u8]) -> impl Iterator<Item = &[u8]> {
     only.into_iter().chain(std::iter::from_fn(next))
 }
 
-/// Returns `bytes` without their first number.
+/// Skips the varint at the start of `bytes`.
 #[inline(always)]
 fn after_number(bytes: &[u8]) -> &[u8] {
     match bytes {
@@ -120,17 +128,18 @@ fn after_number(bytes: &[u8]) -> &[u8] {
     }
 }
 
-/// A row in a page.
+/// A borrowed row of a page. The flags and the name are parsed when it is created, and the rest on
+/// demand. The first row of a cell also stands for the entire element.
 #[derive(Clone, Copy)]
 pub(crate) struct RowRef<'a> {
     bases: PageBases<'a>,
     flags: u32,
     name: &'a [u8],
-    /// The smaller and the larger number as they are stored, or 0.
+    /// The two stored numbers of a short form, or 0. The first is usually small.
     numbers: [u64; 2],
-    /// The marks, the version and the value.
+    /// The unparsed rest of the row: the marks, the version and the payload.
     rest: &'a [u8],
-    /// The later rows of the cell, each behind its length.
+    /// The rows that follow in the same cell, each with its length prefix.
     later: &'a [u8],
 }
 
@@ -141,12 +150,14 @@ impl<'a> RowRef<'a> {
         RowRef::new(bases, cell[0], &cell[1..])
     }
 
-    /// Reads the row that begins with the byte `first`, or the first of [`SEVERAL`].
+    /// Parses a row from its `first` byte and the `rest`. If `first` is [`SEVERAL`], `rest` is a
+    /// list of rows, of which the first is parsed.
     #[inline(always)]
     fn new(bases: PageBases<'a>, mut first: u8, mut rest: &'a [u8]) -> RowRef<'a> {
         let mut flags = 0;
         let mut later = &[][..];
-        // If the whole name consists of numbers, this is the smaller of them.
+        // If the entire name consists of numbers, the length field contains the first of them
+        // instead.
         let mut length = u64::from(first & SEVERAL);
         if first & !HAS_NUMBERS >= LONG {
             if first == SEVERAL {
@@ -189,7 +200,7 @@ impl<'a> RowRef<'a> {
         self.flags & flag != 0
     }
 
-    /// The next row, if it belongs to the same member.
+    /// The next row, if it belongs to the same element.
     #[inline(always)]
     pub(crate) fn following(&self) -> Option<RowRef<'a>> {
         (!self.later.is_empty()).then(|| RowRef::among(self.bases, self.later))
@@ -200,13 +211,13 @@ impl<'a> RowRef<'a> {
         RowRef::new(bases, SEVERAL, rows)
     }
 
-    /// This row, and the further ones of its member.
+    /// This row, and the further ones of its element.
     #[inline]
     pub(crate) fn rows(self) -> impl Iterator<Item = RowRef<'a>> + Clone {
         std::iter::successors(Some(self), RowRef::following)
     }
 
-    /// Passes the rows of this member that are versions of the record at `address` to `visit`.
+    /// Passes the rows of this element that are versions of the record at `address` to `visit`.
     #[inline(always)]
     pub(crate) fn each_of(&self, address: &RecordAddress<'_>, mut visit: impl FnMut(&RowRef<'a>)) {
         let mut row = self;
@@ -221,16 +232,18 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// Returns true if this row and no other is all that its member consists of.
+    /// Returns true if this is the only row of its element.
     #[inline(always)]
     pub(crate) fn is_alone(&self) -> bool {
         !self.is(SHARED)
     }
 
-    /// Returns the length of the version and the value, and the owner. `None` unless the row is all
-    /// that its member has, and has no further flags but that of an owner.
+    /// Checks if an edit can overwrite just the end of this row, which is its version and payload.
+    /// If so, returns the length of that end, and the row's owner.
     ///
-    /// The owner is usual, because every write through a follower belongs to that follower.
+    /// That is possible if the row is the only one of its element, and has no mark except an owner.
+    /// Owners are allowed because they are common: every write that a follower forwards belongs to
+    /// that follower.
     #[inline(always)]
     pub(super) fn usual_ending(&self) -> Option<(usize, Option<Incarnation>)> {
         let implied = if self.is(NUMBERS) { NUMBERS | INCREMENTS } else { 0 };
@@ -243,7 +256,8 @@ impl<'a> RowRef<'a> {
         Some((rest.len(), owner))
     }
 
-    /// The number to which the versions of a counter shard are near.
+    /// Returns the number from the name of a counter shard relative to which the shard's value is
+    /// packed.
     #[inline(always)]
     pub(super) fn shard_base(&self) -> u64 {
         self.numbers[1]
@@ -254,32 +268,36 @@ impl<'a> RowRef<'a> {
         self.is(INCREMENTS)
     }
 
-    /// Returns true if the row is no version, but stands for several.
+    /// Returns true if the row is [derived](DERIVED) from siblings.
     #[inline]
     pub(crate) fn is_derived(&self) -> bool {
         self.is(DERIVED)
     }
 
-    /// Returns true if this row of the member at `address` belongs to the record there.
+    /// Returns true if this row is a version of the record at `address`. The row must already be
+    /// known to belong to the same element.
     #[inline(always)]
     pub(crate) fn is_of(&self, address: &RecordAddress<'_>) -> bool {
         self.is(INCREMENTS) == address.is_increments
             && (!address.is_increments || self.tail() == address.tail)
     }
 
-    /// The end of the name of increments.
+    /// If the row is a counter shard of a field, returns the three numbers that follow the field's
+    /// name in the shard's name.
     #[inline(always)]
     pub(super) fn tail(&self) -> Option<[u64; 3]> {
         (self.is(INCREMENTS) && self.is(NUMBERS)).then(|| self.name_numbers())
     }
 
-    /// The position that the name of increments has.
+    /// If the row is a counter shard of a field, returns the position of the field that is stored
+    /// in the shard's name.
     #[inline]
     pub(crate) fn shard_position(&self) -> Option<u64> {
         (self.is(INCREMENTS) && self.is(NUMBERS)).then_some(self.numbers[0])
     }
 
-    /// Returns the result of [`numbers_in`](crate::page::row::numbers_in) for the member's name.
+    /// Returns the element's name as three numbers, as [`numbers_in`] would parse it, if the name
+    /// has that form.
     #[inline(always)]
     pub(super) fn numbered_name(&self) -> Option<[u64; 3]> {
         let is_numbered = matches!(self.bases.kind, PageKind::Of(Counter | List | Stream));
@@ -303,7 +321,7 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// The name of the member.
+    /// The name of the element.
     #[inline(always)]
     pub(crate) fn name(&self) -> Bytes<'a> {
         match self.bases.kind {
@@ -318,7 +336,8 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// Calls `inspect` with the name of a member that has no [numbers](RowRef::numbered_name).
+    /// Calls `inspect` with the name of an element whose name is not
+    /// [numbered](RowRef::numbered_name). An integer in a set is converted back to digits.
     #[inline(always)]
     pub(super) fn with_text<R>(&self, inspect: impl FnOnce(&[u8]) -> R) -> R {
         let is_integer = self.bases.kind == PageKind::Of(Set) && self.is(NUMBERS);
@@ -331,7 +350,7 @@ impl<'a> RowRef<'a> {
         })
     }
 
-    /// The [`SortKey::order`] of the member.
+    /// The [`SortKey::order`] of the element.
     #[inline(always)]
     pub(crate) fn order(&self) -> u64 {
         let [shift, distance] = self.numbers;
@@ -342,12 +361,12 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// Calls `inspect` with the sort key of the member.
+    /// Calls `inspect` with the sort key of the element.
     pub(crate) fn with_sort_key<R>(&self, inspect: impl FnOnce(SortKey<'_>) -> R) -> R {
         inspect(SortKey { order: self.order(), name: &self.name() })
     }
 
-    /// Returns true if the member sorts after that of `other`.
+    /// Returns true if the element sorts after that of `other`.
     pub(crate) fn follows(&self, other: &RowRef<'_>) -> bool {
         self.with_sort_key(|mine| other.with_sort_key(|theirs| mine > theirs))
     }
@@ -374,7 +393,8 @@ impl<'a> RowRef<'a> {
         if rest[0] & 1 == 1 { after_first } else { after_number(after_number(after_first)) }
     }
 
-    /// Returns the value with this `payload`, unless it is packed or missing.
+    /// Returns the value if it can be borrowed without unpacking `payload`. Returns `None` for a
+    /// packed value or a tombstone.
     #[inline(always)]
     fn as_plain(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
         match self.bases.kind {
@@ -387,7 +407,8 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// Returns the value with this `payload`, if it is not [plain](RowRef::as_plain).
+    /// Unpacks a value for which [`RowRef::as_plain`] has returned `None`. Returns `None` for a
+    /// tombstone.
     #[inline(always)]
     fn unpack(&self, payload: &[u8]) -> Option<Bytes<'static>> {
         if self.is(TOMBSTONE) {
@@ -403,7 +424,7 @@ impl<'a> RowRef<'a> {
         })
     }
 
-    /// The value, if the row has it as it is.
+    /// Returns the value if it needs no unpacking.
     #[inline(always)]
     pub(crate) fn plain_value(&self) -> Option<&'a [u8]> {
         self.as_plain(self.payload())
@@ -423,7 +444,8 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// The value of a row in a page of lifetimes, if it is a lifetime.
+    /// Parses the value as a TTL record. The row must be in a page of TTL records. Returns `None`
+    /// for a tombstone or a malformed value.
     #[inline(always)]
     pub(crate) fn ttl_record(&self) -> Option<Lifetime> {
         let payload = self.payload();
@@ -438,7 +460,8 @@ impl<'a> RowRef<'a> {
         if self.is(EXPIRY) { self.marked_version().0.expires } else { None }
     }
 
-    /// The time of the write that made the value.
+    /// Returns the time at which the value was written. A later TTL update does not change this
+    /// time.
     #[inline(always)]
     pub(crate) fn written(&self) -> Millis {
         self.version().0.original().stamp.millis()
@@ -474,7 +497,8 @@ impl<'a> RowRef<'a> {
         inspect(&EntryRef { value, ..version })
     }
 
-    /// The record and the version, in the collection `key`.
+    /// Unpacks the row into the key and the version of its record. `key` is the key of the
+    /// collection.
     #[inline(always)]
     pub(crate) fn part(&self, key: &'a [u8]) -> Part<'a> {
         let role = match self.bases.kind {
@@ -493,14 +517,14 @@ impl<'a> RowRef<'a> {
     }
 }
 
-/// Returns true if the values of these records are counter shards.
+/// Returns true if the value of the record at `address` is a counter shard.
 #[inline(always)]
 fn has_shard_values(kind: PageKind, address: &RecordAddress<'_>) -> bool {
     kind == PageKind::Of(Counter)
         || matches!(kind, PageKind::Of(Hash | SortedSet)) && address.is_increments
 }
 
-/// Returns the digits of the integer whose lowest bytes are `name`.
+/// Returns the decimal digits of the integer whose lowest bytes are `name`.
 #[inline(never)]
 fn digits_of(name: &[u8]) -> Bytes<'static> {
     let unused = 64 - 8 * name.len();
@@ -528,7 +552,7 @@ fn take_process(bases: PageBases<'_>, rest: &mut &[u8]) -> Incarnation {
     Incarnation(u64::from_le_bytes(bases.processes()[take_number(rest) as usize]))
 }
 
-/// Takes the number of the dot, and the timestamp.
+/// Reads the sequence number of the dot and the timestamp from the front of `rest`.
 #[inline(always)]
 fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
     let anchor = *bases.anchor;
@@ -541,7 +565,7 @@ fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
     (at_distance(take_number(rest), anchor.seq), stamp)
 }
 
-/// Does [`RowRef::version`] for any row.
+/// The slow path of [`RowRef::version`], for a row with marks.
 #[inline(never)]
 fn marked_version<'a>(
     bases: PageBases<'_>,
@@ -569,14 +593,20 @@ fn marked_version<'a>(
     (EntryRef { dot: Dot { origin, seq }, stamp, mark, expires, value: None }, rest)
 }
 
-/// A record of a collection, as pages find it.
+/// Identifies one record of a collection, in the form in which pages are searched.
+///
+/// An element may consist of several records. For example, after `HSET h f 10` and `HINCRBY h f 1`,
+/// the field `f` has its value and a counter shard. Both have the same `sort_key`.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordAddress<'a> {
     pub(crate) kind: PageKind,
-    /// The sort key of the record's member.
+    /// The sort key of the record's element.
     pub(crate) sort_key: SortKey<'a>,
+    /// True if the record is a counter shard of the element, and false if it is the element's own
+    /// value.
     pub(crate) is_increments: bool,
-    /// The end of the name of increments, which tells them from the others of their member.
+    /// For a counter shard, the end of its name, which distinguishes it from the other shards of
+    /// the same element.
     pub(super) tail: Option<[u64; 3]>,
 }
 
@@ -598,7 +628,7 @@ impl<'a> RecordAddress<'a> {
         RecordAddress { kind: PageKind::Index, sort_key, is_increments: false, tail: None }
     }
 
-    /// Returns the base for a page with this `anchor` whose first record this is.
+    /// Returns the base for a new page that has this `anchor`, and this record as its first.
     pub(super) fn base(&self, anchor: &Anchor) -> u64 {
         match (self.kind, numbers_in(self.kind, self.sort_key.name, anchor.origin)) {
             (PageKind::Of(Stream), id) => id.map_or(anchor.millis().0, |[time, ..]| time),
@@ -614,8 +644,10 @@ fn numbers_of<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
     Some(std::array::from_fn(|at| u64::from_be_bytes(numbers[at])))
 }
 
-/// Returns the three numbers that the name of a member consists of, if it does. They have the order
-/// of the names. The second is a process; the id of a stream's entry has none, and gets `writer`.
+/// Parses the name of a counter shard, a list element or a stream entry as three numbers, which
+/// sort like the name. Returns `None` for any other name.
+///
+/// The second number is an incarnation. The id of a stream entry has none, so `writer` is used.
 #[inline(always)]
 pub(super) fn numbers_in(kind: PageKind, name: &[u8], writer: Incarnation) -> Option<[u64; 3]> {
     match (kind, name) {
@@ -627,12 +659,13 @@ pub(super) fn numbers_in(kind: PageKind, name: &[u8], writer: Incarnation) -> Op
     }
 }
 
-/// The new content of a record: all of its versions.
+/// The new content of one record. `versions` replace all old versions, so an empty slice removes
+/// the record.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordChange<'a> {
     pub(crate) address: &'a RecordAddress<'a>,
     pub(crate) versions: &'a [EntryRef<'a>],
-    /// True if the one version is none that was written, but stands for several.
+    /// True if the one version is [derived](DERIVED) from siblings.
     pub(crate) is_derived: bool,
 }
 
@@ -645,10 +678,12 @@ impl<'a> RecordChange<'a> {
         RecordChange { address, versions, is_derived: false }
     }
 
-    /// Returns the version that stands for an entry of an index.
+    /// Returns a placeholder version for an entry of an index, which has only an expiry and a
+    /// value.
     #[inline]
     pub(crate) fn index_entry(expires: Option<Millis>, value: &[u8]) -> EntryRef<'_> {
-        // As the anchor of a page, it then makes the expiries of later entries short.
+        // If this entry becomes the anchor of a page, later expiries are stored as short distances
+        // from this one.
         let stamp = Stamp(expires.map_or(0, |at| at.0 << 16));
         let dot = Dot { origin: Anchor::NONE.origin, seq: 0 };
         EntryRef { dot, stamp, mark: Mark::default(), expires, value: Some(value) }
@@ -665,7 +700,8 @@ impl<'a> RecordChange<'a> {
         if expires { increments | MAY_EXPIRE } else { increments }
     }
 
-    /// The processes that the rows name. Some may be `origin`, the anchor's.
+    /// Returns the incarnations that the rows refer to. The result may include `origin`, the origin
+    /// of the page's anchor.
     pub(super) fn processes(self, origin: Incarnation) -> impl Iterator<Item = Incarnation> {
         let RecordAddress { kind, sort_key, tail, .. } = *self.address;
         let writer = numbers_in(kind, sort_key.name, origin).or(tail).map(|it| Incarnation(it[1]));
@@ -675,7 +711,7 @@ impl<'a> RecordChange<'a> {
         self.versions.iter().flat_map(of_version).chain([writer]).flatten()
     }
 
-    /// Returns the bytes that the rows take at least in any page.
+    /// Returns a lower bound for the bytes that the rows take in any page.
     pub(crate) fn min_length(&self) -> usize {
         let length = |version: &EntryRef<'_>| {
             let anchor = &Anchor::of(version);
@@ -695,7 +731,8 @@ pub(super) fn length_of(pieces: &[&[u8]]) -> usize {
     pieces.iter().fold(0, |length, piece| length + piece.len())
 }
 
-/// Returns the flags of a row that do not concern its value, for an anchor with this `origin`.
+/// Returns the flags of a row, except those about its value. `origin` is the origin of the page's
+/// anchor.
 #[inline(never)]
 fn unusual_flags(
     origin: Incarnation,
@@ -716,11 +753,12 @@ fn unusual_flags(
         | flag(change.address.is_increments && change.address.tail.is_none(), INCREMENTS)
 }
 
-/// A row outside of a page. It borrows its name and its value, which may be long.
+/// An encoded row that is not in a page yet. It borrows its name and its value, which may be long,
+/// so they are copied only once.
 pub(super) struct PackedRow<'a> {
-    /// The parts before the name, and then those between the name and the value.
+    /// The encoded parts before the name, followed by those between the name and the value.
     numbers: [u8; NUMBERS_LENGTH],
-    /// The end of the parts before the name. 0 if the row has no name beside its numbers.
+    /// The offset in `numbers` at which the name belongs. 0 if the name consists only of numbers.
     name_at: usize,
     end: usize,
     name: &'a [u8],
@@ -728,7 +766,8 @@ pub(super) struct PackedRow<'a> {
 }
 
 impl<'a> PackedRow<'a> {
-    /// Returns an empty row. It is too large to be returned by [`PackedRow::pack`] without a cost.
+    /// Returns an empty row for [`PackedRow::pack`] to fill. The struct is large, so returning it
+    /// from `pack` would cost a copy.
     #[inline(always)]
     pub(super) fn new() -> PackedRow<'a> {
         let value = Bytes::default();
@@ -740,15 +779,15 @@ impl<'a> PackedRow<'a> {
         self.end + self.name.len() + self.value.len()
     }
 
-    /// The bytes of the row.
+    /// Returns the bytes of the row as four consecutive pieces.
     #[inline(always)]
     pub(super) fn pieces(&self) -> [&[u8]; 4] {
         let (before, after) = self.numbers[..self.end].split_at(self.name_at);
         [before, self.name, after, &self.value]
     }
 
-    /// Makes an empty row that of `version`, which belongs to `change`. Returns false if the row
-    /// names a process that `bases` lack. It must not be stored then.
+    /// Encodes `version` of the record of `change` into this empty row. Returns false if the row
+    /// refers to an incarnation that the page does not list. The row must not be stored then.
     #[inline(never)]
     pub(super) fn pack(
         &mut self,
@@ -759,7 +798,8 @@ impl<'a> PackedRow<'a> {
         self.pack_inline(bases, change, version)
     }
 
-    /// Does [`PackedRow::pack`] for a caller that has the kind as a constant.
+    /// Like [`PackedRow::pack`], but inlined, for a caller that has the page's kind as a
+    /// compile-time constant.
     #[inline(always)]
     pub(super) fn pack_inline(
         &mut self,
@@ -815,7 +855,8 @@ impl<'a> PackedRow<'a> {
             (_, Some([first, _, last])) => (first, last),
             (PageKind::Index, _) => {
                 let difference = sort_key.order.wrapping_sub(bases.base()).cast_signed();
-                // The shift takes a byte itself.
+                // Dropping trailing zero bits costs a byte for the shift, so it pays only from
+                // eight bits on.
                 let shift =
                     Some(difference.trailing_zeros() % 64).filter(|it| *it > 7).unwrap_or(0);
                 (shift.into(), distance((difference >> shift).cast_unsigned(), 0))
@@ -847,14 +888,14 @@ impl<'a> PackedRow<'a> {
 
     #[inline(never)]
     fn pack_integer(&mut self, integer: i64, flags: u32) {
-        // One bit more than the magnitude has is needed for the sign.
+        // The sign needs one bit more than the magnitude.
         let length = (72 - (integer ^ integer >> 63).leading_zeros() as usize) / 8;
         self.open(flags, true, length as u64);
         self.numbers[self.end..][..8].copy_from_slice(&integer.to_le_bytes());
         self.end += length;
     }
 
-    /// Writes all that precedes the name.
+    /// Writes the first byte, and the further flags and the long length if they are needed.
     #[inline(always)]
     fn open(&mut self, flags: u32, has_numbers: bool, length: u64) {
         self.numbers[0] = length.min(LONG.into()) as u8 | if has_numbers { HAS_NUMBERS } else { 0 };
@@ -868,7 +909,8 @@ impl<'a> PackedRow<'a> {
         }
     }
 
-    /// Returns false if `bases` lack a process.
+    /// Writes the marks that `flags` announce. Returns false if one refers to an incarnation that
+    /// `bases` do not list.
     #[inline(never)]
     fn push_marks(
         &mut self,
@@ -909,7 +951,8 @@ impl<'a> PackedRow<'a> {
     }
 }
 
-/// Returns true if `version` needs no mark but for its owner, beside an anchor with this `origin`.
+/// Returns true if `version` needs no mark except possibly an owner, in a page whose anchor has
+/// this `origin`.
 #[inline(always)]
 pub(super) fn is_usual(
     origin: Incarnation,
@@ -922,8 +965,8 @@ pub(super) fn is_usual(
         && !change.is_derived
 }
 
-/// Returns the usual form of a value of the record at `address`, if the value has one. The versions
-/// of a counter shard are `near` that number.
+/// Returns the payload for `value` of the record at `address`, or `None` if the value must be
+/// stored [verbatim](VERBATIM). A counter shard is packed relative to the number `near`.
 #[inline(always)]
 pub(super) fn packed_value<'v>(
     bases: PageBases<'_>,

@@ -100,7 +100,7 @@ pub struct ConcurrentStore {
     at_commit: TableChanges,
     bag_changes: BagChanges,
     compaction_progress: CompactionProgress,
-    /// The log of changes that `WATCH` needs, which `tombolo-data` keeps here.
+    /// Counts the values that arrive under watched keys, for `WATCH`.
     arrivals: Arrivals,
     snapshots: OpenSnapshots,
     range_deletes: RangeDeletes,

@@ -1,4 +1,4 @@
-//! The index of a bag, beside a writer and with concurrent versions of an object.
+//! The index of a bag, with a concurrent writer and with concurrent versions of an object.
 
 use crate::common::Replace;
 use std::sync::Arc;

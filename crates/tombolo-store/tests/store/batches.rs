@@ -150,7 +150,7 @@ fn count(reader: &Reader, key: &[u8]) -> usize {
     reader.collection(key, NOW).map_or(0, |hash| hash.count())
 }
 
-/// The reader is on the writer's thread, so it would wait for ever if it waited at all.
+/// The reader runs on the writer's thread, so the test would hang if the reader waited at all.
 #[test]
 fn readers_do_not_wait_for_the_collections_of_a_long_batch() {
     for size in SIZES {
@@ -171,7 +171,7 @@ fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
     let kinds = [BatchKind::Short, BatchKind::Long, BatchKind::Direct];
     for (size, kind) in SIZES.into_iter().flat_map(|size| kinds.map(|kind| (size, kind))) {
         let (mut writer, _) = Writer::open(KeyOrder::Hashed);
-        // More keys than a search compares one by one.
+        // More keys than the list of open keys searches linearly.
         let keys: Vec<_> = (0..20_u8).map(|number| [number]).collect();
         put_fields(&mut writer, &keys[0], size);
         let lifetime = PartKey::lifetime(&keys[0]).to_bytes();

@@ -102,7 +102,7 @@ fn a_scan_shows_small_and_large_collections() {
         assert_eq!(keys.len(), 100);
     }
     let drawn = (0..2_000_u64).filter_map(|random| {
-        // The generator's step spreads the dice over all bits.
+        // Multiplying by a large odd number spreads the values over all bits.
         Records::any_key(&reader, random.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true)
     });
     let drawn: BTreeSet<Vec<u8>> = drawn.map(Vec::from).collect();
@@ -154,7 +154,7 @@ fn a_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
     });
 }
 
-/// So it is on a follower that nobody has read since the deadline.
+/// This is the situation on a follower on which nobody has read the key since its deadline.
 #[test]
 fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
@@ -218,7 +218,8 @@ fn the_growth_by_several_elements_is_known_before_they_come() {
     };
     let value = CollectionType::Hash.stored(1, &[7; 30]);
     let keys: Vec<_> = (0..5).map(|name| field(b"key", &[b'n', name])).collect();
-    // Somewhere in this range the page becomes a tree, but only by all five.
+    // For some size in this range, the five new elements together make the collection large,
+    // although none of them would alone.
     for before in 0..80 {
         let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
         (0..before).for_each(|name| writer.put(&field(b"key", &[name]), &value));

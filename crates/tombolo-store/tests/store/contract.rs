@@ -82,8 +82,8 @@ fn held<S: Store>(store: &S, key: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// Walks over the store, which `change` changes after each step. Every walk checks what the core
-/// relies on: a key is shown in one place, and its entries one after the other.
+/// Walks over the store, and calls `change` after each step. Also checks what the core relies on:
+/// each key is visited only once, with all its versions in a row.
 fn walk_beside<S: Store>(store: &mut S, mut change: impl FnMut(&mut S)) -> Contents {
     let mut contents = Contents::new();
     let mut next = Some(Cursor::START);
@@ -311,7 +311,7 @@ struct Step {
     /// The new entry, if there is one: a value or a tombstone.
     new: Option<bool>,
     expires: Option<u64>,
-    /// True if a batch is begun before this step, or the open one committed.
+    /// True if this step first begins a batch, or commits the open one.
     turns: bool,
 }
 

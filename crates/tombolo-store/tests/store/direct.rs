@@ -317,7 +317,8 @@ fn check_panic(fields: usize) {
     database.write(|at| change_all(at, fields));
 }
 
-/// Each transaction writes its round to all fields of two hashes, and to a string between them.
+/// Checks that readers never see part of a transaction. Each transaction writes its number to all
+/// fields of two hashes, and to a string between them.
 fn check_readers(fields: usize) {
     let mut database = Database::new();
     let reader = database.reader.clone();

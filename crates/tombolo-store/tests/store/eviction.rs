@@ -1,4 +1,5 @@
-//! The eviction of `tombolo-data` on this store, with a clock and a shortage that the test sets.
+//! The eviction of `tombolo-data` on this store. The tests control the clock and the memory
+//! pressure.
 
 use crate::writes::NoPeers;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The announcements of the change feed when fields of a hash on this store expire.
+//! The keyspace notifications in the change feed when fields of a hash expire.
 
 use crate::writes::Database;
 use tombolo_core::{Change, ChangeKind, Consistency, Millis, TableConfig};
@@ -19,8 +19,8 @@ const EXPIRING: Step = |at| {
 
 const LASTING: Step = |at| at.hash_mut(b"k")?.add(b"other", 1).map(drop);
 
-/// Returns the announcements and the other changes of `k`, from the deadline on. It has had the
-/// steps `before`, and gets `next` while more expiries are due than one step tells.
+/// Runs the steps `before`, and returns the notifications and other changes of the key `k` from the
+/// deadline on. The step `next` runs while more expiries are due than one step of the feed reports.
 fn story(before: &[Step], next: Step) -> String {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();

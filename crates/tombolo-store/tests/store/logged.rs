@@ -1,6 +1,6 @@
-//! The rules of strict tables on this store. Random requests go through rounds and a log to nodes
-//! that lag, clean up and install snapshots each at its own pace. A table that executes the same
-//! requests one by one is the oracle.
+//! Strict tables on this store. Random requests are executed in batches and appended to a log.
+//! Several nodes apply that log, collect garbage and install snapshots, each at its own pace. The
+//! oracle is a table that executes the same requests one by one.
 
 use crate::writes::Database;
 use proptest::prelude::*;
@@ -31,7 +31,7 @@ fn execute(at: &mut Transaction<'_>, request: &[u8]) -> Result<String, Transacti
         6 => at.hash_mut(key)?.set_expiry(&[number], later.filter(|_| number > 0))?,
         7 => drop(at.list_mut(key)?.push(End::Right, [&[number][..]].into_iter())?),
         8 => drop(at.list_mut(key)?.pop(End::Left, 1, |_| ())?),
-        // So many members take a clear marker to delete.
+        // With this many elements, a delete uses a range tombstone.
         9 => {
             let mut set = at.set_mut(key)?;
             (0..300_u16)
@@ -83,7 +83,7 @@ struct Node {
 }
 
 impl Node {
-    /// Applies the rest of the log, and returns the answers in it.
+    /// Applies the rest of the log, and returns the replies in it.
     fn catch_up(&mut self, log: &[Vec<u8>]) -> Vec<(u64, Vec<u8>)> {
         let mut answers = Vec::new();
         for entry in &log[std::mem::replace(&mut self.applied, log.len())..] {
@@ -135,7 +135,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(event, 0..30)
 }
 
-/// Appends the entry of a round to the log, and compares its answers with those of the oracle.
+/// Appends the entry for a batch of requests to the log, and compares its replies with those of the
+/// oracle.
 fn lead(
     leader: &mut Node,
     ahead: i64,

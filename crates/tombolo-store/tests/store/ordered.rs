@@ -1,4 +1,4 @@
-//! Reads of an ordered table in the order of its keys, alone and beside a writer.
+//! Range reads of an ordered table, alone and with a concurrent writer.
 
 use crate::common::{NOW, Writer, beside, beside_a_writer, staying};
 use proptest::collection::vec;

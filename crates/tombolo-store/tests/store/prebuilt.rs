@@ -1,4 +1,5 @@
-//! Transactions that build their pages before the commit, beside the same ones that are replayed.
+//! Transactions that build their pages before the commit must have the same effect as transactions
+//! whose changes are replayed.
 
 use crate::writes::Database;
 use tombolo_core::{BatchKind, Consistency, Entry, Epochs, Incarnation, Limits, Mark, Millis};
@@ -46,7 +47,7 @@ impl Outbox for Peer {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-/// Adds the members with these numbers to `KEY`, as `RESTORE` does.
+/// Adds the elements with these numbers to `KEY`, as `RESTORE` does.
 fn load(
     at: &mut Transaction<'_>,
     of: CollectionType,
@@ -83,7 +84,8 @@ fn load(
     }
 }
 
-/// Runs a transaction without the lock. Returns its draft, and the number of rows in its pages.
+/// Runs a transaction without the lock. Returns its read and write set, and the number of rows in
+/// its pages.
 fn draft(
     database: &mut Database,
     run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
@@ -102,7 +104,7 @@ fn write(database: &mut Database, run: impl FnOnce(&mut Transaction<'_>) -> Writ
     rows
 }
 
-/// The records, the names of the members by rank, and the fingerprints and counts of a table.
+/// The records, the names of the elements by rank, and the fingerprints and counts of a table.
 type TableState = (Vec<(Vec<u8>, Entry)>, Vec<Vec<u8>>, [u64; 4]);
 
 fn state(database: &Database) -> TableState {
@@ -126,7 +128,7 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
         // A table with watchers refuses all pages.
         replayed.table.watch();
         let mut peer = Peer::new();
-        // The second transaction continues a list, but meets the members of a hash, and even
+        // The second transaction continues a list, but meets the elements of a hash, and even
         // overwrites some of them.
         let second = if of == Stream { 9_000..12_000 } else { 8_900..12_000 };
         for numbers in [0..9_000, second] {

@@ -1,4 +1,4 @@
-//! The guarantees of the reading end, alone and beside a writer.
+//! The guarantees of a `Reader`, alone and with a concurrent writer.
 
 use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
@@ -232,7 +232,7 @@ fn any_key_gives_the_keys_of_a_large_table_like_chances() {
         let key = reader.any_key(random.rotate_left(32), NOW, &|_| true).expect("all are visible");
         *found.entry(key).or_default() += 1;
     }
-    // With exactly like chances for all, 63 % would be found.
+    // If all keys had exactly the same chance, 63 % would be found.
     assert!(found.len() > 57_000, "only {} keys were found", found.len());
 }
 

@@ -1,4 +1,4 @@
-//! Captures: the table of one moment, whatever is written while they are read.
+//! Copy-on-write snapshots yield the table of one moment, whatever is written while they are read.
 
 use crate::common::{NOW, Writer};
 use proptest::prelude::*;
@@ -29,7 +29,7 @@ fn begin(writer: &mut Writer, unit: SnapshotUnit, room: usize) -> CowSnapshot {
     writer.store.cow_snapshot(unit, room)
 }
 
-/// Adds what a capture has yielded to `content`, which must not have it yet.
+/// Adds what a snapshot has yielded to `content`, which must not have it yet.
 fn add(snapshot: &CowSnapshot, key: SnapshotKey, content: &mut Content) {
     let mut add = |key: Vec<u8>, value: &[u8]| assert_eq!(content.insert(key, value.into()), None);
     snapshot.for_each_value(key, NOW, ClockOffset::NONE, |key, value| match value {
@@ -43,7 +43,7 @@ fn add(snapshot: &CowSnapshot, key: SnapshotKey, content: &mut Content) {
     });
 }
 
-/// Reads at most `count` keys of a capture.
+/// Reads at most `count` keys of a snapshot.
 fn read(snapshot: &mut CowSnapshot, count: usize, content: &mut Content) {
     for _ in 0..count {
         let Some(key) = snapshot.next() else { return };
@@ -51,7 +51,8 @@ fn read(snapshot: &mut CowSnapshot, count: usize, content: &mut Content) {
     }
 }
 
-/// A batch of writes: keys with the length of their new values. Long members leave their page.
+/// A batch of writes: keys with the length of their new values. Long elements make their collection
+/// large.
 fn writes() -> impl Strategy<Value = Vec<(Vec<u8>, Option<usize>)>> {
     let members = (0..12u16, 0..6u16).prop_map(|(key, name)| member(key, name));
     let keys = prop_oneof![(0..12u16).prop_map(string), members];

@@ -186,7 +186,7 @@ fn a_proposal_that_reaches_the_leader_after_its_own_deadline_revives_no_collecti
 fn a_commit_whose_last_timestamps_pass_the_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
     database.write(START, expiring).unwrap();
-    // A millisecond has 65,536 stamps.
+    // A millisecond has 65,536 timestamps.
     let many = |at: &mut Transaction<'_>| {
         let mut set = at.set_mut(b"set")?;
         (0..66_000_u32).try_for_each(|number| set.insert(&number.to_be_bytes()).map(drop))
@@ -197,7 +197,7 @@ fn a_commit_whose_last_timestamps_pass_the_deadline_revives_no_collection() {
 
 #[test]
 fn a_late_commit_replaces_a_field_until_the_deadline() {
-    // The larger hash is deleted by a clear marker.
+    // The larger hash is deleted by a range tombstone.
     for (fields, deletes) in [(1, false), (1, true), (Limits::default().step + 1, true)] {
         let write = |at: &mut Transaction<'_>, fields: usize, value: &[u8]| {
             for field in 0..fields {
@@ -271,7 +271,7 @@ impl Outbox for Peer {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-/// Returns a database, and a peer that takes its ops.
+/// Returns a database, and a peer that applies its ops.
 fn with_peer() -> (Database, Peer) {
     let declaration = TableConfig::database(Consistency::Eventual);
     let mut peer = Peer(Database::new(&declaration));

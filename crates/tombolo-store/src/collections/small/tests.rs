@@ -7,7 +7,7 @@ use tombolo_data::Collection as _;
 use tombolo_data::Part;
 use tombolo_data::encoding::{Sum, Total};
 
-/// A write of the member with a number, or of the TTL record. It may keep older versions.
+/// A write of the element with a number, or of the TTL record. It may keep older versions.
 #[derive(Clone, Debug)]
 struct Write {
     element: Option<u64>,
@@ -26,7 +26,7 @@ fn write() -> impl Strategy<Value = Write> {
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
     let stamp = Stamp(time << 16);
-    // A TTL record mostly has an original, and its page is then read in a quicker way.
+    // A TTL record usually names an original, and its page is then read by a faster path.
     let is_ttl_record = value.as_deref().and_then(Lifetime::parse).is_some();
     let original = Original { stamp: Stamp(1), origin: dot.origin };
     let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
@@ -113,7 +113,7 @@ proptest! {
                 prop_assert_eq!(reading(&copy, time), reading(&large, time));
                 break;
             }
-            // Reading may hide members for good, so each reader gets a copy.
+            // Reading may hide elements for good, so each reader gets a copy.
             for now in [time, time + 10, time + 50] {
                 let expected = reading(&LargeSlot::copy(b"key", Some(&large)), now);
                 prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);

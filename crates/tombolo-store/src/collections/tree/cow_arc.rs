@@ -1,4 +1,4 @@
-//! Shared ownership of a tree's nodes, with a cheap test for the only owner.
+//! Copy-on-write ownership of a tree's inner nodes, with a cheap test for the only owner.
 //!
 //! A write passes several nodes, and must know for each whether a snapshot shares it.
 //! [`Arc::make_mut`] needs an atomic read-modify-write for that, because a `Weak` could be upgraded
@@ -10,9 +10,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
-/// A value that is copied by the first change after a clone.
+/// An `Arc` whose value is copied by the first change after a clone.
 ///
-/// Invariant: no `Weak` of the `Arc` exists.
+/// Invariant: no `Weak` of the `Arc` exists. The field is private to this module, which never
+/// creates one.
 #[derive(Clone)]
 pub(super) struct CowArc<T>(Arc<T>);
 
@@ -27,10 +28,11 @@ impl<T: Clone> CowArc<T> {
         if Arc::strong_count(&self.0) > 1 {
             self.unshare();
         }
-        // The reads of owners that have gone must happen before the writes of this one.
+        // The reads of all former owners must happen before the writes of this one.
         fence(Ordering::Acquire);
-        // SAFETY: This is the only reference, and none can be made while it is borrowed. `as_ptr`
-        // keeps the right to write.
+        // SAFETY: The strong count is 1 and there is no `Weak`, so this is the only reference. No
+        // other can be made while `self` is borrowed exclusively. `as_ptr` keeps the permission to
+        // write.
         unsafe { &mut *Arc::as_ptr(&self.0).cast_mut() }
     }
 

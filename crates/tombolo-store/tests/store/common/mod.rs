@@ -1,4 +1,4 @@
-//! A writer for tests, and helpers that run readers beside it.
+//! A writer for tests, and helpers that run readers concurrently with it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -62,8 +62,7 @@ pub fn staying(number: usize) -> Vec<u8> {
     format!("stays {number}").into_bytes()
 }
 
-/// Runs `inspect` repeatedly while another thread calls `write` with the numbers of its rounds,
-/// from 1.
+/// Runs `inspect` repeatedly, while another thread calls `write` with 1, 2, 3 and so on.
 pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -84,7 +83,7 @@ pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     });
 }
 
-/// Number of the writer's rounds in which the map grows.
+/// Number of the writer's passes in which the map grows.
 const GROWING: u64 = 64;
 
 /// Runs `inspect` repeatedly while a writer overwrites half of the `staying` keys, and adds and
@@ -101,7 +100,7 @@ pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&R
                 writer.put(&staying(number), &pass.to_be_bytes());
             }
             writer.put(&coming(pass, number), b"new");
-            // In the first rounds, one of eight new keys stays, so that the map grows. Later none
+            // In the first passes, one of eight new keys stays, so that the map grows. Later none
             // does, so that `inspect` can catch up.
             if pass > 4 && (number % 8 != 0 || pass > GROWING) {
                 writer.remove(&coming(pass - 4, number));
