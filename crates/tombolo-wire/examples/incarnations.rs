@@ -1,5 +1,6 @@
 //! Measures the cost of a table that has outlived 100,000 processes: its memory, and the size and
-//! duration of a sync. By rule 5, no process is ever forgotten.
+//! duration of a sync. The version vector keeps an entry for each process
+//! (rule "Origins are never forgotten").
 //!
 //! `cargo run --release -p tombolo-wire --example incarnations [COUNT]`
 

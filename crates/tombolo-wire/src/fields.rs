@@ -1,4 +1,12 @@
-//! Encoding of the parts that several messages have in common.
+//! The encoding of the compound fields that several messages have in common: dots, version vectors,
+//! sets of dots, versions of records, names and nodes.
+//!
+//! Each `write_x` has a matching `read_x`. The readers also enforce the limits that the rest of the
+//! node relies on. For example, [`read_seq`] refuses a sequence number that could overflow later
+//! arithmetic, and [`read_name`] refuses control characters, which could forge a line in a log.
+//!
+//! The `MIN_…_BYTES` constants are the shortest encodings of list items. They let a decoder refuse
+//! an impossible count before it allocates.
 
 use crate::read::{DecodeProblem, DecodeResult, FieldReader};
 use crate::write;
@@ -18,7 +26,7 @@ pub const MAX_NAME: usize = 512;
 /// 70,000 years. Below this limit, no sum of a few such numbers overflows.
 pub(crate) const MAX_SEQ: u64 = Dot::MAX_SEQ;
 
-/// Maximum number of members in a message. A node accepts even fewer members from gossip.
+/// Maximum number of nodes in a message. The core accepts even fewer from gossip.
 const MAX_NODES: usize = 4_096;
 
 /// Flag for an entry that has a value, which may be empty. Without this flag, it is a delete.
@@ -27,41 +35,43 @@ const HAS_VALUE: u8 = 1;
 /// Flag for an entry that has an expiry time.
 const EXPIRES: u8 = 2;
 
-/// Flag for an entry that is the outcome of a conflict.
+/// Flag for an entry that was written to resolve a conflict.
 const RESOLUTION: u8 = 4;
 
 /// Flag for an entry whose owner is not the origin of its dot.
 const OWNER: u8 = 16;
 
-/// Flag for an entry that names the write whose value it renews or deletes.
+/// Flag for an entry that names its *original*: the earlier write whose value it deletes, or whose
+/// TTL it updates.
 const ORIGINAL: u8 = 32;
 
-/// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
+/// Flag for an entry whose configuration version follows. Most tables are never altered, so version
+/// 0 is left out.
 const CONFIG_VERSION: u8 = 8;
 
 /// Shortest encoding of a dot: an origin, and a number of one byte.
 pub(crate) const MIN_DOT_BYTES: usize = 9;
 
-/// Shortest encoding of an entry: dot, stamp and flags.
+/// Shortest encoding of an entry: dot, timestamp and flags.
 pub(crate) const MIN_ENTRY_BYTES: usize = MIN_DOT_BYTES + 9;
 
 /// Shortest encoding of a set of dots: its count.
 pub(crate) const MIN_SET_BYTES: usize = 8;
 
-/// The flags of a member.
+/// Flags of a node: it has left the cluster; the number of times that it was forgotten follows.
 const LEFT: u8 = 1;
 const FORGOTTEN: u8 = 2;
 const MAX_FORGOTTEN: u64 = u32::MAX as u64;
 
-/// Shortest encoding of a member: two empty strings, start time, flags, a count and a version.
+/// Shortest encoding of a node: two empty strings, start time, flags, a count and a version.
 const MIN_NODE_BYTES: usize = 13;
 
 pub(crate) fn read_table(reader: &mut FieldReader<'_>) -> DecodeResult<TableId> {
     reader.u64("table").map(TableId)
 }
 
-/// Reads the name of a table, and validates it with `is_name`. A forged name could collide with the
-/// full name of another table.
+/// Reads the name of a table, and validates it with `is_name`. Without that check, a forged name
+/// could collide with the full name of another table.
 pub(crate) fn read_table_name(
     reader: &mut FieldReader<'_>,
     is_name: impl Fn(&str) -> bool,
@@ -77,8 +87,8 @@ pub(crate) fn read_seq(reader: &mut FieldReader<'_>, field: &'static str) -> Dec
     }
 }
 
-/// Reads the start time of a process. An implausibly late time is refused: that process would
-/// supersede all others of its name.
+/// Reads the start time of a process. An implausibly late time is refused, because that incarnation
+/// would supersede every future one of the same node.
 pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<u64> {
     match reader.u64(field)? {
         started @ ..=LATEST_START => Ok(started),
@@ -86,7 +96,7 @@ pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> D
     }
 }
 
-/// Returns the flags of an entry, except that of the epoch.
+/// Returns the flags of an entry, except [`CONFIG_VERSION`].
 #[inline]
 fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let has_value = u8::from(entry.value.is_some()) * HAS_VALUE;
@@ -140,7 +150,7 @@ pub(crate) fn read_vector(
     reader: &mut FieldReader<'_>,
     field: &'static str,
 ) -> DecodeResult<VersionVector> {
-    // A vector leaves out origins without events, so a zero is never sent.
+    // A version vector leaves out the origins without writes, so a zero is never sent.
     let map = read_map(reader, field, MIN_DOT_BYTES, |reader| match read_seq(reader, field)? {
         0 => Err(reader.unknown(field, 0_u8)),
         seq => Ok(seq),
@@ -219,8 +229,8 @@ pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
 
 /// Reads a set in the portable format of Roaring treemaps.
 ///
-/// The library's own decoder accepts treemaps with duplicate, unsorted or empty parts. So the
-/// library only decodes the individual parts.
+/// A treemap is a list of 32-bit bitmaps. The library's own decoder accepts duplicate, unsorted or
+/// empty ones. So this function reads the list itself, and uses the library only for each bitmap.
 pub(crate) fn read_set(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<DotSet> {
     let count = reader.u64(field)?;
     let mut parts: Vec<(u32, RoaringBitmap)> = Vec::new();
@@ -274,7 +284,7 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     let epoch = match flags & CONFIG_VERSION {
         0 => 0,
         _ => match reader.u8("entry's epoch")? {
-            // The flag is only set for epochs above 0, so that every entry has a single encoding.
+            // The flag is only set for versions above 0, so that every entry has a single encoding.
             0 => return Err(reader.unknown("entry's epoch", 0_u8)),
             epoch => epoch,
         },
@@ -303,7 +313,7 @@ fn write_node(out: &mut Vec<u8>, node: &Member) {
     write_node_id(out, &node.id);
     write::string(out, &node.address);
     let left = if node.left { LEFT } else { 0 };
-    // Few members were ever forgotten, so the count is optional.
+    // Most nodes were never forgotten, so a count of 0 is left out.
     let forgotten = if node.forgotten > 0 { FORGOTTEN } else { 0 };
     out.push(left | forgotten);
     if node.forgotten > 0 {

@@ -1,22 +1,20 @@
-//! Splitting a stream of bytes into frames.
+//! Frames, packets and fragments: how messages are delimited and protected on a connection.
 //!
-//! Packets: groups of frames between two linked nodes, protected by a checksum.
+//! A *frame* is one message: a length of four bytes, one byte for its kind, and a body. The
+//! handshake sends bare frames.
 //!
-//! TCP's own checksum has only 16 bits, and memory along the path may be faulty. A flipped bit in a
-//! value would leave two nodes with different values under one dot, and no sync looks for that. So
-//! all bytes of a link travel in packets, and a packet with a wrong checksum ends the link.
+//! A *packet* contains the frames that were queued together, with a checksum. TCP's own checksum
+//! has only 16 bits, and memory along the path may be faulty. Suppose that a bit of the write A.7
+//! flips on its way to node B. Both nodes would then have different values under the same dot, and
+//! no sync looks for that. So all bytes of a link travel in packets, and a wrong checksum ends the
+//! link. Ops are encoded once for all links, and so is their checksum. The format does not limit
+//! the size of a packet; the receiver decides how much it buffers.
 //!
-//! A packet contains the frames that were queued together. Ops are encoded once for all links, and
-//! so is their checksum.
-//!
-//! The format does not limit the size of a packet. The receiver decides how much it buffers.
-//!
-//! Fragments: the parts of a packet that is too large to be sent in one go.
-//!
-//! A packet with a value of 10 MB occupies a link of 20 Mbit/s for four seconds. The sender
-//! therefore cuts the packet into fragments, and sends the packets of other tables in between.
-//! Each fragment is a frame. The fragments of one packet have the same number and arrive in order.
-//! Their bytes add up to the packet with its header, from which the receiver learns the size.
+//! A *fragment* is a piece of a large packet. A packet with a value of 10 MB would occupy a link of
+//! 20 Mbit/s for four seconds. The sender therefore cuts the packet into fragments, and sends the
+//! packets of other tables in between. Each fragment is itself a frame. The fragments of one packet
+//! have the same number, and arrive in order. Their bytes add up to the packet with its header,
+//! from which the receiver learns the total size.
 
 pub use tombolo_core::MAX_RECORD;
 
@@ -24,21 +22,22 @@ use crate::read::FieldReader;
 use crate::{DecodeError, write};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Largest frame that states its length: the largest record with its metadata. A longer frame, such
-/// as a large batch, ends with its packet.
+/// Largest frame whose prefix states its length, in bytes: enough for the largest record with its
+/// metadata. A longer frame, such as a large transaction, has a reserved prefix and extends to the
+/// end of its packet.
 pub const MAX_FRAME: usize = MAX_RECORD + (1 << 20);
 
-/// Largest frame before the sender has proved that it knows the secret.
+/// Size limit in bytes for a frame from a node that has not yet proved that it knows the secret.
 pub const MAX_HELLO_FRAME: usize = 64 << 10;
 
-/// Largest frame of the handshake that contains members. 300 members with links between all of them
-/// take about 700 KiB.
+/// Size limit in bytes for a handshake frame with the list of nodes. 300 nodes with links between
+/// all of them take about 700 KiB.
 pub const MAX_NODE_LIST_FRAME: usize = 1 << 20;
 
 /// Size of the length prefix of each frame, in bytes.
 pub const LENGTH_BYTES: usize = 4;
 
-/// Length prefix of a frame above [`MAX_FRAME`].
+/// The length prefix of a frame above [`MAX_FRAME`], which extends to the end of its packet.
 const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
 
 /// Length of a packet's header: the length of the frames, a check of that length, and the checksum.
@@ -73,6 +72,11 @@ pub enum FrameError {
 
 /// Splits the first frame off `buffer`. Returns the frame, beginning with its kind, and its size
 /// including the length prefix. `None` if the frame is not complete yet.
+///
+/// # Errors
+///
+/// [`FrameError`] if the announced length is 0 or exceeds `limit` bytes. That is detected as soon
+/// as the prefix has arrived.
 pub fn split_frame(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
@@ -98,7 +102,8 @@ pub(crate) fn framed(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8
     out[start..start + LENGTH_BYTES].copy_from_slice(&length);
 }
 
-/// Encodes the length of a frame. One above [`MAX_FRAME`] must be the last of its packet.
+/// Encodes the length prefix of a frame. A frame above [`MAX_FRAME`] must be the last of its
+/// packet.
 pub(crate) fn length_of(length: usize) -> [u8; LENGTH_BYTES] {
     if length > MAX_FRAME { TO_THE_END } else { (length as u32).to_le_bytes() }
 }
@@ -118,7 +123,8 @@ pub enum PacketError {
     Frames,
 }
 
-/// Appends a packet with the frames that `write` appends. Returns their size in bytes.
+/// Appends a packet with the frames that `write` appends. Returns the size of those frames in
+/// bytes, without the packet's header.
 pub fn packet(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     let start = out.len();
     // The header needs the length and the checksum of the frames, so `fill_header` fills it in
@@ -174,8 +180,12 @@ pub fn split_packet(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, PacketError
     Ok(Some((frames, packet.len())))
 }
 
-/// Calls `each` with every frame of a packet. An incomplete frame at the end is an error:
-/// [`PacketError::Frames`].
+/// Calls `each` with every frame in the content of a packet, as [`split_packet`] returns it.
+///
+/// # Errors
+///
+/// [`PacketError::Frames`] if the frames do not fill the packet exactly. `each` has then been
+/// called for the frames before the invalid one.
 pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Result<(), PacketError> {
     while !packet.is_empty() {
         if let Some(frame) = packet.strip_prefix(&TO_THE_END).filter(|it| it.len() > MAX_FRAME) {
@@ -191,7 +201,8 @@ pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Resul
     Ok(())
 }
 
-/// The lower 32 bits of XXH3, which detect corruption as well as any other 32-bit checksum.
+/// Returns the checksum of `bytes`: the lower 32 bits of XXH3. It detects accidental corruption,
+/// but not tampering.
 pub fn checksum(bytes: &[u8]) -> u32 {
     xxh3_64(bytes) as u32
 }

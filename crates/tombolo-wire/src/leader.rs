@@ -1,8 +1,16 @@
-//! Encoding of atomic operations: leases, requests and replies.
+//! The encoding of the messages between a table's leader and its followers.
 //!
-//! Encoding of the routes to a leader.
+//! The core calls these *atomic messages*, because the leader executes the table's atomic
+//! operations (rule "Requests to the leader"). They cover three things:
 //!
-//! The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
+//! - **Choosing a leader:** each node announces its route to the leader that it follows, and probes
+//!   that route.
+//! - **Requests and replies.** For example, node B forwards `INCR c` to the leader A as a request,
+//!   and A replies with the result. If B has no link to A, the messages are wrapped in `Relayed`,
+//!   with the path of nodes that pass them on.
+//! - **Executed requests.** The op that A replicates for the `INCR` also names B's request and its
+//!   reply payload, and so do the chunks of a sync. If A fails and B retries, the new leader knows
+//!   that the request was already executed.
 
 use crate::fields::{
     MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,
@@ -16,7 +24,7 @@ use tombolo_core::{
     RequestId, RequestRef, Route, Standing, TOLD_BYTES,
 };
 
-// Tags of the atomic messages.
+// Tags of the variants of `AtomicMessage`.
 const READY: u8 = 1;
 const FOLLOWING: u8 = 2;
 const PROBE: u8 = 3;
@@ -27,13 +35,14 @@ const REPLY: u8 = 7;
 const DEFER: u8 = 8;
 const CAUGHT_UP: u8 = 9;
 
-// Tags of the replies.
+// Tags of the variants of `Reply`.
 const DONE: u8 = 1;
 const AGAIN: u8 = 2;
 const UNCERTAIN: u8 = 3;
 const REFUSED: u8 = 4;
 
-/// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
+/// Shortest encoding of an executed request in a sync: a dot, the same fields as in an op, and a
+/// flag.
 const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequest::MIN_BYTES + 1;
 
 const LEADER_PRIORITIES: Tags<Standing> =
@@ -99,7 +108,8 @@ pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMe
     }
 }
 
-/// Reads one of the messages that peers may pass on.
+/// Reads one of the messages that may be relayed. `Relayed` itself is not among them, so a peer
+/// cannot nest messages without limit.
 fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<AtomicMessage> {
     match what {
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
@@ -107,8 +117,8 @@ fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<Atomic
             let serial = reader.varint("route")?;
             Ok(AtomicMessage::Echo { serial, serves: reader.flag("serves")? })
         }
-        // Rename the reader, so that errors name the request instead of the whole group of
-        // messages.
+        // Name the frame more precisely, so that an error mentions the request and not the entire
+        // group of messages.
         REQUEST => read_request(reader.name_frame("request")).map(AtomicMessage::Request),
         REPLY => {
             reader.name_frame("reply");
@@ -251,22 +261,25 @@ fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
     reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
 }
 
-/// The part of an op that identifies the request it executes, with the result.
+/// The constants for encoding an executed request with its reply payload. Ops and the chunks of a
+/// sync both carry that.
 pub(crate) struct ExecutedRequest;
 
 impl ExecutedRequest {
-    /// Length of the fixed-size fields: request id, floor, and length of the result.
+    /// Length of the fixed-size fields: the request id, the floor (the lowest request number that
+    /// the requester may still wait for), and the length of the payload.
     const MIN_BYTES: usize = 26;
-    /// Reserved length that means "no result".
+    /// A reserved length, which says that there is no reply payload.
     const NO_PAYLOAD: u16 = u16::MAX;
-    /// Reserved length that means "the result is lost".
+    /// A reserved length, which says that the reply payload is lost.
     const LOST: u16 = u16::MAX - 1;
 }
 
-/// Appends the request that an op executes, with its result.
+/// Appends the request that an op has executed, with its reply payload.
 pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
     let length = match request.told {
-        // The two largest lengths can serve as markers, because `TOLD_BYTES` is far below them.
+        // The two largest lengths can be reserved, because the size limit of a payload is far below
+        // them.
         _ if request.lost => ExecutedRequest::LOST,
         None => ExecutedRequest::NO_PAYLOAD,
         Some(told) => told.len() as u16,
@@ -278,7 +291,7 @@ pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>
     out.extend_from_slice(request.told.unwrap_or_default());
 }
 
-/// Reads the request that an op executes, with its result.
+/// Reads the request that an op has executed, with its reply payload.
 pub(crate) fn read_executed_request<'a>(
     reader: &mut FieldReader<'a>,
 ) -> DecodeResult<RequestRef<'a>> {
@@ -286,7 +299,6 @@ pub(crate) fn read_executed_request<'a>(
     let id = RequestId { origin, number: reader.u64("number")? };
     let floor = reader.u64("floor")?;
     let length = reader.u16("told")?;
-    // Two reserved lengths mean "no result" and "the result is lost".
     let (told, lost) = match length {
         ExecutedRequest::NO_PAYLOAD => (None, false),
         ExecutedRequest::LOST => (None, true),

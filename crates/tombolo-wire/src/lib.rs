@@ -1,20 +1,27 @@
-//! Encoding of Tombolo's messages. This crate does no I/O, and needs neither a clock nor random
-//! numbers.
+//! The wire format of Tombolo: converts the messages between nodes to bytes, and back.
 //!
-//! Between linked nodes, frames travel in packets with a checksum: [`packet`] and [`split_packet`].
-//! [`OpsEncoder`] makes the packets of ops.
+//! This crate does no I/O, and needs neither a clock nor random numbers. Snapshot files and backups
+//! reuse its frames. `docs/internals/protocol.md` specifies every byte.
 //!
-//! Every frame is `u32 length of the rest | u8 kind | body`, little-endian. [`split_frame`] splits
-//! frames off a read buffer, and refuses a length above the limit before the body has arrived.
-//! [`decode_frame`] decodes a frame of a linked peer. Of a frame of ops it reads only the header,
-//! and [`decode_ops`] reads the records. [`hello`] is the handshake, which begins every connection.
+//! A connection begins with the handshake ([`hello`]). After that it carries *packets*, each with a
+//! checksum and one or more *frames*. A frame is one message:
+//! `u32 length of the rest | u8 kind | body`, little-endian.
 //!
-//! The layout of all frames is in `docs/internals/protocol.md`.
+//! For example, node A sends the write `SET x 1` to node B:
 //!
-//! A decoder never panics, and never allocates memory because of an announced count. It accepts
-//! exactly one encoding of each message. The sets of numbers in syncs are the exception: Roaring
-//! bitmaps have several formats for one set. Errors name the kind of frame, the field, and the
-//! problem.
+//! 1. A adds the record to an [`OpsEncoder`], which returns a packet with one frame of ops. For
+//!    other messages, A calls [`packet`] with an encoder such as [`encode_message`].
+//! 2. B calls [`split_packet`] on its read buffer, which verifies the checksum, and then
+//!    [`frames`].
+//! 3. B calls [`decode_frame`] for each frame. For a frame of ops, that reads only the header, and
+//!    [`decode_ops`] then reads the records.
+//!
+//! Decoders treat their input as hostile, and keep these invariants:
+//!
+//! - A decoder never panics, and never allocates memory just because a count announces it.
+//! - Each message has exactly one accepted encoding. The sets of dots in syncs are the exception,
+//!   because Roaring bitmaps have several formats for one set.
+//! - An error names the kind of frame, the field and the problem ([`DecodeError`]).
 
 mod fields;
 mod framing;

@@ -1,13 +1,19 @@
-//! Encoding of the frames on a link other than ops, and the decoder for all frames.
+//! The frames between linked nodes: one decoder for all kinds, and the encoders of the simple ones.
 //!
-//! Dumps: reading another node's copy of a table in parts.
+//! [`decode_frame`] dispatches on the first byte of a frame, and returns a [`Frame`]. The frames
+//! fall into these groups:
 //!
-//! Frames of the topics lane: published messages, subscriber counts, and uses of keys.
+//! - **Ops,** the writes to a table. `ops/` encodes them.
+//! - **Messages of the replication core** ([`Message`]), such as acknowledgements and version
+//!   vector gossip. The larger bodies are in `sync.rs`, `leader.rs` and `table_config.rs`.
+//! - **Frames about the link:** pings, flow control, and the peer's memory.
+//! - **Dumps,** by which a node reads a peer's copy of a table, one part at a time.
+//! - **Pub/sub messages,** subscriber counts, and the uses of keys for eviction.
+//! - **Raft messages** of the strict tables, whose content is opaque here.
+//! - **Releases,** which announce the cluster's protocol version. Every version of the protocol
+//!   must be able to read this frame, because it says which version is being written.
 //!
-//! The frame with the cluster's level and the releases of its members. Every version of the
-//! protocol must read it, because it says which version is written.
-//!
-//! The frame of the strict tables, whose content only their group understands.
+//! The numbers of the kinds are part of the protocol, and must not change.
 
 use crate::DecodeError;
 use crate::fields::{
@@ -70,7 +76,7 @@ const STRICT: u8 = 28;
 pub enum Frame<'a> {
     /// Writes to a table, which [`decode_ops`](crate::decode_ops) has yet to validate.
     Ops(OpsFrame<'a>),
-    /// A message for the core.
+    /// A message for the replication core.
     Message(Message),
     /// A ping, to be returned at once as a pong. Measures the round-trip time.
     Ping {
@@ -82,16 +88,18 @@ pub enum Frame<'a> {
         /// The time that the ping contained.
         sent: u64,
     },
-    /// A sign of life from a peer that is at work on something large, and answers late.
+    /// A heartbeat from a peer that is working on something large, so that its replies will be
+    /// late.
     Busy,
-    /// The peer's use of memory, for the status.
+    /// The peer's memory usage, for the status.
     Memory {
         /// Bytes in use.
         used: u64,
         /// The limit in bytes, if there is one.
         limit: Option<u64>,
     },
-    /// All tables whose conflict function the peer has. The list replaces the peer's earlier one.
+    /// All tables for which the peer has the conflict function. The list replaces the peer's
+    /// earlier one.
     Functions(Vec<TableId>),
     /// Flow control of syncs: the amount of sync data that the peer has processed. The frame also
     /// shows that the peer reads the data connection.
@@ -103,7 +111,7 @@ pub enum Frame<'a> {
     KeyUsage {
         /// The table of the keys.
         table: TableId,
-        /// The hash of each key, with a level of use in place of the lowest four bits.
+        /// The hash of each key, whose lowest four bits are replaced by an LFU counter of its uses.
         uses: Vec<u64>,
     },
     /// A request for a part of this node's copy of a table.
@@ -119,13 +127,18 @@ pub enum Frame<'a> {
     },
     /// Number of subscribers on the peer.
     Subscribers(Subscribers<'a>),
-    /// A message about the strict tables, borrowed from the frame.
+    /// A message for the Raft group of the strict tables, borrowed from the frame. This crate does
+    /// not decode it.
     Strict(&'a [u8]),
-    /// The level of the peer, and the releases that it knows of.
+    /// The protocol version that the peer writes, and the releases that it knows the nodes to run.
     Releases(Releases),
 }
 
 /// Decodes a frame of a linked peer, beginning with its kind.
+///
+/// # Errors
+///
+/// [`DecodeError`] if the kind is unknown, a field is invalid, or bytes are left over.
 pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
     if let Some(ops) = OpsFrame::parse(frame)? {
         return Ok(Frame::Ops(ops));
@@ -159,7 +172,8 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
     Ok(frame)
 }
 
-/// Reads a message for the core. Fields are evaluated in source order, which is the encoding's.
+/// Reads a message for the core. The fields of each struct literal are evaluated in source order,
+/// so they must be listed in the order of the encoding.
 fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message> {
     Ok(match kind {
         DECLARE => {
@@ -214,7 +228,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
     })
 }
 
-/// Appends a frame with a message.
+/// Appends a frame with a message of the replication core.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
         Message::Declare { name, declaration, epochs } => framed(out, DECLARE, |out| {
@@ -266,12 +280,12 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     }
 }
 
-/// Appends a frame with a ping.
+/// Appends a [`Frame::Ping`]. `sent` is the sender's time in microseconds.
 pub fn encode_ping(out: &mut Vec<u8>, sent: u64) {
     framed(out, PING, |out| write::u64(out, sent));
 }
 
-/// Appends a frame with a pong.
+/// Appends a [`Frame::Pong`]. `sent` is the time that the ping contained.
 pub fn encode_pong(out: &mut Vec<u8>, sent: u64) {
     framed(out, PONG, |out| write::u64(out, sent));
 }
@@ -289,12 +303,12 @@ pub fn encode_memory(out: &mut Vec<u8>, used: u64, limit: Option<u64>) {
     });
 }
 
-/// Appends a frame with all tables whose conflict function the sender has.
+/// Appends a [`Frame::Functions`] with all tables for which the sender has the conflict function.
 pub fn encode_functions(out: &mut Vec<u8>, tables: &[TableId]) {
     framed(out, FUNCTIONS, |out| write::list(out, tables, |out, table| write::u64(out, table.0)));
 }
 
-/// Appends a frame with the number of bytes of sync data that were processed.
+/// Appends a [`Frame::SyncProcessed`]. `bytes` is the total since the link came up.
 pub fn encode_sync_processed(out: &mut Vec<u8>, bytes: u64) {
     framed(out, SYNC_PROCESSED, |out| write::u64(out, bytes));
 }
@@ -304,21 +318,27 @@ fn read_dropped(reader: &mut FieldReader<'_>) -> DecodeResult<Dropped> {
     Ok(Dropped { name, generations: reader.narrow_varint("generations")? })
 }
 
-/// The earlier frames of the data lane that a frame must not overtake.
+/// Which earlier frames of the data connection the receiver must apply before a given frame.
+///
+/// A large transaction is applied on another thread, so that it does not delay other tables. For
+/// example, while one for the table `a` is in progress, ops for the table `b` may overtake it, but
+/// an acknowledgement for `a` may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameOrdering {
-    /// None: the frame is about the link.
+    /// The frame does not depend on any earlier frame.
     Nothing,
-    /// Those of this table.
+    /// The frame must wait for the earlier frames of this table.
     Table(TableId),
-    /// All ops, or the frame may need any table. Later frames may overtake it.
+    /// The frame must wait for the earlier ops of all tables, as a pong does. Later frames may
+    /// overtake it.
     Ops,
-    /// All frames, and no later one may overtake it either.
+    /// The frame must wait for all earlier frames, and all later frames must wait for it.
     Everything,
 }
 
 impl FrameOrdering {
-    /// Looks at the beginning of a frame. A damaged one follows everything.
+    /// Classifies a frame by its first bytes, without decoding it. A frame that is too short gets
+    /// the strictest ordering.
     pub fn of(frame: &[u8]) -> FrameOrdering {
         let table = match frame {
             [PING | MEMORY | SYNC_PROCESSED | STRICT, ..] => return FrameOrdering::Nothing,
@@ -348,7 +368,7 @@ pub struct DumpRequest {
 pub struct DumpPart {
     /// The table that was read.
     pub table: TableId,
-    /// Number of the request that this part answers.
+    /// The `call` of the request that this part replies to.
     pub call: u64,
     /// The part, or `None` if the node does not have the table.
     pub page: Option<DumpPage>,
@@ -460,7 +480,7 @@ pub fn encode_subscribers(out: &mut Vec<u8>, subscribers: Subscribers<'_>) {
     });
 }
 
-/// Appends a frame with the keys of a table that were used lately.
+/// Appends a [`Frame::KeyUsage`] with the recently used keys of `table`.
 pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
     framed(out, KEY_USAGE, |out| {
         write::u64(out, table.0);
@@ -501,16 +521,16 @@ pub struct Release {
     pub highest: u16,
 }
 
-/// A node's knowledge of the versions in its cluster.
+/// What a node knows about the software versions in its cluster, for rolling upgrades.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Releases {
     /// Version of the protocol that the sender writes.
     pub protocol: u16,
-    /// Releases of the sender and of other members.
+    /// The release of each known process, including the sender.
     pub processes: Vec<(Incarnation, Release)>,
 }
 
-/// Appends a frame with the level and the releases.
+/// Appends a [`Frame::Releases`].
 pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
     framed(out, RELEASES, |out| {
         write::u16(out, releases.protocol);
@@ -534,7 +554,7 @@ fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
     Ok(Releases { protocol, processes })
 }
 
-/// Appends a frame with the concatenation of `parts`.
+/// Appends a [`Frame::Strict`] whose content is the concatenation of `parts`.
 pub fn encode_strict(out: &mut Vec<u8>, parts: &[&[u8]]) {
     framed(out, STRICT, |out| parts.iter().for_each(|part| out.extend_from_slice(part)));
 }

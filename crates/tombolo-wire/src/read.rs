@@ -1,10 +1,13 @@
-//! Reading the fields of a frame.
+//! Reads the fields of a frame, and describes what is wrong with an invalid one.
 //!
-//! Errors of the decoders.
+//! A peer may send any bytes. Every method of [`FieldReader`] therefore checks the remaining
+//! length, and takes the name of its field for the error. For example, a ping that is one byte
+//! short gives "cannot read a frame (ping): sent: the frame ends too early". `write.rs` has the
+//! matching encoders.
 
 use crate::write::Tags;
 
-/// The unread rest of a frame, and its name for errors.
+/// A cursor over the unread bytes of a frame. It also knows the frame's name, for errors.
 pub(crate) struct FieldReader<'a> {
     rest: &'a [u8],
     frame: &'static str,
@@ -15,7 +18,7 @@ impl<'a> FieldReader<'a> {
         FieldReader { rest, frame }
     }
 
-    /// Sets a more precise name of the frame, for errors.
+    /// Sets the name of the frame that errors mention, once its kind is known.
     pub(crate) fn name_frame(&mut self, frame: &'static str) -> &mut Self {
         self.frame = frame;
         self
@@ -112,7 +115,7 @@ impl<'a> FieldReader<'a> {
         Err(self.error(field, DecodeProblem::Varint))
     }
 
-    /// Reads a variable-length number that must fit into a smaller type.
+    /// Reads a variable-length number, and fails unless it fits into `T`.
     pub(crate) fn narrow_varint<T: TryFrom<u64>>(
         &mut self,
         field: &'static str,
@@ -155,7 +158,8 @@ impl<'a> FieldReader<'a> {
         self.tag(field, &[(0, false), (1, true)])
     }
 
-    /// Reads the number of the items that follow. Each takes at least `min_item_bytes` bytes.
+    /// Reads the count of a list whose items each take at least `min_item_bytes`. Fails if the rest
+    /// of the frame is too short for that many.
     pub(crate) fn count(
         &mut self,
         field: &'static str,
@@ -190,7 +194,8 @@ impl<'a> FieldReader<'a> {
         Ok(items)
     }
 
-    /// Passes the rest of the frame to `read`, which advances it.
+    /// Lets another decoder `read` from the rest of the frame. It must advance the slice past what
+    /// it consumes.
     pub(crate) fn through<T>(&mut self, read: impl FnOnce(&mut &'a [u8]) -> T) -> T {
         read(&mut self.rest)
     }
@@ -212,8 +217,8 @@ impl<'a> FieldReader<'a> {
 
 pub(crate) type DecodeResult<T> = Result<T, DecodeError>;
 
-/// A frame that cannot be decoded. No part of it was applied. The link should be closed, because
-/// its two ends do not agree on the format.
+/// The error for a frame that cannot be decoded. No part of the frame was applied. The link should
+/// be closed, because its two ends do not agree on the format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("cannot read a frame ({frame}): {field}: {problem}")]
 pub struct DecodeError {
@@ -225,7 +230,7 @@ pub struct DecodeError {
     pub problem: DecodeProblem,
 }
 
-/// An error in a field.
+/// What is wrong with a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeProblem {
     /// The frame ends inside the field.
@@ -283,10 +288,10 @@ pub enum DecodeProblem {
     /// A field that a shorter encoding of the same content would not have.
     #[error("it is not in its shortest form")]
     Redundant,
-    /// A frame of ops whose records take more memory than the receiver allows.
+    /// A frame of ops whose decoded records would take more memory than the receiver allows.
     #[error("they take at least {size} bytes, more than the receiver allows")]
     Expands {
-        /// Size of the records up to the one that exceeds the limit.
+        /// Total bytes of the records, up to and including the one that exceeds the limit.
         size: usize,
     },
     /// Surplus bytes after the last field, with their count.

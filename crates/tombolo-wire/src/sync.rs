@@ -1,4 +1,18 @@
-//! Encoding of the messages of a sync.
+//! The encoding of the messages of a sync, the anti-entropy exchange between two nodes
+//! (rule "Syncs").
+//!
+//! For example, node B has missed some writes of a table, and syncs with node A:
+//!
+//! 1. B sends a *request* with its version vector, and with checksums of the dots that it stores.
+//!    If B has summarised some origins in a digest, A may ask for more detail about them.
+//! 2. A replies with a *begin* message, which says how its version vector differs from B's.
+//! 3. A sends *chunks* with the records and pages that B lacks.
+//! 4. A ends with a *done* message, which lists the dots that A still stores, so that B can remove
+//!    the records that A has deleted.
+//!
+//! Each message is the body of a sync frame, and begins with a tag. A chunk with pages and an end
+//! with notes about leases have tags of their own. So the usual messages need no bytes for those
+//! lists.
 
 use crate::fields::{
     MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,
@@ -14,7 +28,7 @@ use tombolo_core::{
     SyncEnd,
 };
 
-// Tags of the sync messages.
+// Tags of the variants of `SyncBody`.
 const REQUEST: u8 = 1;
 const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
@@ -37,7 +51,7 @@ const MIN_KEY_BYTES: usize = 4;
 /// Shortest encoding of a page in a chunk: two lengths, a count and a flag.
 const MIN_PAGE_BYTES: usize = 4;
 
-/// Shortest encoding of a forgotten member: two `u64`, a count and a flag.
+/// Shortest encoding of a forgotten node: two `u64`, a count and a flag.
 const MIN_FORGOTTEN_BYTES: usize = 18;
 
 pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
@@ -53,7 +67,8 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
         }
         SyncBody::Begin(begin) => {
             out.push(BEGIN);
-            // Only components that differ from the asker's `seen` are sent.
+            // The core has left out the origins for which the responder's `seen` equals the
+            // requester's.
             write_map(out, &begin.seen, |out, seq| write::varint(out, *seq));
             write::u64(out, begin.clock.0);
             write::u64(out, begin.fingerprint);
@@ -134,7 +149,8 @@ fn read_sets(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<
 
 pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncBody> {
     match reader.u8("step")? {
-        // Rename the reader, so that an error names the sync message and not only the frame kind.
+        // Name the frame more precisely, so that an error mentions the sync message and not only
+        // the frame's kind.
         REQUEST => {
             let reclaimed = read_sets(reader.name_frame("sync ask"), "reclaimed")?;
             read_request(reader, reclaimed).map(SyncBody::Ask)
@@ -199,10 +215,10 @@ fn read_rest(reader: &mut FieldReader<'_>) -> DecodeResult<Rest> {
     Ok(Rest { whole, sums: sums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
-/// Reads a list of digest parts (groups of origins), at most one byte for each part.
+/// Reads a list of parts of a digest. A part is a group of origins, and is named by one byte.
 fn read_parts(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<u8>> {
     let parts = reader.bytes("parts")?;
-    // Each part is one byte, so a longer list must contain duplicates.
+    // A list with more items than there are parts must contain duplicates.
     reader.check_count("parts", parts.len(), DIGEST_PARTS)?;
     Ok(parts.to_vec())
 }
@@ -299,7 +315,8 @@ fn read_dot_runs(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Dot>> {
     let mut dots: Vec<Dot> = Vec::new();
     for _ in 0..reader.count(FIELD, MIN_DOT_BYTES + 1)? {
         let mut dot = read_dot(reader, FIELD)?;
-        // A list has one encoding.
+        // The encoder would have continued the previous run. Refuse this, so that a list has only
+        // one encoding.
         if dots.last().is_some_and(|last| is_one_run(last, &dot)) {
             return Err(reader.unknown(FIELD, dot.seq));
         }

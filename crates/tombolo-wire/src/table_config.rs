@@ -1,6 +1,9 @@
-//! Encoding of a table's declaration and its history.
+//! The encoding of a table's configuration, and of the history of its earlier versions.
 //!
-//! Links and backups use the same frame, with one difference: see [`ConfigLayout`].
+//! A node announces each of its tables to its peers with this frame, so that they can compare their
+//! configurations. A version of a record is merged by the rules that applied when it was written,
+//! so the frame also summarises each earlier configuration. Backups use the same frame, with one
+//! difference: see [`ConfigLayout`].
 
 use crate::fields::{read_option, read_table_name, write_option};
 use crate::framing::framed;
@@ -33,7 +36,7 @@ const EVICTS: Tags<Evict> = &[
     (7, Evict::VolatileTtl),
 ];
 
-/// Encoded length of an earlier declaration, in bytes.
+/// Encoded length of the summary of one earlier configuration, in bytes.
 const PAST_CONFIG_BYTES: usize = 9;
 
 /// Maximum length of a policy's argument, in bytes.
@@ -42,20 +45,21 @@ const MAX_ARGUMENT_BYTES: usize = 200;
 /// The kind of a frame that declares a table.
 pub(crate) const DECLARE: u8 = 2;
 
-/// The two layouts of a declaration.
+/// The two layouts of the frame with a table's configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConfigLayout {
     /// On links, in snapshots and in the Raft log.
     Message,
-    /// In backups, whose format is shared with all earlier releases. It has one more number after
-    /// the TTL: up to 0.3.0, the number of fragments of the table. The number is written as 1.
-    /// A backup stores the keys of all fragments as those of one table.
+    /// In backups, which all releases must be able to read. This layout has one more number after
+    /// the TTL: the number of fragments into which releases up to 0.3.0 could split a table. It is
+    /// now always written as 1. A backup stores the keys of all fragments as those of one table.
     Backup,
 }
 
 /// Appends the frame that declares a table in a backup.
 pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
-    // A table that a restore creates has never been altered, so a backup needs no epochs.
+    // A table that a restore creates has never been altered, so a backup needs no earlier
+    // configurations.
     let versions = Epochs::default();
     framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
 }
@@ -113,7 +117,7 @@ pub(crate) fn write_declare(
     write::flag(out, versions.is_settled());
 }
 
-/// Reads a declaration in the layout [`ConfigLayout::Message`].
+/// Reads a table configuration in the layout [`ConfigLayout::Message`].
 pub(crate) fn read_declare(
     reader: &mut FieldReader<'_>,
 ) -> DecodeResult<(String, TableConfig, Epochs)> {
@@ -192,7 +196,7 @@ fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<Epochs> {
     let count = past.len();
     let limit = Epochs::MOST;
     let settled = reader.flag("in use")?;
-    // An epoch number must fit into one byte.
+    // A configuration version must fit into one byte.
     let many = || reader.error("epochs", DecodeProblem::TooManyItems { count, limit });
     Epochs::from_past(past, settled).ok_or_else(many)
 }
@@ -201,7 +205,7 @@ fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<Epochs> {
 mod tests {
     use super::*;
 
-    // The matches have no wildcard that a new value could reach, so that it must get a tag.
+    // The matches have no wildcard, so adding a variant fails to compile until it has a tag.
     #[test]
     #[deny(clippy::wildcard_enum_match_arm)]
     fn every_value_has_its_tag() {

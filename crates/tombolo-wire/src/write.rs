@@ -1,6 +1,8 @@
-//! Writing the fields of a frame. The counterpart of the reader.
+//! Appends the fields of a frame to a buffer. Integers of a fixed size are little-endian. `read.rs`
+//! has the matching decoders.
 
-/// The bytes that stand for the values of an enum.
+/// A table of the byte that stands for each value of an enum. The encoder and the decoder use the
+/// same table.
 pub(crate) type Tags<T> = &'static [(u8, T)];
 
 /// Writes a variable-length number: groups of seven bits, lowest first (LEB128).

@@ -1,45 +1,50 @@
-//! The handshake: two nodes identify themselves and decide whether they link.
+//! The handshake: two nodes identify themselves, prove that they know the cluster's secret, and
+//! decide whether they link.
 //!
-//! The handshake begins every connection. Each lane of a link has its own connection.
+//! A link consists of three connections ([`ConnectionKind`]), and each begins with this handshake.
+//! The *dialer* is the node that opens the connection, and the *acceptor* is the other one.
 //!
 //! 1. The dialer sends [`MAGIC`] and a [`Hello`].
 //! 2. The acceptor checks the hello ([`check_hello`]). It sends [`MAGIC`] and a [`Welcome`].
 //! 3. The dialer checks the welcome ([`check_welcome`]). It sends [`Handshake::Prove`] with a proof
 //!    for each secret that it accepts.
 //! 4. The acceptor looks for a proof of one of its own secrets ([`verify_proofs`]). It sends
-//!    [`Handshake::Prove`] with its proof under that secret, and [`Handshake::Accepted`] with its
-//!    members.
-//! 5. The dialer checks the proof ([`verify_proofs`]). It sends [`Handshake::Confirm`] with its
-//!    members.
+//!    [`Handshake::Prove`] with its own proof of that secret, and [`Handshake::Accepted`] with the
+//!    nodes that it knows.
+//! 5. The dialer checks that proof. It sends [`Handshake::Confirm`] with the nodes that it knows.
 //!
 //! As soon as a side has verified the other's proof, it checks the other process and its clock
-//! ([`check_node`]).
+//! ([`check_node`]). From step 2 on, either side may send a [`Refusal`] instead, and then closes
+//! the connection.
 //!
-//! From step 2 on, either side may send a refusal instead, and then closes the connection.
+//! This module has the messages and the decisions. Sockets, the clock, random numbers and
+//! encryption belong to the caller.
 //!
-//! Each hello and each welcome contains a key. The two keys encrypt everything that follows, in
-//! [`Handshake::Sealed`]. The keys do not authenticate the other end. So a man in the middle could
-//! exchange keys with each of them.
+//! # Security
 //!
-//! The proofs prevent that attack. A proof is a keyed hash over hello and welcome, and so over both
-//! keys. The two sides only agree if they have seen the same keys. The key of the hash is the
-//! secret, which is never sent. The dialer proves itself first, so that a stranger who connects
-//! gets nothing to test secrets against. A node names its members only after the other side has
-//! proved that it knows a secret.
+//! The hello and the welcome each contain a key. The two keys encrypt everything that follows, in
+//! [`Handshake::Sealed`]. The keys do not authenticate the other end, so a man in the middle could
+//! exchange keys with each side.
+//!
+//! The proofs prevent that attack. A proof is a keyed hash over the hello and the welcome, and so
+//! over both keys. The two sides agree only if they have seen the same keys. The key of the hash is
+//! the secret, which is never sent. The dialer proves itself first, so that an attacker who merely
+//! connects gets nothing to test guesses against. A node reveals the other nodes of its cluster
+//! only after the other side has proved that it knows a secret.
 //!
 //! A node may accept several secrets and cluster names, so that a new one can be introduced in a
 //! running cluster, node by node. One secret and one name in common are enough. A node without a
-//! secret uses the empty one and sends proofs anyway, so that a node with a secret and one without
-//! refuse each other with a clear error.
+//! secret uses the empty one and sends proofs anyway, so that a node with a secret and a node
+//! without one refuse each other with a clear error.
 //!
-//! This module has the messages and the decisions. Connections, clock, random numbers and
-//! encryption belong to the caller.
+//! # Versions
 //!
-//! Encoding of the handshake.
+//! Each node *speaks* a range of protocol versions, and *writes* one of them: the cluster's
+//! protocol version. Two nodes link only if each speaks the version that the other writes.
 //!
-//! Three things have the same position in every version of the protocol, so that different releases
-//! can tell each other why they do not link: the magic bytes, the version after the kind of a hello
-//! and a welcome, and the refusal because of the version.
+//! Invariant: three things have the same bytes in every version, so that different releases can
+//! tell each other why they do not link. They are the magic bytes, the version number after the
+//! kind of a hello or a welcome, and the refusal because of the version.
 
 mod proof;
 mod refusal;
@@ -65,7 +70,8 @@ pub const PROTOCOL: u16 = 17;
 /// version of the previous release, so that the two can run in one cluster.
 pub const OLDEST_PROTOCOL: u16 = 17;
 
-/// All versions that this release speaks. It reads each of them, and writes the cluster's level.
+/// All protocol versions that this release speaks. It reads each of them, and writes the one that
+/// its cluster has agreed on.
 pub const PROTOCOLS: RangeInclusive<u16> = OLDEST_PROTOCOL..=PROTOCOL;
 
 /// Largest number of secrets, and of cluster names, that a node may accept at once.
@@ -114,12 +120,12 @@ pub enum ConnectionKind {
     Data,
     /// Control messages, which must not wait behind ops and syncs.
     Control,
-    /// Messages that programs publish, which must delay neither data nor control messages.
+    /// Pub/sub messages, which must delay neither data nor control messages.
     Topics,
 }
 
 impl ConnectionKind {
-    /// Every lane. A link has one connection for each.
+    /// Every kind. A link has one connection of each.
     pub const ALL: [ConnectionKind; 3] =
         [ConnectionKind::Data, ConnectionKind::Control, ConnectionKind::Topics];
 }
@@ -127,7 +133,7 @@ impl ConnectionKind {
 /// The first message of a dialer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The dialer's level: the version of the protocol that it writes.
+    /// The protocol version that the dialer writes.
     pub protocol: u16,
     /// The versions that the dialer's release speaks.
     pub speaks: RangeInclusive<u16>,
@@ -137,9 +143,9 @@ pub struct Hello {
     pub id: NodeId,
     /// Address at which the dialer can be dialled.
     pub address: String,
-    /// The lane that this connection will carry.
+    /// The purpose of this connection.
     pub connection: ConnectionKind,
-    /// Number of the link, chosen by the dialer. All lanes of a link have the same number.
+    /// Number of the link, chosen by the dialer. All connections of a link have the same number.
     pub link: u64,
     /// The dialer's key for this connection.
     pub key: DialerKey,
@@ -155,7 +161,7 @@ pub struct Hello {
 /// The first message of an acceptor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Welcome {
-    /// The acceptor's level: the version of the protocol that it writes.
+    /// The protocol version that the acceptor writes.
     pub protocol: u16,
     /// The versions that the acceptor's release speaks.
     pub speaks: RangeInclusive<u16>,
@@ -191,12 +197,13 @@ pub enum Handshake {
     },
     /// The acceptor agrees to the link.
     Accepted {
-        /// Members that the acceptor knows.
+        /// Nodes that the acceptor knows.
         nodes: Vec<Member>,
     },
-    /// End of the handshake. The connection is a lane from here on.
+    /// The dialer agrees to the link, which ends the handshake. The connection carries packets from
+    /// here on.
     Confirm {
-        /// The members that the dialer knows.
+        /// The nodes that the dialer knows.
         nodes: Vec<Member>,
     },
     /// A refusal, after which the connection is closed.
@@ -267,8 +274,12 @@ impl Identity {
     }
 }
 
-/// Checks a dialer's hello: each node must speak the level of the other, and at least one cluster
-/// name must be shared.
+/// Checks a dialer's hello against this node's identity.
+///
+/// # Errors
+///
+/// [`Refusal::Protocol`] unless each node speaks the version that the other writes, and
+/// [`Refusal::Cluster`] unless they have a cluster name in common.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
     check_protocol(theirs.protocol, &mine.speaks)?;
     check_range(mine.protocol, &theirs.speaks)?;
@@ -282,14 +293,15 @@ pub fn check_welcome(mine: &Identity, theirs: &Welcome) -> Result<(), Refusal> {
     check_cluster(mine, &theirs.clusters)
 }
 
-/// Checks that this release speaks the level of another node.
+/// Checks that this release speaks the protocol version that the other node writes.
 fn check_protocol(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
     let ours = theirs.clamp(*speaks.start(), *speaks.end());
     if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
 }
 
-/// Checks that the other release speaks this node's level. Even a release that is too new is
-/// refused: its higher level would finish an upgrade that the operator has not finished.
+/// Checks that the other release speaks the protocol version that this node writes. Even a newer
+/// release is refused otherwise: its higher version would finish an upgrade that the operator has
+/// not finished.
 fn check_range(ours: u16, speaks: &RangeInclusive<u16>) -> Result<(), Refusal> {
     if speaks.contains(&ours) {
         return Ok(());
@@ -310,14 +322,17 @@ pub fn common_cluster<'a>(dialer: &'a [String], acceptor: &[String]) -> Option<&
     dialer.iter().find(|name| acceptor.contains(name)).map(String::as_str)
 }
 
-/// Checks the process at the other end, which shows `clock` when this node's clock shows `now`. The
-/// process must not be this node itself, and the clocks must not differ by more than `max_drift`
-/// milliseconds.
+/// Checks the identity and the clock of the process at the other end. `clock` is the time that it
+/// has sent, and `now` is this node's time.
 ///
 /// Call this only after [`verify_proofs`]. These refusals may make a node adjust its time, or treat
-/// an address as its own. So a process without the secret must not be able to cause them.
+/// an address as its own, so a process without the secret must not be able to cause them. This
+/// function does not check if the node's name is taken, because that needs the list of nodes.
 ///
-/// Does not check if the name of the process is taken, because that depends on the members.
+/// # Errors
+///
+/// [`Refusal::OneSelf`] if the process is this node itself, and [`Refusal::ClockDrift`] if the
+/// clocks differ by more than `max_drift` milliseconds.
 pub fn check_node(
     mine: &Identity,
     id: &NodeId,

@@ -1,4 +1,8 @@
-//! Proofs that a node knows the secret, without sending the secret.
+//! Proofs that a node knows the cluster's secret, without sending the secret.
+//!
+//! A proof is an HMAC of the handshake's transcript, with the secret as its key. The transcript
+//! includes the keys that both sides have chosen for this connection, so a recorded proof is
+//! useless on another connection.
 
 use super::{Hello, Refusal, Welcome, write_hello, write_welcome};
 use hmac::{Hmac, KeyInit, Mac};
@@ -28,11 +32,12 @@ impl Secret {
         !self.0.is_empty()
     }
 
-    /// Derives a key from a human-chosen secret, which takes some tens of milliseconds. An empty
-    /// secret stays empty.
+    /// Derives a key from a human-chosen secret with Argon2, which takes some tens of milliseconds.
+    /// An empty secret stays empty.
     ///
-    /// An attacker can test guesses of the secret against the proofs of a node that dials it, and
-    /// against the numbers of [`Secret::derive`]. Each guess is as slow as this function.
+    /// An attacker can test guesses of the secret offline: against the proofs of a node that dials
+    /// the attacker, and against the numbers of [`Secret::derive`]. Stretching makes each guess as
+    /// slow as this function.
     pub fn stretched(&self) -> Secret {
         if !self.is_some() {
             return Secret::none();
@@ -96,10 +101,15 @@ pub fn prove(secrets: &[Secret], role: Role, hello: &Hello, welcome: &Welcome) -
     secrets.iter().map(|secret| sign(secret, &transcript)).collect()
 }
 
-/// Finds the secret that both sides have in common. Returns the index in `secrets` of the one that
-/// made the first valid proof in `claimed`.
+/// Finds the secret that both sides have in common. Returns the index in `secrets` of the secret
+/// that made the first valid proof in `claimed`. `role` is the role of the other side.
 ///
-/// Compares in constant time, so that the duration does not reveal how much of a proof is right.
+/// The comparison takes constant time, so its duration does not reveal how much of a proof is
+/// right.
+///
+/// # Errors
+///
+/// [`Refusal::Secret`] if no proof is valid.
 pub fn verify_proofs(
     secrets: &[Secret],
     role: Role,

@@ -1,4 +1,7 @@
-//! Reasons for refusing a connection, worded so that they are true on both sides.
+//! The reasons for refusing a connection.
+//!
+//! The refusing node sends its reason to the other node, and both log the same text. So an operator
+//! learns the cause from either log.
 
 use crate::framing::FrameError;
 use crate::{DecodeError, MAX_HELLO_FRAME};
@@ -23,8 +26,8 @@ pub enum Refusal {
          use the address given as --listen of a Tombolo node (Redis clients use --resp)"
     )]
     NotTombolo,
-    /// One node does not speak the level of the other. Each version is the one nearest to the
-    /// other.
+    /// One node does not speak the protocol version that the other writes. Of a node's range of
+    /// versions, the one nearest to the other node's is reported.
     #[error(
         "the protocol versions differ: the refusing node speaks {ours}, the refused node \
          {theirs}; {}",
@@ -77,7 +80,7 @@ pub enum Refusal {
         started: u64,
         /// Address of the other node.
         address: String,
-        /// Milliseconds since the other node was last heard.
+        /// Milliseconds since the other node was last seen.
         last_seen_millis_ago: u64,
     },
     /// A newer process has the refused node's name.
@@ -112,7 +115,7 @@ pub enum Refusal {
          address from now on"
     )]
     OneSelf,
-    /// A failure drill has cut the nodes off from each other.
+    /// Fault injection has cut the link between the two nodes.
     #[error(
         "fault injection has cut the link between these two nodes: end it with POST \
          /api/v1/fault-injection/heal on the refusing node"

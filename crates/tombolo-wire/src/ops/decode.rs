@@ -23,7 +23,8 @@ use crate::leader::read_executed_request;
 use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
 
-/// Bytes that each record counts for the limit of [`decode_ops`], besides its key, value and dots.
+/// Bytes that each record counts towards the limit of [`decode_ops`], in addition to its key, value
+/// and dots.
 const RECORD_BYTES: usize = 48;
 
 /// Largest number of records for which memory is reserved because a frame announces them.
@@ -33,7 +34,8 @@ const MAX_RESERVED: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpsFrame<'a> {
     table: TableId,
-    /// Invariant: `1 <= records <= body.len()`, and the last record's number is a valid one.
+    /// Invariant: `1 <= records <= body.len()`, and the sequence number of the last record is at
+    /// most `MAX_SEQ`.
     records: usize,
     first_seq: u64,
     relayed_for: Option<Incarnation>,
@@ -41,7 +43,8 @@ pub struct OpsFrame<'a> {
 }
 
 impl<'a> OpsFrame<'a> {
-    /// Reads the header of a frame, beginning with its kind. `None` if the frame has no ops.
+    /// Reads the header of a frame, beginning with its kind. Returns `None` for a frame of another
+    /// kind.
     ///
     /// # Errors
     ///
@@ -81,13 +84,14 @@ impl<'a> OpsFrame<'a> {
         self.records
     }
 
-    /// Returns the node that has made the writes, if the sender only passes them on.
+    /// Returns the origin of the writes, if the sender only relays them.
     pub fn relayed_for(&self) -> Option<Incarnation> {
         self.relayed_for
     }
 }
 
-/// The memory that decoded records borrow, besides their frames. It can be used again.
+/// Storage for the keys and the lists of dots that decoded records borrow. Reuse it between calls
+/// of [`decode_ops`] to avoid allocations.
 #[derive(Default, Debug)]
 pub struct OpsBuffer {
     keys: Vec<u8>,
@@ -95,8 +99,8 @@ pub struct OpsBuffer {
     extents: Vec<RecordExtent>,
 }
 
-/// Where the parts of a record end in an [`OpsBuffer`]. They begin where those of the previous
-/// record end.
+/// The end offsets of one record's key and dots in an [`OpsBuffer`]. They begin where those of the
+/// previous record end.
 #[derive(Debug)]
 struct RecordExtent {
     /// A record whose key is borrowed from the frame has no bytes in [`OpsBuffer::keys`].
@@ -241,7 +245,8 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         }
     }
 
-    /// Reads the next record. What it borrows from the buffer is left out.
+    /// Reads the next record. Its lists of dots, and the key of a collection's record, are appended
+    /// to the buffer. [`decode_ops`] fills them in later.
     #[inline]
     fn read_record(&mut self) -> DecodeResult<OpRef<'a>> {
         let left_before = self.reader.left();
@@ -381,7 +386,8 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         Ok(())
     }
 
-    /// Checks the size of a record, and appends its key to the buffer unless it is that of the op.
+    /// Checks the size of a record. For a record of a collection, also assembles its full key in
+    /// the buffer.
     #[inline]
     fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> DecodeResult<()> {
         let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
@@ -401,7 +407,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         Ok(())
     }
 
-    /// Counts `bytes` for the limit, before they are allocated.
+    /// Counts `bytes` towards the limit. Call this before allocating them.
     #[inline]
     fn expand(&mut self, bytes: usize) -> DecodeResult<()> {
         self.expanded = self.expanded.saturating_add(bytes);

@@ -24,11 +24,11 @@ use std::borrow::Cow;
 use std::ops::Range;
 use tombolo_core::{Dot, Incarnation, OpRef, Stamp, TableId};
 
-/// Number of records from which a frame takes no further commit.
+/// A frame with this many records accepts no further commit.
 const FULL_RECORDS: u64 = 256;
 
-/// Size in bytes that the first record of a further commit may fill a packet to. A larger packet
-/// might have to be sent in fragments.
+/// A further commit is accepted only if its first record keeps the packet within this many bytes. A
+/// larger packet might have to be sent in fragments.
 const FULL_BYTES: usize = 16 * 1024;
 
 /// Offset in the packet of the number of records, which follows the frame's length, kind and table.
@@ -39,14 +39,14 @@ const COUNT_AT: usize = PACKET_HEAD + LENGTH_BYTES + 1 + 8;
 ///
 /// Call [`add`](Self::add) for each record, and [`end_commit`](Self::end_commit) after each
 /// transaction. Call [`finish`](Self::finish) at the end, and whenever
-/// [`can_append`](Self::has_room_for) refuses a record.
+/// [`can_append`](Self::can_append) refuses a record.
 #[derive(Debug)]
 pub struct OpsEncoder {
     table: TableId,
     kind: u8,
     /// The packet, without its lengths, its checksum and the number of its records.
     bytes: Vec<u8>,
-    /// Number of records in `bytes`. While it is 0, only `table` and `kind` have a meaning.
+    /// Number of records in `bytes`. While it is 0, all fields except `table` and `kind` are stale.
     records: u64,
     next_dot: Dot,
     last_timestamp: Stamp,
@@ -58,7 +58,7 @@ pub struct OpsEncoder {
     last_op: OpExtent,
 }
 
-/// The place of an op in the packet.
+/// The location of an op in the packet.
 #[derive(Default, Debug)]
 struct OpExtent {
     start: usize,
@@ -84,7 +84,8 @@ impl OpsEncoder {
         }
     }
 
-    /// Creates an encoder for writes of another node that this node passes on.
+    /// Creates an encoder for writes of another node that this node relays. Their origin is sent in
+    /// the frame's header.
     pub fn relaying(table: TableId) -> OpsEncoder {
         OpsEncoder { kind: RELAYED_OPS, ..OpsEncoder::new(table) }
     }
@@ -100,8 +101,9 @@ impl OpsEncoder {
         self.records
     }
 
-    /// Returns false if `record` should begin a new frame, because this one is full or its dots do
-    /// not lead up to that of `record`. A commit is never cut, however large it is.
+    /// Returns false if the caller should finish this frame before adding `record`, because the
+    /// frame is full, or because the dot of `record` is not the next one. Always returns true
+    /// inside a commit, because a commit is never split.
     #[inline]
     pub fn can_append(&self, record: &OpRef<'_>) -> bool {
         if self.records == 0 || self.commit_records > 0 {
@@ -190,7 +192,7 @@ impl OpsEncoder {
         self.last_config_version = 0;
     }
 
-    /// Returns what the next record begins, if it belongs to `key`.
+    /// Returns the `BEGINS` bits for the next record, which belongs to `key`.
     #[inline]
     fn boundary_before(&self, key: &[u8]) -> u8 {
         if self.commit_records == 0 {
@@ -223,10 +225,11 @@ impl OpsEncoder {
         }
     }
 
-    /// Returns the packet, or no bytes if there are no records, and begins anew. A packet above
-    /// [`LARGE_PACKET`] is given away, so that links can share it without a copy.
+    /// Returns the finished packet, or no bytes if there are no records, and resets the encoder. A
+    /// packet above [`LARGE_PACKET`] is returned as owned, so that links can share it without a
+    /// copy.
     ///
-    /// A commit that is still open, because its writer has panicked, ends as an atomic one.
+    /// If a commit is still open, because its writer has panicked, it ends as an atomic one.
     pub fn finish(&mut self) -> Cow<'_, [u8]> {
         self.end_commit(true);
         let records = std::mem::take(&mut self.records);

@@ -1,4 +1,4 @@
-//! Frames of ops: the writes that a node has made to one table while it held the table's lock.
+//! Frames of ops: the writes that a node has made to one table while it had the table's lock.
 //!
 //! Every record has its own key, dot and HLC timestamp, but neighbouring writes have most of that
 //! in common. For example, node A runs `HSET h f 1 g 2` and `SET x 3` in one batch of commands:
@@ -15,24 +15,24 @@
 //! - A *frame* names the table and the first dot. The dots of its records follow without a gap.
 //! - A *commit* has the records of one transaction. If the commit is atomic, the receiver's readers
 //!   must see all of its records at once.
-//! - An *op* has the consecutive records of a commit that belong to one key, and names it once.
+//! - An *op* has the consecutive records of a commit that belong to one key, and names that key
+//!   once.
 //! - A *record* has its role and name, its value, the dots that it replaces, and only those other
-//!   fields that differ from the usual.
+//!   fields that differ from their defaults.
 //!
 //! A sender fills an [`OpsEncoder`]. A receiver finds the table with [`OpsFrame::parse`], and
-//! [`decode_ops`] gives it back the records, each as the [`OpRef`](tombolo_core::OpRef) that the
-//! sender's core has produced. `docs/internals/protocol.md` has the bytes.
+//! [`decode_ops`] returns the records, each as the [`OpRef`](tombolo_core::OpRef) that the sender's
+//! core has produced. This file has the flags and rules on which both sides agree.
+//! `docs/internals/protocol.md` has the bytes.
 //!
-//! Invariant: decoded records are at most a constant factor larger than their frame. For that, an
-//! op with a long key and very many short records is split, so that the key is sent again.
+//! Invariant: decoded records are at most a constant factor larger than their frame. To ensure
+//! that, an op with a long key and very many short records is split, so that the key is sent again.
 //!
-//! The kinds, flags and rules on which the encoder and the decoder of ops agree.
-//!
-//! Splits the key of a record into the key that users know, and the rest.
+//! # Keys of records
 //!
 //! The record of the field `f` in the hash `h` has the key `FF 'T' FF | role | 1 | h | f`, where 1
-//! is the length of `h`. `PartKey` of `tombolo-data` defines that form. This module needs only its
-//! shape, and does not know what a role means.
+//! is the length of `h`. `PartKey` in `tombolo-data` defines that form. [`RecordKey`] splits such a
+//! key into `h` and the rest. It needs only the shape, and does not know what a role means.
 //!
 //! Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
 //! it is, so a change of `PartKey` could make ops larger, but never wrong.
@@ -48,11 +48,12 @@ use tombolo_core::Dot;
 /// Frame kind of the sender's own ops.
 pub(crate) const OPS: u8 = 1;
 
-/// Frame kind of ops that the sender passes on. The header ends with their origin.
+/// Frame kind of ops that the sender relays for another node. The header ends with their origin.
 pub(crate) const RELAYED_OPS: u8 = 24;
 
-/// The two lowest bits of a record's flags say what begins with the record. Unless they are
-/// [`SAME_OP`], the record begins an op, and the key of that op follows the flags.
+/// Mask of the two lowest bits of a record's flags. They say if the record continues the current
+/// op, or begins a new op or a new commit. Unless they are [`SAME_OP`], the op's key follows the
+/// flags.
 const BEGINS: u8 = 3;
 const SAME_OP: u8 = 0;
 const NEW_OP: u8 = 1;
@@ -63,29 +64,35 @@ const NEW_ATOMIC_COMMIT: u8 = 3;
 const HAS_VALUE: u8 = 4;
 /// The record belongs to a collection, so it has a role and a name.
 const PART: u8 = 8;
+/// The record lists the dots of the versions that it overwrites.
 const REPLACES: u8 = 16;
-/// The HLC timestamp is not that of the previous record plus one.
+/// The record's HLC timestamp is sent. Without this flag, it is that of the previous record plus
+/// one.
 const TIMESTAMP: u8 = 32;
 const EXPIRES: u8 = 64;
 /// A second byte of flags follows, with at least one of the flags below.
 const RARE: u8 = 128;
 
 const RESOLUTION: u8 = 1;
-/// The epoch is not that of the previous record.
+/// The record's configuration version is sent. Without this flag, it is that of the previous
+/// record.
 const CONFIG_VERSION: u8 = 2;
 const OWNER: u8 = 4;
 const ORIGINAL: u8 = 8;
+/// The record names the forwarded request that it executes.
 const REQUEST: u8 = 16;
+/// The record lists dots that the receiver should apply before it.
 const AFTER: u8 = 32;
 const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | AFTER;
 
-/// How many bytes of repeated keys one byte of an op may stand for.
+/// The receiver may have to copy at most this many bytes of repeated keys for each byte of an op.
 const MAX_KEY_EXPANSION: usize = 16;
 
 /// The first bytes of the key of every record that belongs to a collection.
 const PART_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
 
-/// A length from this value on is written as this byte and a big-endian `u32`.
+/// In a record's key, a collection key of this length or more has this byte as its length, followed
+/// by the true length as a big-endian `u32`.
 const LONG_KEY: u8 = u8::MAX;
 
 /// Returns true if an op that has `records` records in `op_bytes` bytes may take another record.
@@ -98,14 +105,16 @@ fn may_continue_op(key_bytes: usize, records: usize, op_bytes: usize) -> bool {
     records.saturating_mul(key_bytes) <= op_bytes.saturating_mul(MAX_KEY_EXPANSION)
 }
 
-/// Returns the number of writes from `dot` to `own`, or 0 unless it is an earlier dot of that node.
-/// Most writes replace a write of their own node, and the distance takes fewer bytes than the dot.
+/// Returns how many writes `dot` lies before `own`, or 0 if `dot` is not an earlier dot of the same
+/// origin. Most writes replace a write of their own node, and the distance takes fewer bytes than
+/// the dot.
 #[inline]
 fn distance(dot: Dot, own: Dot) -> u64 {
     if dot.origin == own.origin { own.seq.saturating_sub(dot.seq) } else { 0 }
 }
 
-/// What tells a record from the other records of its collection.
+/// The part of a record's key that distinguishes it from the other records of its collection, such
+/// as the name of a field.
 #[derive(Clone, Copy)]
 struct PartName<'a> {
     role: u8,
@@ -115,7 +124,7 @@ struct PartName<'a> {
 /// The key of a record, in pieces.
 #[derive(Clone, Copy)]
 struct RecordKey<'a> {
-    /// The key that users know.
+    /// The key that clients use, such as the name of a hash.
     key: &'a [u8],
     /// `None` if `key` is the entire key of the record, as for a string.
     part: Option<PartName<'a>>,
@@ -135,7 +144,7 @@ impl<'a> RecordKey<'a> {
         } else {
             let (long, rest) = rest.split_first_chunk()?;
             let length = u32::from_be_bytes(*long) as usize;
-            // `join` would write a short length in the short form.
+            // Refuse the long form for a short key, because `join` would not reproduce it.
             rest.split_at_checked(length).filter(|_| length >= LONG_KEY.into())?
         };
         Some(RecordKey { key, part: Some(PartName { role, name }) })

@@ -1,4 +1,6 @@
-//! The frames that reclaim expired collections (rule 18) and make room for a sync (rule 19).
+//! The sync frames that concern reclaimed records and memory. To *reclaim* a record is to free it
+//! locally after its expiry, without deleting it for other nodes. See rule "Expired collections"
+//! and rule "Memory for a sync".
 
 use super::{OTHER, SENDER, check, sync};
 use tombolo_core::{Ask, Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd};

@@ -1,4 +1,4 @@
-//! Frames of the topics lane.
+//! The frames of pub/sub.
 
 use crate::assert_bytes;
 use tombolo_wire::{

@@ -203,7 +203,7 @@ fn number(number: usize) -> Vec<u8> {
     }
 }
 
-/// The error in the declaration of a table named `t` with these bytes.
+/// The error in the table configuration of a table named `t` with these bytes.
 fn config_refused(declaration: &[u8]) -> (&'static str, DecodeProblem) {
     let error = refusal_of(&[b"\x02\x01t", declaration].concat());
     assert_eq!(error.frame, "declare");
