@@ -68,7 +68,9 @@ impl SnapshotStream {
             self.open = self.snapshot.next().transpose()?.map(|content| (content, None));
         }
         let Some((content, after)) = self.open.take() else { return Ok(false) };
-        let add = |key: &[u8], entries: &[EntryRef<'_>]| self.keys.extend(one_by_one(key, entries));
+        let add = |key: &[u8], entries: &[EntryRef<'_>]| {
+            self.keys.extend(chunk_key_per_version(key, entries))
+        };
         let last = content.step(after.as_deref(), |page| self.page = Some(page), add);
         self.open = last.map(|last| (content, Some(last)));
         Ok(true)
@@ -102,7 +104,7 @@ impl Iterator for SnapshotStream {
 
 /// Returns a separate `ChunkKey` for each version of a record, because all siblings together could
 /// exceed the size limit of a message.
-fn one_by_one(key: &[u8], entries: &[EntryRef<'_>]) -> impl Iterator<Item = ChunkKey> {
+fn chunk_key_per_version(key: &[u8], entries: &[EntryRef<'_>]) -> impl Iterator<Item = ChunkKey> {
     entries.iter().map(move |entry| {
         let others = entries.iter().map(|other| other.dot).filter(|dot| *dot != entry.dot);
         ChunkKey::new(key.into(), others.collect(), vec![entry.to_entry()])

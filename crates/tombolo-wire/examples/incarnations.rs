@@ -55,46 +55,49 @@ fn bytes(body: &SyncBody) -> usize {
 
 /// Runs a sync. Returns the bytes of the request, the bytes of the response, and the milliseconds
 /// it took.
-fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usize, usize, f64) {
+fn sync(
+    requester: &mut Table<BTreeStore>,
+    responder: &mut Table<BTreeStore>,
+) -> (usize, usize, f64) {
     let one = incarnation(u64::MAX);
     let other = incarnation(u64::MAX - 1);
     let begun = Instant::now();
     let mut asked = 0;
     let mut answered = 0;
-    let (mut session, mut body) = asker.ask(other, Aim::Join, Vec::new(), NOW);
+    let (mut session, mut body) = requester.ask(other, Aim::Join, Vec::new(), NOW);
     let begin = loop {
         asked += bytes(&body);
         let SyncBody::Ask(ask) = body else { panic!("a question") };
-        match answerer.answer(one, session, ask) {
+        match responder.answer(one, session, ask) {
             SyncBody::Begin(begin) => break begin,
             SyncBody::AskMore { parts } => {
                 answered += bytes(&SyncBody::AskMore { parts: parts.clone() });
-                (session, body) = asker.ask(other, Aim::Join, parts, NOW);
+                (session, body) = requester.ask(other, Aim::Join, parts, NOW);
             }
             _ => panic!("an answer"),
         }
     };
     answered += bytes(&SyncBody::Begin(begin.clone()));
-    asker.on_begin(other, session, &begin, NOW);
+    requester.on_begin(other, session, &begin, NOW);
     loop {
-        match answerer.answer_step(one) {
+        match responder.answer_step(one) {
             Answered::Nothing => break,
             Answered::Walked => {}
             Answered::Send(_, body) => {
                 answered += bytes(&body);
                 match body {
                     SyncBody::Chunk(chunk) => {
-                        asker.on_chunk(other, session, &chunk, NOW);
+                        requester.on_chunk(other, session, &chunk, NOW);
                     }
                     SyncBody::Done(end) => {
-                        asker.on_done(other, session, end, NOW);
+                        requester.on_done(other, session, end, NOW);
                     }
                     _ => {}
                 }
             }
         }
     }
-    while !matches!(asker.finish_step(other), Finished::Complete(_)) {}
+    while !matches!(requester.finish_step(other), Finished::Complete(_)) {}
     (asked, answered, begun.elapsed().as_secs_f64() * 1e3)
 }
 

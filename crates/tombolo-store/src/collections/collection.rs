@@ -45,10 +45,10 @@ pub struct Collection {
     ttl_record: Option<Lifetime>,
     /// True if the key has a hash whose fields have all expired individually. Readers must not see
     /// that hash, although the fields are still stored.
-    lacks_hash: bool,
+    is_hash_expired: bool,
     /// The type that readers see, and the index of its segment (0 in a packed collection). `None`
     /// if no element is visible.
-    first: Option<(CollectionType, usize)>,
+    visible_type: Option<(CollectionType, usize)>,
 }
 
 #[derive(Clone)]
@@ -83,7 +83,7 @@ impl Collection {
     }
 
     /// Like [`Collection::at`], for a collection that a copy-on-write snapshot has preserved.
-    pub(crate) fn captured(
+    pub(crate) fn from_snapshot(
         StoredCollection { record, large }: StoredCollection,
         now: Millis,
     ) -> Option<Collection> {
@@ -101,7 +101,7 @@ impl Collection {
             .as_deref()
             .map_or_else(|| SmallCollection::of(&record).ttl_record(), LargeCollection::ttl_record);
         let form = large.map_or(Representation::Packed { hidden: 0 }, Representation::Large);
-        Collection { record, form, ttl_record, lacks_hash: false, first: None }
+        Collection { record, form, ttl_record, is_hash_expired: false, visible_type: None }
     }
 
     /// Returns the record, and the segments if the collection is large.
@@ -168,10 +168,10 @@ impl Collection {
     #[inline(always)]
     pub(super) fn settle(&mut self, now: Millis) {
         if let Representation::Packed { hidden: 0 } = self.form
-            && !self.lacks_hash
+            && !self.is_hash_expired
             && let Some(of) = SmallCollection::of(&self.record).plain_elements()
         {
-            self.first = Some((of, 0));
+            self.visible_type = Some((of, 0));
             return;
         }
         self.settle_any(now);
@@ -184,7 +184,7 @@ impl Collection {
         {
             Arc::make_mut(large).settle(now);
         }
-        self.find_first(now);
+        self.find_visible_type(now);
         self.hide_expired_hash(now);
     }
 
@@ -197,14 +197,14 @@ impl Collection {
         now: impl Fn(Lifetime) -> Millis,
     ) -> Collection {
         let mut found = Collection::unsettled(record, large);
-        found.find_first(found.ttl_record.map_or(Millis(0), now));
+        found.find_visible_type(found.ttl_record.map_or(Millis(0), now));
         found
     }
 
-    /// Sets `first`, and chooses the representation of a small collection for the time `now`. A
-    /// large collection must already be settled.
+    /// Sets `visible_type`, and chooses the representation of a small collection for the time
+    /// `now`. A large collection must already be settled.
     #[inline(always)]
-    fn find_first(&mut self, now: Millis) {
+    fn find_visible_type(&mut self, now: Millis) {
         if !matches!(self.form, Representation::Large(_)) {
             self.form = match SmallCollection::of(&self.record)
                 .hidden_prefix(self.ttl_record.as_ref(), now)
@@ -213,8 +213,8 @@ impl Collection {
                 None => self.unpacked(now),
             };
         }
-        self.lacks_hash = false;
-        self.first = self.find(|_| true);
+        self.is_hash_expired = false;
+        self.visible_type = self.find(|_| true);
     }
 
     #[cold]
@@ -226,15 +226,15 @@ impl Collection {
 
     #[inline(always)]
     fn hide_expired_hash(&mut self, now: Millis) {
-        let may_have_hash = self.first.is_some_and(|(of, _)| match self.form {
+        let may_have_hash = self.visible_type.is_some_and(|(of, _)| match self.form {
             Representation::Packed { .. } => {
-                of == CollectionType::Hash && self.on((of, 0)).rows.may_expire()
+                of == CollectionType::Hash && self.elements_at((of, 0)).rows.may_expire()
             }
             _ => of <= CollectionType::Hash,
         });
         if may_have_hash && self.has_expired_hash(now) {
-            self.lacks_hash = true;
-            self.first = self.after(None);
+            self.is_hash_expired = true;
+            self.visible_type = self.type_after(None);
         }
     }
 
@@ -254,7 +254,9 @@ impl Collection {
         let has_elements = |large: &LargeCollection| {
             large.segments().iter().any(|it| it.state != SegmentState::Internal)
         };
-        self.first.is_none() && self.ttl_record.is_none() && !self.large().is_none_or(has_elements)
+        self.visible_type.is_none()
+            && self.ttl_record.is_none()
+            && !self.large().is_none_or(has_elements)
     }
 
     #[inline]
@@ -268,7 +270,7 @@ impl Collection {
     /// Returns the elements of the type `of`: those in the page of a packed collection, or else
     /// those in the segment with the index `at`.
     #[inline(always)]
-    fn on(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
+    fn elements_at(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
         let (rows, summary) = match &self.form {
             Representation::Packed { hidden } => {
                 (SmallCollection::of(&self.record).rows_of(of).without_first(*hidden), None)
@@ -299,7 +301,7 @@ impl Collection {
         };
         large.segments().iter().enumerate().find_map(|(at, segment)| {
             match (segment.kind, segment.state) {
-                (PageKind::Of(of), SegmentState::Shown) if is_wanted(of) => Some((of, at)),
+                (PageKind::Of(of), SegmentState::Visible) if is_wanted(of) => Some((of, at)),
                 _ => None,
             }
         })
@@ -308,23 +310,23 @@ impl Collection {
     /// Returns the fields of the key's hash, even if they have all expired individually.
     #[inline]
     fn hash(&self) -> Option<Elements<'_>> {
-        let found = match self.first {
-            Some((CollectionType::Hash, _)) => self.first,
-            Some((of, _)) if of > CollectionType::Hash && !self.lacks_hash => None,
+        let found = match self.visible_type {
+            Some((CollectionType::Hash, _)) => self.visible_type,
+            Some((of, _)) if of > CollectionType::Hash && !self.is_hash_expired => None,
             _ => self.find(|of| of == CollectionType::Hash),
         };
-        Some(self.on(found?))
+        Some(self.elements_at(found?))
     }
 
     /// Finds the next visible type after `previous`, and the index of its segment.
-    fn after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
-        self.find(|of| Some(of) > previous && !(self.lacks_hash && of == CollectionType::Hash))
+    fn type_after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
+        self.find(|of| Some(of) > previous && !(self.is_hash_expired && of == CollectionType::Hash))
     }
 
     /// Returns the elements that readers see.
     #[inline(always)]
     fn elements(&self) -> Option<Elements<'_>> {
-        Some(self.on(self.first?))
+        Some(self.elements_at(self.visible_type?))
     }
 
     /// Calls `inspect` with the elements that readers see, compiled separately for each type (see
@@ -334,17 +336,18 @@ impl Collection {
         &'c self,
         inspect: impl FnOnce(Elements<'c>) -> Option<R>,
     ) -> Option<R> {
-        let (of, at) = self.first?;
+        let (of, at) = self.visible_type?;
         for_type(
             of,
             #[inline(always)]
-            |of| inspect(self.on((of, at))),
+            |of| inspect(self.elements_at((of, at))),
         )
     }
 
     /// Returns the visible elements of every type, including the types that the first one shadows.
-    fn shown(&self) -> impl Iterator<Item = Elements<'_>> {
-        iter::successors(self.first, |(of, _)| self.after(Some(*of))).map(|found| self.on(found))
+    fn all_visible(&self) -> impl Iterator<Item = Elements<'_>> {
+        iter::successors(self.visible_type, |(of, _)| self.type_after(Some(*of)))
+            .map(|found| self.elements_at(found))
     }
 
     /// Returns true if there is an element that the TTL record does not hide, even if that
@@ -395,11 +398,11 @@ impl data::Collection for Collection {
     }
 
     fn of(&self) -> Option<CollectionType> {
-        self.first.map(|(of, _)| of)
+        self.visible_type.map(|(of, _)| of)
     }
 
     fn types(&self) -> usize {
-        self.shown().count()
+        self.all_visible().count()
     }
 
     fn count(&self) -> usize {
@@ -407,8 +410,8 @@ impl data::Collection for Collection {
     }
 
     fn expired(&self, now: Millis) -> usize {
-        let fields = self.first.filter(|(of, _)| *of == CollectionType::Hash);
-        fields.map_or(0, |fields| self.on(fields).expired(now))
+        let fields = self.visible_type.filter(|(of, _)| *of == CollectionType::Hash);
+        fields.map_or(0, |fields| self.elements_at(fields).expired(now))
     }
 
     fn last_position(&self) -> u64 {
@@ -460,8 +463,8 @@ impl data::Collection for Collection {
     }
 
     fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool) {
-        let Some((CollectionType::List, at)) = self.first else { return };
-        let elements = self.on((CollectionType::List, at)).rows;
+        let Some((CollectionType::List, at)) = self.visible_type else { return };
+        let elements = self.elements_at((CollectionType::List, at)).rows;
         elements.each(
             ranks,
             #[inline(always)]
@@ -501,21 +504,21 @@ impl data::Collection for Collection {
     }
 
     fn has_sums(&self) -> bool {
-        self.elements().is_some_and(Elements::has_sums)
+        self.elements().is_some_and(Elements::has_shards)
     }
 
     fn may_have_sums(&self) -> bool {
         use CollectionType::{Hash, SortedSet};
-        let may_have = matches!(self.first, Some((Hash | SortedSet, _)));
-        self.lacks_hash || may_have && self.elements().is_some_and(Elements::may_have_sums)
+        let may_have = matches!(self.visible_type, Some((Hash | SortedSet, _)));
+        self.is_hash_expired || may_have && self.elements().is_some_and(Elements::may_have_shards)
     }
 
     fn sums<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
-        self.elements()?.sums(name, visit)
+        self.elements()?.shards(name, visit)
     }
 
     fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
-        Box::new(self.shown().flat_map(|elements| elements.rows.parts(elements.key)))
+        Box::new(self.all_visible().flat_map(|elements| elements.rows.parts(elements.key)))
     }
 
     fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
@@ -556,7 +559,7 @@ impl data::Collection for Collection {
     }
 
     fn fingerprint(&self) -> u64 {
-        self.shown().map(Elements::fingerprint).fold(0, u64::wrapping_add)
+        self.all_visible().map(Elements::fingerprint).fold(0, u64::wrapping_add)
     }
 
     fn bytes(&self) -> usize {

@@ -101,13 +101,13 @@ impl<'a> Elements<'a> {
     /// Like [`Elements::get`], but not inlined, for a caller that does not have the type as a
     /// constant.
     #[inline(never)]
-    fn any(self, name: &[u8]) -> Option<Member<'a>> {
+    fn get_any_type(self, name: &[u8]) -> Option<Member<'a>> {
         self.get(name)
     }
 
     /// Returns the rank of an element: by score in a sorted set, and by name in a list or a stream.
     pub(super) fn rank(self, name: &[u8]) -> Option<usize> {
-        let found = self.any(name)?;
+        let found = self.get_any_type(name)?;
         Some(match self.of {
             CollectionType::SortedSet => self.count_before(found.score(), name),
             _ => self.count_below(name),
@@ -138,7 +138,8 @@ impl<'a> Elements<'a> {
             return (found.len(), Box::new(found.into_iter()));
         };
         let [first, end] = [from, to].map(|name| index.rank(SortKey { order: number, name }));
-        let found = index.range(first..end, move |entry| self.any(&entry.name())).flatten();
+        let found =
+            index.range(first..end, move |entry| self.get_any_type(&entry.name())).flatten();
         (end.saturating_sub(first), Box::new(found))
     }
 
@@ -241,7 +242,7 @@ impl<'a> Elements<'a> {
     }
 
     /// Returns true if any element has counter shards.
-    pub(super) fn has_sums(self) -> bool {
+    pub(super) fn has_shards(self) -> bool {
         let may_have = matches!(self.of, CollectionType::Hash | CollectionType::SortedSet);
         let in_page = || may_have && self.rows.all(has_increments).any(|it| it);
         self.of == CollectionType::Counter
@@ -250,7 +251,7 @@ impl<'a> Elements<'a> {
 
     /// Returns false if it is known without a search that no field or member has counter shards.
     #[inline]
-    pub(super) fn may_have_sums(self) -> bool {
+    pub(super) fn may_have_shards(self) -> bool {
         match (self.of, self.summary) {
             (CollectionType::Hash | CollectionType::SortedSet, None) => {
                 self.rows.may_have_increments()
@@ -268,16 +269,16 @@ impl<'a> Elements<'a> {
     ) -> Option<R> {
         let inspect =
             |row: RowRef<'a>| has_increments(row).then(|| with_increments(row, self.key, inspect));
-        self.may_have_sums().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
+        self.may_have_shards().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
     }
 
     /// Passes the counter shards of the element `name` to `visit`, the oldest first, and returns
     /// the value to which they add. For a counter, passes all its shards and returns `None`.
     #[inline]
-    pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
+    pub(super) fn shards(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
             return self.with_shards(name, |records| {
-                records.sums().for_each(visit);
+                records.shards().for_each(visit);
                 records.base(self.of).map(|(_, value)| Bytes::copied(value))
             })?;
         }
@@ -324,7 +325,7 @@ impl<'a> Elements<'a> {
         if self.of == CollectionType::Counter {
             let mut total = Total::default();
             let mut newest = None;
-            self.sums(&[], &mut |shard| {
+            self.shards(&[], &mut |shard| {
                 total = total + Sum::total_in(shard.entry().value);
                 newest = Some(shard.version());
             });
@@ -332,11 +333,12 @@ impl<'a> Elements<'a> {
             let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
             value.extend(&exact.fraction.to_be_bytes());
             let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
-            return combined.map_or(0, |combined| share(self.of, &[], &combined));
+            return combined.map_or(0, |combined| fingerprint_share(self.of, &[], &combined));
         }
         self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
-            let of_row =
-                |row: RowRef<'_>| shown(self.of, row, |it| share(self.of, &row.name(), it));
+            let of_row = |row: RowRef<'_>| {
+                shown(self.of, row, |it| fingerprint_share(self.of, &row.name(), it))
+            };
             self.rows.all(of_row).fold(0, u64::wrapping_add)
         })
     }
@@ -387,7 +389,7 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
     }
 
     /// Returns the counter shards that count towards the value.
-    pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
+    pub(super) fn shards(self) -> impl Iterator<Item = &'s Part<'a>> {
         self.live().filter(|part| part.role().is_sum())
     }
 
@@ -401,7 +403,7 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
         let mut total = None;
-        for shard in self.sums() {
+        for shard in self.shards() {
             position = position.min(Sum::position(shard.key().name));
             total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
         }
@@ -524,7 +526,7 @@ fn with_increments<'a, R>(
 
 /// Returns an element's contribution to the fingerprint of its collection.
 #[inline]
-pub(super) fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
+pub(super) fn fingerprint_share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
     // Hash the original write instead of the dot, because freezing or compacting a counter shard
     // gives it a new dot without changing its value.
     let Original { stamp, origin } = entry.original();

@@ -34,7 +34,7 @@
 //! Freeing them takes many steps, so they are queued in [`RangeDeletes`] for the core
 //! (rule "Range tombstones").
 
-use super::elements::{self, has_increments, index_order, score_of_order, share};
+use super::elements::{self, fingerprint_share, has_increments, index_order, score_of_order};
 use super::rows::{PageBytes, Rows};
 use super::tree::Tree;
 use crate::page::{
@@ -81,7 +81,7 @@ impl LargeCollection {
     /// have exactly one version, for which [`is_element`] is true.
     pub(super) fn of_page(kind: PageKind, anchor: &Anchor, bytes: &[u8]) -> LargeCollection {
         let mut large = LargeCollection::default();
-        let segment = Segment::of_page(kind, SegmentState::Shown, anchor, bytes);
+        let segment = Segment::of_page(kind, SegmentState::Visible, anchor, bytes);
         let count = |row: RowRef<'_>| {
             large.note_written(row.written());
             with_version(row, |part, version| large.tally.add(part, version));
@@ -236,11 +236,11 @@ impl LargeCollection {
         let page = pages.elements();
         let is_free = |segment: &Segment| segment.kind != kind || segment.rows().has_gap_for(&page);
         if !self.segments.iter().all(is_free)
-            || !records.clone().all(|(part, version)| self.is_plainly_shown(part, &version))
+            || !records.clone().all(|(part, version)| self.is_plainly_visible(part, &version))
         {
             return false;
         }
-        let Some(copied) = self.segment(kind, SegmentState::Shown).adopt(pages) else {
+        let Some(copied) = self.segment(kind, SegmentState::Visible).adopt(pages) else {
             self.segments.retain(|segment| !segment.tree.is_empty());
             return false;
         };
@@ -277,7 +277,7 @@ impl LargeCollection {
     ) {
         let at = match (self.sole_segment(address.kind), versions) {
             (Some(at), []) => at,
-            (Some(at), [only]) if self.is_plainly_shown(part, only) => {
+            (Some(at), [only]) if self.is_plainly_visible(part, only) => {
                 self.note_written(only.original().stamp.millis());
                 at
             }
@@ -294,17 +294,17 @@ impl LargeCollection {
     fn sole_segment(&self, kind: PageKind) -> Option<usize> {
         let at = self.segments.iter().position(|segment| segment.kind == kind)?;
         let is_alone = self.segments.get(at + 1).is_none_or(|next| next.kind != kind);
-        (is_alone && self.segments[at].state == SegmentState::Shown).then_some(at)
+        (is_alone && self.segments[at].state == SegmentState::Visible).then_some(at)
     }
 
     /// Returns true if `version`, as the only version of its record, belongs in the visible
     /// segment, and was not written after a deadline that the collection has yet to apply.
     #[inline(always)]
-    fn is_plainly_shown(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+    fn is_plainly_visible(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         let written = version.original().stamp.millis();
         is_element(part.role, version.value)
             && !self.is_cleared(part, version)
-            && self.state_at(written) == SegmentState::Shown
+            && self.state_at(written) == SegmentState::Visible
             && self.cutoff_at(written) <= self.cutoff
     }
 
@@ -319,7 +319,7 @@ impl LargeCollection {
         visit: &mut dyn FnMut(&EntryRef<'_>),
     ) {
         let mut merged = Default::default();
-        let shown = self.shown_of(part, versions, &mut merged);
+        let shown = self.visible_version_of(part, versions, &mut merged);
         let state = shown.map(|shown| self.state_for(part.role, &shown));
         let is_derived = versions.len() > 1;
         let internal = if shown.is_none() || is_derived { versions } else { &[] };
@@ -375,7 +375,7 @@ impl LargeCollection {
     /// That is usually the newest version. Concurrent versions of a counter shard are merged
     /// instead, and `merged` is the buffer for the resulting value.
     #[inline]
-    fn shown_of<'e>(
+    fn visible_version_of<'e>(
         &self,
         part: PartKey<'_>,
         versions: &[EntryRef<'e>],
@@ -416,7 +416,7 @@ impl LargeCollection {
 
     #[inline]
     fn state_at(&self, written: Millis) -> SegmentState {
-        if written >= self.cutoff { SegmentState::Shown } else { SegmentState::Hidden }
+        if written >= self.cutoff { SegmentState::Visible } else { SegmentState::Hidden }
     }
 
     #[inline]
@@ -444,7 +444,7 @@ impl LargeCollection {
                 self.segments.iter().all(|segment| segment.kind != PageKind::RangeTombstones)
             });
         } else if range_deletes.tombstones.insert(tombstone.to_bytes().into()) {
-            self.clear(tombstone.key, &Reach::parse(tombstone.name), range_deletes);
+            self.apply_range_tombstone(tombstone.key, &Reach::parse(tombstone.name), range_deletes);
         }
     }
 
@@ -453,7 +453,7 @@ impl LargeCollection {
     ///
     /// This takes constant time if the range covers every element. If some elements were written
     /// concurrently with the delete, it takes a pass over all elements to restore those.
-    fn clear(&mut self, key: &[u8], new: &Reach, range_deletes: &mut RangeDeletes) {
+    fn apply_range_tombstone(&mut self, key: &[u8], new: &Reach, range_deletes: &mut RangeDeletes) {
         let tombstone_range = self.tombstone_range.get_or_insert_default();
         if tombstone_range.includes(new) {
             return;
@@ -521,9 +521,9 @@ impl LargeCollection {
             return;
         }
         let (from, to) = if before < cutoff {
-            (SegmentState::Shown, SegmentState::Hidden)
+            (SegmentState::Visible, SegmentState::Hidden)
         } else {
-            (SegmentState::Hidden, SegmentState::Shown)
+            (SegmentState::Hidden, SegmentState::Visible)
         };
         let [earlier, later] = [before.min(cutoff), before.max(cutoff)];
         if self.newest < earlier || self.oldest >= later {
@@ -619,7 +619,7 @@ pub(crate) struct UndoBounds {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum SegmentState {
     /// Elements that readers see. Each record has one row.
-    Shown,
+    Visible,
     /// Elements that have expired with their collection. They become visible again if a merge
     /// reveals that another side of a partition extended the TTL in time.
     Hidden,
@@ -666,7 +666,7 @@ impl Segment {
     #[inline]
     pub(super) fn element_type(&self) -> Option<CollectionType> {
         match (self.kind, self.state) {
-            (PageKind::Of(of), SegmentState::Shown | SegmentState::Hidden) => Some(of),
+            (PageKind::Of(of), SegmentState::Visible | SegmentState::Hidden) => Some(of),
             _ => None,
         }
     }
@@ -760,9 +760,9 @@ impl SegmentSummary {
         entry: &EntryRef<'_>,
         is_added: bool,
     ) -> Option<IndexEntry> {
-        let share = share(of, name, entry);
+        let fingerprint_share = fingerprint_share(of, name, entry);
         let value = entry.value.unwrap_or_default();
-        let signed = if is_added { share } else { share.wrapping_neg() };
+        let signed = if is_added { fingerprint_share } else { fingerprint_share.wrapping_neg() };
         self.fingerprint = self.fingerprint.wrapping_add(signed);
         match of {
             CollectionType::Stream if is_added => self.extents.add(name, value),
@@ -771,13 +771,14 @@ impl SegmentSummary {
         }
         let order = index_order(of, name, entry)?;
         let is_scored = of == CollectionType::SortedSet;
-        let odd = (is_scored && *value != score_of_order(order)).then(|| Bytes::copied(value));
-        Some(IndexEntry { order, expires: entry.expires.filter(|_| is_scored), odd })
+        let raw_score =
+            (is_scored && *value != score_of_order(order)).then(|| Bytes::copied(value));
+        Some(IndexEntry { order, expires: entry.expires.filter(|_| is_scored), raw_score })
     }
 
     /// Like [`SegmentSummary::count`], for an element of any number of rows, whose first row is
     /// `row`.
-    fn count_row(
+    fn count_element(
         &mut self,
         of: CollectionType,
         row: RowRef<'_>,
@@ -801,7 +802,7 @@ impl SegmentSummary {
         visit: &mut dyn FnMut(&EntryRef<'_>),
     ) -> Option<IndexEntry> {
         element.each_of(address, |row| row.with_entry(&mut *visit));
-        self.count_row(of?, *element, false)
+        self.count_element(of?, *element, false)
     }
 
     /// Adds the element at `sort_key` after it was edited, if it still has rows.
@@ -812,12 +813,12 @@ impl SegmentSummary {
         rows: Rows<'_>,
         sort_key: SortKey<'_>,
     ) -> Option<IndexEntry> {
-        rows.get(sort_key, |element| self.count_row(of, element, true)).flatten()
+        rows.get(sort_key, |element| self.count_element(of, element, true)).flatten()
     }
 
     /// Adds all elements of `page`. Returns the copied bytes, as [`Tree::put`] does.
     fn add_page(&mut self, of: CollectionType, page: Page<'_>) -> usize {
-        let add = |row: RowRef<'_>| match self.count_row(of, row, true) {
+        let add = |row: RowRef<'_>| match self.count_element(of, row, true) {
             None => 0,
             indexed => self.reindex(&row.name(), None, indexed),
         };
@@ -839,9 +840,10 @@ impl SegmentSummary {
         if let Some(IndexEntry { order, .. }) = before {
             copied += self.index.remove(SortKey { order, name });
         }
-        if let Some(IndexEntry { order, expires, odd }) = &after {
+        if let Some(IndexEntry { order, expires, raw_score }) = &after {
             let sort_key = SortKey { order: *order, name };
-            copied += self.index.insert(sort_key, *expires, odd.as_deref().unwrap_or_default());
+            copied +=
+                self.index.insert(sort_key, *expires, raw_score.as_deref().unwrap_or_default());
         }
         copied
     }
@@ -855,7 +857,7 @@ struct IndexEntry {
     expires: Option<Millis>,
     /// The score's bytes, if they cannot be recovered from `order`. For example, -0 has the order
     /// of 0.
-    odd: Option<Bytes<'static>>,
+    raw_score: Option<Bytes<'static>>,
 }
 
 /// The range tombstones of a table, and the records that they have deleted but that are still

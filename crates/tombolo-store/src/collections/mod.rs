@@ -130,7 +130,7 @@ impl Collections {
     /// has no string.
     fn counts(&self, key: &[u8], stats: CollectionStats) -> bool {
         let is_noted = || stats.deadline.is_some() && self.deadlines.read().is_noted(key);
-        stats.shows && (stats.is_late || !is_noted())
+        stats.has_visible && (stats.has_late_elements || !is_noted())
     }
 
     /// Makes `items` non-zero until [`Collections::end_commit`], so that readers do not skip their
@@ -164,7 +164,7 @@ impl Collections {
         }
         // Check the committed statistics first, because an open batch may have overwritten the
         // elements that were visible until the deadline.
-        let had_elements = stats.shows && !stats.is_late;
+        let had_elements = stats.has_visible && !stats.has_late_elements;
         if !had_elements && !current()?.has_hidden_elements() {
             return None;
         }

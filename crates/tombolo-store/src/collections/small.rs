@@ -52,11 +52,11 @@ const MAX_SET_PAGE_BYTES: usize = 8_192;
 const MAX_IRREGULAR: usize = 15;
 
 /// Length of the head. The first byte has the type in bits 0 to 2, the number of irregular versions
-/// in bits 3 to 6, and [`SHOWS`]. The second byte is the length of the TTL record's page.
+/// in bits 3 to 6, and [`HAS_VISIBLE`]. The second byte is the length of the TTL record's page.
 const HEAD: usize = 2;
 
 /// The bit of the head which says that an element is visible, at least until the deadline.
-const SHOWS: u8 = 0x80;
+const HAS_VISIBLE: u8 = 0x80;
 
 /// The types, in the order of their numbers in the head.
 pub(super) const TYPES: [CollectionType; 6] = {
@@ -112,8 +112,8 @@ impl<'a> SmallCollection<'a> {
 
     /// Returns true if an element is visible, at least until the deadline.
     #[inline]
-    pub(super) fn shows(self) -> bool {
-        self.head & SHOWS != 0
+    pub(super) fn has_visible(self) -> bool {
+        self.head & HAS_VISIBLE != 0
     }
 
     /// Returns the type of the elements if the collection is *plain*: it has no TTL record, no
@@ -199,7 +199,7 @@ impl<'a> SmallCollection<'a> {
             Some(ttl_record) if cutoff >= ttl_record.deadline => Some(len),
             // A small collection with this many elements is never partly hidden, so the head has
             // the answer.
-            _ if len > MAX_IRREGULAR => Some(if self.shows() { 0 } else { len }),
+            _ if len > MAX_IRREGULAR => Some(if self.has_visible() { 0 } else { len }),
             _ => self.prefix_before(cutoff),
         }
     }
@@ -293,7 +293,12 @@ impl<'a> SmallCollection<'a> {
                     .only_leaf()
                     .filter(|leaf| leaf.value().len() <= MAX_PAGE_BYTES / 2);
                 let (leaf, of) = leaf.zip(segment.element_type()).ok_or(NeedsLarge)?;
-                Some(Record::packed(key, *leaf.anchor(), &[of as u8 | SHOWS, 0], &[leaf.value()]))
+                Some(Record::packed(
+                    key,
+                    *leaf.anchor(),
+                    &[of as u8 | HAS_VISIBLE, 0],
+                    &[leaf.value()],
+                ))
             }
             _ => return Err(NeedsLarge),
         };
@@ -324,8 +329,8 @@ impl<'a> SmallCollection<'a> {
         record
     }
 
-    /// Computes the [`SHOWS`] bit after an edit, for a collection that has elements. Fails if the
-    /// collection must become large: because an element is newer than the deadline, or because
+    /// Computes the [`HAS_VISIBLE`] bit after an edit, for a collection that has elements. Fails if
+    /// the collection must become large: because an element is newer than the deadline, or because
     /// readers would have to unpack too many elements.
     #[inline(never)]
     fn check_visibility(&self, edited: &EditInfo) -> Result<bool, NeedsLarge> {
@@ -333,14 +338,14 @@ impl<'a> SmallCollection<'a> {
         let is_few = elements_in(self.elements) <= MAX_IRREGULAR;
         // Try to decide from the edit alone, without a pass over the page. The elements that the
         // edit has not touched already satisfy the module's invariant.
-        let (is_in_time, shows_one) = match edited.change {
+        let (is_in_time, adds_visible) = match edited.change {
             EditedRecord::TtlRecord(old) => (old.deadline <= deadline && old.floor == floor, false),
             EditedRecord::Element(written) => {
                 (written.is_none_or(|at| floor <= at && at < deadline), written.is_some())
             }
         };
-        let hides_none = floor.0 == 0 || edited.showed_many;
-        if self.irregular() == 0 && is_in_time && (hides_none || is_few && shows_one) {
+        let hides_none = floor.0 == 0 || edited.had_many_visible;
+        if self.irregular() == 0 && is_in_time && (hides_none || is_few && adds_visible) {
             return Ok(true);
         }
         let [oldest, newest] = self.written().expect("the collection has members");
@@ -352,7 +357,8 @@ impl<'a> SmallCollection<'a> {
             0 if newest < floor => Ok(false),
             _ if !is_few => Err(NeedsLarge),
             irregular => {
-                Ok(irregular == 0 || self.to_large().in_state(SegmentState::Shown).next().is_some())
+                Ok(irregular == 0
+                    || self.to_large().in_state(SegmentState::Visible).next().is_some())
             }
         }
     }
@@ -375,7 +381,7 @@ struct EditInfo {
     change: EditedRecord,
     /// True if the collection had more than [`MAX_IRREGULAR`] elements and was visible, which
     /// implies that none of them was hidden.
-    showed_many: bool,
+    had_many_visible: bool,
 }
 
 enum EditedRecord {
@@ -495,7 +501,7 @@ fn edit_any(
     };
     let edited = EditInfo {
         change,
-        showed_many: small.shows() && elements_in(small.elements) > MAX_IRREGULAR,
+        had_many_visible: small.has_visible() && elements_in(small.elements) > MAX_IRREGULAR,
     };
     let mut irregular = small.irregular();
     let mut old_versions = old_versions.unwrap_or_default();
@@ -638,7 +644,7 @@ pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, Ne
             of if length > limit(of) => return Err(NeedsLarge),
             None => [0, length as u8],
             Some(of) if irregular_versions(part.role, versions) > 0 => [of as u8 | 1 << 3, 0],
-            Some(of) => [of as u8 | SHOWS, 0],
+            Some(of) => [of as u8 | HAS_VISIBLE, 0],
         };
         Ok(Record::packed(part.key, anchor, &head, page))
     })
@@ -654,26 +660,28 @@ pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLa
     let mut record = Record::packed(key, anchor, &head, &[ttl_records, elements]);
     // Check the elements as if the TTL record had just been added to them.
     let edited =
-        EditInfo { change: EditedRecord::TtlRecord(Lifetime::default()), showed_many: false };
+        EditInfo { change: EditedRecord::TtlRecord(Lifetime::default()), had_many_visible: false };
     finish(&mut record, head, &edited).map(|()| record)
 }
 
-/// Completes an edit: computes the [`SHOWS`] bit, stores `head`, and counts the write as a use.
+/// Completes an edit: computes the [`HAS_VISIBLE`] bit, stores `head`, and counts the write as a
+/// use.
 #[inline(always)]
 fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Result<(), NeedsLarge> {
     let value = changed.value();
     let (ttl_records, elements) = value[HEAD..].split_at(head[1].into());
     let small = SmallCollection { anchor: changed.anchor(), head: head[0], ttl_records, elements };
     let is_plain = elements.is_empty() || ttl_records.is_empty() && small.irregular() == 0;
-    let shows = if is_plain { Ok(!elements.is_empty()) } else { small.check_visibility(edited) };
-    if !matches!(shows, Ok(false)) {
-        head[0] |= SHOWS;
+    let has_visible =
+        if is_plain { Ok(!elements.is_empty()) } else { small.check_visibility(edited) };
+    if !matches!(has_visible, Ok(false)) {
+        head[0] |= HAS_VISIBLE;
     }
     if head != value[..HEAD] {
         changed.value_mut(Record::LEAF_STEP)[..HEAD].copy_from_slice(&head);
     }
     note_write(changed);
-    shows.map(drop)
+    has_visible.map(drop)
 }
 
 /// Raises the LFU counter to at least one use. Eviction would otherwise prefer keys that are

@@ -47,10 +47,10 @@ pub enum RecordFilter {
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CollectionStats {
     /// True if an element is visible, at least until the deadline.
-    pub(super) shows: bool,
+    pub(super) has_visible: bool,
     /// True if an element may have been written after the deadline. The key then still exists after
     /// the deadline.
-    pub(super) is_late: bool,
+    pub(super) has_late_elements: bool,
     pub(super) deadline: Option<Millis>,
     pub(crate) bytes: usize,
 }
@@ -76,8 +76,8 @@ impl CollectionStats {
         let deadline = ttl_record.and_then(Lifetime::expires);
         let bytes = record.collection_length();
         CollectionStats {
-            shows: SmallCollection::of(record).shows(),
-            is_late: false,
+            has_visible: SmallCollection::of(record).has_visible(),
+            has_late_elements: false,
             deadline,
             bytes,
         }
@@ -186,8 +186,8 @@ impl Attachment for LargeSlot {
 pub(super) fn stats_of_large(key: &[u8], large: &LargeCollection) -> CollectionStats {
     let deadline = large.ttl_record().and_then(Lifetime::expires);
     CollectionStats {
-        shows: large.in_state(SegmentState::Shown).next().is_some(),
-        is_late: deadline.is_some_and(|deadline| large.newest() >= deadline),
+        has_visible: large.in_state(SegmentState::Visible).next().is_some(),
+        has_late_elements: deadline.is_some_and(|deadline| large.newest() >= deadline),
         deadline,
         bytes: key.len() + large.bytes(),
     }
@@ -242,7 +242,7 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
     let before = bytes(found.as_ref());
     let mut copy = OpenCollection::default();
     found.iter().for_each(|found| copy.open_clone(found));
-    let rows: i64 = changes.iter().map(|change| try_out(&mut copy, change)).sum();
+    let rows: i64 = changes.iter().map(|change| apply_to_copy(&mut copy, change)).sum();
     let after = copy.close().replacement.flatten();
     let growth = bytes(after.as_ref()) - before;
     match after.as_ref().and_then(LargeSlot::of) {
@@ -261,7 +261,7 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
 }
 
 /// Applies `change` to the private `copy`. Returns an estimate of the bytes that its rows gain.
-fn try_out(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
+fn apply_to_copy(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     let part = PartKey::parse(change.key).expect("it belongs to the collection");
     let address = &RecordAddress::of(part);
     let size = |version: &EntryRef<'_>| RecordChange::new(address, &[*version]).min_length() as i64;
@@ -353,7 +353,7 @@ impl StoredCollection {
             let after = after.filter(|after| after.kind == kind);
             // The shown segment is the first of its kind.
             let shown = self.large.as_ref().and_then(|large| {
-                large.in_state(SegmentState::Shown).find(|segment| segment.kind == kind)
+                large.in_state(SegmentState::Visible).find(|segment| segment.kind == kind)
             });
             let offer = shown.zip(offer.as_deref_mut());
             walk(record.key(), segments, after.as_ref(), offer, &mut visit)

@@ -227,7 +227,8 @@ impl CowSnapshot {
         let mut collection = None;
         match &content.collection {
             Some(stored) if self.unit == SnapshotUnit::Keys => {
-                collection = Collection::captured(stored.clone(), now).map(|it| Arc::new(it) as _);
+                collection =
+                    Collection::from_snapshot(stored.clone(), now).map(|it| Arc::new(it) as _);
             }
             Some(stored) => drop(stored.walk(RecordFilter::All, None, |key, versions| {
                 context.with_visible_part(key, versions, |entry| show(key, Some(entry), None));

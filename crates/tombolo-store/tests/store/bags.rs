@@ -10,7 +10,7 @@ use tombolo_store::{KeyOrder, Reader, SiblingView, TableMemory, ViewResult};
 
 const NOW: Millis = Millis(1_000);
 
-fn event(origin: u64, seq: u64, value: &[u8]) -> EntryRef<'_> {
+fn version(origin: u64, seq: u64, value: &[u8]) -> EntryRef<'_> {
     let dot = Dot { origin: Incarnation(origin), seq };
     EntryRef { dot, stamp: Stamp(seq), mark: Mark::default(), expires: None, value: Some(value) }
 }
@@ -37,16 +37,16 @@ fn a_count_sees_complete_batches_and_never_lags_behind_the_records() {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
                 let has = |end: &u64| reader.get(&record(end - 1), || NOW).is_some();
-                let at_least = ends.into_iter().rfind(has).unwrap_or(0);
+                let min_keys = ends.into_iter().rfind(has).unwrap_or(0);
                 let counted = count(&*snapshot(&reader)) as u64;
-                assert!(counted >= at_least && (counted == 0 || ends.contains(&counted)));
+                assert!(counted >= min_keys && (counted == 0 || ends.contains(&counted)));
             }
         });
         let mut first = 0;
         for end in ends {
             store.begin(BatchKind::of((end - first) as usize, 0));
             (first..end)
-                .for_each(|it| store.replace(&record(it), &[], Some(event(1, it + 1, b""))));
+                .for_each(|it| store.replace(&record(it), &[], Some(version(1, it + 1, b""))));
             store.commit();
             first = end;
         }
@@ -80,7 +80,7 @@ fn a_bag_with_a_second_key_lists_the_version_that_its_policy_chooses() {
     let form = OldestVersion.objects().unwrap();
     for (origin, object) in [(1, b"a1"), (2, b"a2"), (3, b"b1")] {
         let (record, value) = form.place(b"room", object);
-        store.replace(&record, &[], Some(event(origin, origin, value)));
+        store.replace(&record, &[], Some(version(origin, origin, value)));
     }
     let objects = snapshot(&reader).objects(b"room", NOW).unwrap();
     let listed = || objects.range(0..9).map(|it| it.name().to_vec()).collect::<Vec<_>>();

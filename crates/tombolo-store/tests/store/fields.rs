@@ -21,7 +21,7 @@ const LASTING: Step = |at| at.hash_mut(b"k")?.add(b"other", 1).map(drop);
 
 /// Runs the steps `before`, and returns the notifications and other changes of the key `k` from the
 /// deadline on. The step `next` runs while more expiries are due than one step of the feed reports.
-fn story(before: &[Step], next: Step) -> String {
+fn feed_after(before: &[Step], next: Step) -> String {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
     database.table.tell_expiries(START, Announcement::RECORD);
@@ -48,16 +48,16 @@ fn story(before: &[Step], next: Step) -> String {
 
 #[test]
 fn the_expiry_of_fields_is_announced_once_and_says_if_the_key_is_gone() {
-    assert_eq!(story(&[EXPIRING], |_| Ok(())), "hexpired del");
-    assert_eq!(story(&[EXPIRING, LASTING], |_| Ok(())), "hexpired");
+    assert_eq!(feed_after(&[EXPIRING], |_| Ok(())), "hexpired del");
+    assert_eq!(feed_after(&[EXPIRING, LASTING], |_| Ok(())), "hexpired");
     let delete: Step = |at| at.delete(b"k").map(drop);
-    assert_eq!(story(&[EXPIRING, LASTING], delete), "hexpired change");
+    assert_eq!(feed_after(&[EXPIRING, LASTING], delete), "hexpired change");
 }
 
 #[test]
 fn fields_expire_before_the_next_write_of_their_key() {
-    assert_eq!(story(&[EXPIRING], LASTING), "hexpired del change");
-    assert_eq!(story(&[EXPIRING], |at| at.put(b"k", b"", None)), "hexpired del change");
+    assert_eq!(feed_after(&[EXPIRING], LASTING), "hexpired del change");
+    assert_eq!(feed_after(&[EXPIRING], |at| at.put(b"k", b"", None)), "hexpired del change");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn fields_expire_before_a_transaction_that_names_their_key_without_writing_it() 
         at.announce(b'$', "set", b"k");
         Ok(())
     };
-    assert_eq!(story(&[EXPIRING], announce), "hexpired del set");
+    assert_eq!(feed_after(&[EXPIRING], announce), "hexpired del set");
 }
 
 #[test]
@@ -88,6 +88,6 @@ fn a_field_that_was_deleted_or_whose_hash_has_expired_does_not_expire() {
     let delete: Step = |at| at.delete(b"k").map(drop);
     let end: Step = |at| at.set_expiry(b"k", Some(moment(START.plus(5))));
     for step in [delete, end] {
-        assert_eq!(story(&[EXPIRING, step], |_| Ok(())), "");
+        assert_eq!(feed_after(&[EXPIRING, step], |_| Ok(())), "");
     }
 }

@@ -152,9 +152,9 @@ fn a_hashed_table_has_no_order() {
 fn invisible_keys_are_skipped() {
     let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"one");
-    writer.event(b"b", None, None);
-    writer.event(b"c", Some(b"past"), Some(NOW));
-    writer.event(b"d", Some(b"two"), Some(Millis(NOW.0 + 1)));
+    writer.version(b"b", None, None);
+    writer.version(b"c", Some(b"past"), Some(NOW));
+    writer.version(b"d", Some(b"two"), Some(Millis(NOW.0 + 1)));
     let seen = vec![(b"a".to_vec(), b"one".to_vec()), (b"d".to_vec(), b"two".to_vec())];
     assert_eq!(range(&reader, Unbounded, Unbounded, usize::MAX), seen);
     assert_eq!(range(&reader, Excluded(b"a"), Unbounded, 1), seen[1..]);

@@ -86,7 +86,7 @@ fn load(
 
 /// Runs a transaction without the lock. Returns its read and write set, and the number of rows in
 /// its pages.
-fn draft(
+fn read_write_set(
     database: &mut Database,
     run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
 ) -> (Draft, usize) {
@@ -99,8 +99,8 @@ fn draft(
 
 /// Runs and commits a transaction. Returns the number of rows in its pages.
 fn write(database: &mut Database, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> usize {
-    let (draft, rows) = draft(database, run);
-    database.at(NOW).commit(draft, Order::Table).unwrap();
+    let (read_write_set, rows) = read_write_set(database, run);
+    database.at(NOW).commit(read_write_set, Order::Table).unwrap();
     rows
 }
 
@@ -132,9 +132,12 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
         // overwrites some of them.
         let second = if of == Stream { 9_000..12_000 } else { 8_900..12_000 };
         for numbers in [0..9_000, second] {
-            let (draft, rows) = draft(&mut paged, |at| load(at, of, numbers.clone()));
+            let (read_write_set, rows) =
+                read_write_set(&mut paged, |at| load(at, of, numbers.clone()));
             assert!(rows + 1 >= numbers.clone().count(), "{of:?}: {rows} rows");
-            Writer { outbox: &mut peer, ..paged.at(NOW) }.commit(draft, Order::Table).unwrap();
+            Writer { outbox: &mut peer, ..paged.at(NOW) }
+                .commit(read_write_set, Order::Table)
+                .unwrap();
             write(&mut replayed, |at| load(at, of, numbers));
             assert!(state(&paged) == state(&replayed), "{of:?}");
             assert!(state(&paged) == state(&peer.0), "{of:?}");
@@ -226,18 +229,18 @@ fn pages_that_are_committed_after_the_deadline_do_not_bring_the_key_back() {
         load(at, List, 0..10)?;
         at.set_expiry(KEY, Some(moment(deadline)))
     });
-    let (draft, rows) = draft(&mut database, |at| load(at, List, 10..3_000));
+    let (read_write_set, rows) = read_write_set(&mut database, |at| load(at, List, 10..3_000));
     assert_eq!(rows, 2_990);
-    database.at(deadline).commit(draft, Order::Table).unwrap();
+    database.at(deadline).commit(read_write_set, Order::Table).unwrap();
     assert!(!database.at(deadline.plus(1_000)).begin().exists(KEY));
 }
 
 #[test]
 fn pages_count_for_the_memory_limit() {
     let mut database = Database::new(&TableConfig { max_memory: Some(64 << 10), ..config() });
-    let (draft, rows) = draft(&mut database, |at| load(at, List, 0..9_000));
+    let (read_write_set, rows) = read_write_set(&mut database, |at| load(at, List, 0..9_000));
     assert_eq!(rows, 9_000);
-    let refusal = database.at(NOW).commit(draft, Order::Table);
+    let refusal = database.at(NOW).commit(read_write_set, Order::Table);
     assert_eq!(refusal, Err(tombolo_data::Refusal::MemoryFull));
     assert!(database.table.is_empty());
 }

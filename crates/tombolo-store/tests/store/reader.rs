@@ -7,16 +7,16 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
 use tombolo_store::{KeyOrder, OwnedRecord, Reader, TableMemory};
 
 /// Scans the whole table. Returns how often each key was passed.
-fn scan_all(reader: &Reader, at_least: usize) -> BTreeMap<Vec<u8>, usize> {
+fn scan_all(reader: &Reader, min_keys: usize) -> BTreeMap<Vec<u8>, usize> {
     let mut shown = BTreeMap::new();
     let mut cursor = 0;
     loop {
         let mut of_this_call = 0;
-        let next = reader.scan(cursor, at_least, NOW, |key, _| {
+        let next = reader.scan(cursor, min_keys, NOW, |key, _| {
             of_this_call += 1;
             *shown.entry(key.to_vec()).or_default() += 1;
         });
-        assert!(next == 0 || of_this_call >= at_least, "{of_this_call} of {at_least} were shown");
+        assert!(next == 0 || of_this_call >= min_keys, "{of_this_call} of {min_keys} were shown");
         assert!(next == 0 || next > cursor, "the scan went back from {cursor} to {next}");
         assert!(next < 1 << 53, "a cursor is a whole number in every client's arithmetic");
         if next == 0 {
@@ -44,7 +44,7 @@ fn assert_complete(shown: &BTreeMap<Vec<u8>, usize>, count: usize) {
 fn an_owned_record_does_not_change_with_later_writes() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     assert_eq!(reader.get(b"a", || NOW), None);
-    writer.event(b"a", Some(b"one"), Some(NOW.plus(5)));
+    writer.version(b"a", Some(b"one"), Some(NOW.plus(5)));
     let got = reader.get(b"a", || NOW).unwrap();
     let again = reader.get(b"a", || NOW).unwrap();
     let bytes = |kept: &OwnedRecord| kept.entry().value.map(<[u8]>::as_ptr);
@@ -86,7 +86,7 @@ fn a_reader_sees_the_last_write() {
     writer.put(b"a", b"two");
     other.prefetch_keys([&b"a"[..]]);
     assert_eq!(read(&other, b"a").as_deref(), Some(&b"two"[..]));
-    writer.event(b"a", None, None);
+    writer.version(b"a", None, None);
     assert_eq!(read(&reader, b"a"), None);
     writer.put(b"a", b"three");
     writer.remove(b"a");
@@ -103,15 +103,15 @@ fn the_newest_sibling_is_read_even_beside_a_tombstone() {
         expires: None,
         value,
     };
-    store.replace(b"a", &[], Some(event(1, 5, Some(b"first"))));
-    store.replace(b"a", &[], Some(event(2, 5, Some(b"same stamp, higher origin"))));
-    store.replace(b"a", &[], Some(event(3, 4, Some(b"older"))));
+    store.replace(b"a", &[], Some(version(1, 5, Some(b"first"))));
+    store.replace(b"a", &[], Some(version(2, 5, Some(b"same stamp, higher origin"))));
+    store.replace(b"a", &[], Some(version(3, 4, Some(b"older"))));
     assert_eq!(read(&reader, b"a").as_deref(), Some(&b"same stamp, higher origin"[..]));
     // A concurrent delete has not seen the siblings, and hides none of them.
-    store.replace(b"a", &[], Some(event(4, 6, None)));
+    store.replace(b"a", &[], Some(version(4, 6, None)));
     assert_eq!(read(&reader, b"a").as_deref(), Some(&b"same stamp, higher origin"[..]));
-    store.replace(b"b", &[], Some(event(1, 7, None)));
-    store.replace(b"b", &[], Some(event(2, 7, None)));
+    store.replace(b"b", &[], Some(version(1, 7, None)));
+    store.replace(b"b", &[], Some(version(2, 7, None)));
     assert_eq!(read(&reader, b"b"), None);
     assert_eq!(reader.any_key(0, NOW, &|_| true).as_deref(), Some(&b"a"[..]));
 }
@@ -119,11 +119,11 @@ fn the_newest_sibling_is_read_even_beside_a_tombstone() {
 #[test]
 fn an_expired_value_is_hidden_from_every_kind_of_read() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
-    writer.event(b"past", Some(b"x"), Some(Millis(NOW.0 - 1)));
-    writer.event(b"present", Some(b"x"), Some(NOW));
-    writer.event(b"deleted", None, None);
+    writer.version(b"past", Some(b"x"), Some(Millis(NOW.0 - 1)));
+    writer.version(b"present", Some(b"x"), Some(NOW));
+    writer.version(b"deleted", None, None);
     assert_eq!(reader.any_key(7, NOW, &|_| true), None);
-    writer.event(b"future", Some(b"x"), Some(Millis(NOW.0 + 1)));
+    writer.version(b"future", Some(b"x"), Some(Millis(NOW.0 + 1)));
     let visible = BTreeMap::from([(b"future".to_vec(), 1)]);
     assert_eq!(walk(&reader), visible);
     assert_eq!(scan_all(&reader, 1), visible);
@@ -144,8 +144,8 @@ fn a_scan_returns_each_key_once_for_any_step_size() {
     for number in 0..3_000 {
         writer.put(&staying(number), b"x");
     }
-    for at_least in [1, 2, 10, 1_000, 2_999, 3_000, 100_000] {
-        let shown = scan_all(&reader, at_least);
+    for min_keys in [1, 2, 10, 1_000, 2_999, 3_000, 100_000] {
+        let shown = scan_all(&reader, min_keys);
         assert_eq!(shown.len(), 3_000);
         assert_complete(&shown, 3_000);
     }
@@ -164,12 +164,12 @@ fn a_scan_can_change_between_tables_with_the_same_seed() {
     for number in 0..150_000 {
         large.put(format!("only in the large table {number}").as_bytes(), b"x");
     }
-    for at_least in [1, 100, 5_000] {
+    for min_keys in [1, 100, 5_000] {
         let mut shown: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
         let mut cursor = 0;
         for reader in [&one, &other].into_iter().cycle() {
             let visit = |key: &[u8], _: EntryRef<'_>| *shown.entry(key.to_vec()).or_default() += 1;
-            cursor = reader.scan(cursor, at_least, NOW, visit);
+            cursor = reader.scan(cursor, min_keys, NOW, visit);
             if cursor == 0 {
                 break;
             }
@@ -238,9 +238,9 @@ fn any_key_gives_the_keys_of_a_large_table_like_chances() {
 
 #[test]
 fn a_scan_beside_a_writer_returns_staying_keys_exactly_once() {
-    let mut at_least = [1, 10, 100, 5_000].into_iter().cycle();
+    let mut min_keys = [1, 10, 100, 5_000].into_iter().cycle();
     beside_a_writer(KeyOrder::Hashed, 1_000, |reader| {
-        let shown = scan_all(reader, at_least.next().expect("a cycle has no end"));
+        let shown = scan_all(reader, min_keys.next().expect("a cycle has no end"));
         assert_complete(&shown, 1_000);
         assert!(shown.values().all(|times| *times == 1));
     });

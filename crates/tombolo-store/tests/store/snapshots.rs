@@ -16,7 +16,7 @@ use tombolo_store::{
 /// Values by the keys of their records.
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn member(key: u16, name: u16) -> Vec<u8> {
+fn element(key: u16, name: u16) -> Vec<u8> {
     let [key, name] = [key, name].map(u16::to_be_bytes);
     PartKey::member(CollectionType::List, &key, &name).to_bytes()
 }
@@ -54,7 +54,7 @@ fn read(snapshot: &mut CowSnapshot, count: usize, content: &mut Content) {
 /// A batch of writes: keys with the length of their new values. Long elements make their collection
 /// large.
 fn writes() -> impl Strategy<Value = Vec<(Vec<u8>, Option<usize>)>> {
-    let members = (0..12u16, 0..6u16).prop_map(|(key, name)| member(key, name));
+    let members = (0..12u16, 0..6u16).prop_map(|(key, name)| element(key, name));
     let keys = prop_oneof![(0..12u16).prop_map(string), members];
     prop::collection::vec((keys, prop::option::of(prop_oneof![1..9usize, 600..1_200usize])), 1..5)
 }
@@ -104,7 +104,7 @@ fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
     for key in 0..20_000 {
         // Every tenth collection is too large for a page.
         let length = if key % 10 == 0 { 2_100 } else { 1 };
-        expected.extend([(string(key), vec![0]), (member(key, 0), vec![0; length])]);
+        expected.extend([(string(key), vec![0]), (element(key, 0), vec![0; length])]);
     }
     expected.iter().for_each(|(key, value)| writer.put(key, value));
     let snapshots = [SnapshotUnit::Keys, SnapshotUnit::Records]
@@ -114,7 +114,7 @@ fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
         scope.spawn(|| {
             for key in (0..25_000).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
                 writer.remove(&string(key));
-                writer.put(&member(key, 1), &[1; 2_100][..1 + usize::from(key % 3) * 1_049]);
+                writer.put(&element(key, 1), &[1; 2_100][..1 + usize::from(key % 3) * 1_049]);
             }
         });
         let reader = scope.spawn(|| {
@@ -133,7 +133,7 @@ fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
 
 #[test]
 fn a_snapshot_fails_only_if_its_reader_falls_behind() {
-    let keys: [fn(u16) -> Vec<u8>; 2] = [string, |name| member(name % 4, name)];
+    let keys: [fn(u16) -> Vec<u8>; 2] = [string, |name| element(name % 4, name)];
     for (key, unit) in
         keys.into_iter().flat_map(|it| [(it, SnapshotUnit::Keys), (it, SnapshotUnit::Records)])
     {

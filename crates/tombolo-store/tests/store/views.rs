@@ -16,12 +16,12 @@ use tombolo_store::{
 const NOW: Millis = Millis(1_000);
 
 /// A key with the values of its siblings.
-type RecordingView = (Vec<u8>, Vec<Vec<u8>>);
+type ViewCall = (Vec<u8>, Vec<Vec<u8>>);
 
 /// A view that always returns the same result, and records its calls.
 struct Always {
     answer: ViewResult,
-    asked: Mutex<Vec<RecordingView>>,
+    asked: Mutex<Vec<ViewCall>>,
     calls: AtomicUsize,
 }
 
@@ -40,7 +40,7 @@ impl SiblingView for Always {
     }
 }
 
-fn event(origin: u64, stamp: u64, value: Option<&[u8]>) -> EntryRef<'_> {
+fn version(origin: u64, stamp: u64, value: Option<&[u8]>) -> EntryRef<'_> {
     let dot = Dot { origin: Incarnation(origin), seq: stamp };
     EntryRef { dot, stamp: Stamp(stamp), mark: Mark::default(), expires: None, value }
 }
@@ -89,17 +89,17 @@ fn a_view_is_not_called_for_one_entry_or_equal_values() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
     let view = Always::new(ViewResult::Nothing);
     reader.set_view(view.clone());
-    add(&mut store, b"a", event(1, 1, Some(b"same")));
+    add(&mut store, b"a", version(1, 1, Some(b"same")));
     assert_shown(&reader, Some(b"same"));
-    add(&mut store, b"a", event(2, 2, Some(b"same")));
+    add(&mut store, b"a", version(2, 2, Some(b"same")));
     assert_shown(&reader, Some(b"same"));
     // Only one of these entries is visible.
-    add(&mut store, b"a", event(3, 3, None));
-    let past = EntryRef { expires: Some(NOW), ..event(4, 4, Some(b"past")) };
+    add(&mut store, b"a", version(3, 3, None));
+    let past = EntryRef { expires: Some(NOW), ..version(4, 4, Some(b"past")) };
     add(&mut store, b"a", past);
     assert_shown(&reader, Some(b"same"));
     let newest = reader.read(b"a", || NOW, |entry| entry.map(|entry| entry.dot));
-    assert_eq!(newest, Some(event(2, 2, None).dot));
+    assert_eq!(newest, Some(version(2, 2, None).dot));
     assert_eq!(view.calls.load(Ordering::Relaxed), 0);
 }
 
@@ -108,11 +108,11 @@ fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
     let view = Always::new(ViewResult::Sibling(1));
     reader.set_view(view.clone());
-    add(&mut store, b"a", event(2, 7, Some(b"third")));
-    add(&mut store, b"a", event(9, 8, None));
-    add(&mut store, b"a", event(3, 5, Some(b"first")));
-    add(&mut store, b"a", event(1, 7, Some(b"second")));
-    let past = EntryRef { expires: Some(NOW), ..event(4, 6, Some(b"past")) };
+    add(&mut store, b"a", version(2, 7, Some(b"third")));
+    add(&mut store, b"a", version(9, 8, None));
+    add(&mut store, b"a", version(3, 5, Some(b"first")));
+    add(&mut store, b"a", version(1, 7, Some(b"second")));
+    let past = EntryRef { expires: Some(NOW), ..version(4, 6, Some(b"past")) };
     add(&mut store, b"a", past);
     assert_shown(&reader, Some(b"second"));
     let asked = view.asked.lock().expect("no test poisons it").clone();
@@ -132,8 +132,8 @@ fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
 #[test]
 fn every_read_returns_the_result_of_the_view() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
-    add(&mut store, b"a", event(1, 1, Some(b"old")));
-    add(&mut store, b"a", event(2, 2, Some(b"new")));
+    add(&mut store, b"a", version(1, 1, Some(b"old")));
+    add(&mut store, b"a", version(2, 2, Some(b"new")));
     assert_shown(&reader, Some(b"new"));
     let made = |expires| ViewResult::Value { value: b"made".as_slice().into(), expires };
     let other = reader.clone();
@@ -152,7 +152,7 @@ fn every_read_returns_the_result_of_the_view() {
     // An entry made by the view has the rank of the newest sibling.
     reader.set_view(Always::new(made(None)));
     let dot = other.read(b"a", || NOW, |entry| entry.map(|entry| (entry.dot, entry.stamp)));
-    assert_eq!(dot, Some((event(2, 2, None).dot, Stamp(2))));
+    assert_eq!(dot, Some((version(2, 2, None).dot, Stamp(2))));
     assert_eq!(reader.siblings(b"a", NOW).len(), 2);
     reader.set_view(Arc::new(NewestSibling));
     assert_shown(&other, Some(b"new"));
@@ -164,9 +164,9 @@ fn any_key_skips_keys_that_the_view_hides() {
     reader.set_view(Always::new(ViewResult::Nothing));
     for number in 0..2_000u32 {
         let key = number.to_be_bytes();
-        add(&mut store, &key, event(1, 1, Some(b"one")));
+        add(&mut store, &key, version(1, 1, Some(b"one")));
         if number != 77 {
-            add(&mut store, &key, event(2, 2, Some(b"two")));
+            add(&mut store, &key, version(2, 2, Some(b"two")));
         }
     }
     for random in 0..20u64 {
@@ -182,7 +182,7 @@ fn up(owners: &[u64]) -> Option<VisibleOwners> {
 #[test]
 fn entries_of_hidden_owners_disappear_and_return_at_once() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
-    add(&mut store, b"a", event(1, 1, Some(b"one")));
+    add(&mut store, b"a", version(1, 1, Some(b"one")));
     for (owners, shown) in [
         (None, Some(&b"one"[..])),
         (up(&[]), None),
@@ -202,7 +202,7 @@ fn a_view_is_not_called_for_siblings_of_hidden_owners() {
     let view = Always::new(ViewResult::Sibling(0));
     reader.set_view(view.clone());
     for origin in 1..=3u8 {
-        add(&mut store, b"a", event(origin.into(), origin.into(), Some(&[origin])));
+        add(&mut store, b"a", version(origin.into(), origin.into(), Some(&[origin])));
     }
     store.show_owners(up(&[3]).as_ref(), &[]);
     assert_shown(&reader, Some(&[3]));
@@ -216,8 +216,8 @@ fn a_view_is_not_called_for_siblings_of_hidden_owners() {
 #[test]
 fn views_and_owners_change_beside_a_reader() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
-    add(&mut store, b"a", event(1, 1, Some(b"old")));
-    add(&mut store, b"a", event(2, 2, Some(b"new")));
+    add(&mut store, b"a", version(1, 1, Some(b"old")));
+    add(&mut store, b"a", version(2, 2, Some(b"new")));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for pass in 0..5_000 {
@@ -257,8 +257,8 @@ fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
     let rules = Rules::of(&TableConfig::database(Consistency::Eventual));
     let mut transaction = Transaction::optimistic(&reader, Start::reading(rules, NOW, 0));
     assert_eq!(transaction.get(b"key"), Ok(Some(vec![2])));
-    let draft = transaction.finish();
-    assert!(draft.holds(&reader));
+    let read_write_set = transaction.finish();
+    assert!(read_write_set.holds(&reader));
     add(1);
-    assert!(!draft.holds(&reader));
+    assert!(!read_write_set.holds(&reader));
 }

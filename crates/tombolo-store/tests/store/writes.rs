@@ -67,20 +67,20 @@ impl Database {
     }
 
     /// Runs a transaction without the lock, and leaves its commit to the caller.
-    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> Draft {
+    fn read_write_set(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> Draft {
         let start = self.at(START).start();
         let mut transaction = Transaction::optimistic(&self.reader, start);
         run(&mut transaction).unwrap();
         transaction.finish()
     }
 
-    fn commit_late(&mut self, draft: Draft) {
-        self.at(DEADLINE).commit(draft, Order::Table).unwrap();
+    fn commit_late(&mut self, read_write_set: Draft) {
+        self.at(DEADLINE).commit(read_write_set, Order::Table).unwrap();
     }
 
-    fn propose_late(&mut self, draft: Draft) {
+    fn propose_late(&mut self, read_write_set: Draft) {
         let mut argument = Vec::new();
-        let call = Call::of_proposal(draft, &mut argument);
+        let call = Call::of_proposal(read_write_set, &mut argument);
         let serve = |at: &mut Transaction<'_>| {
             call.run(at, call.built_in().unwrap()).unwrap();
             Ok(())
@@ -169,16 +169,16 @@ fn extend(at: &mut Transaction<'_>, member: &[u8]) -> WriteResult {
 fn a_commit_after_the_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
     database.write(START, expiring).unwrap();
-    let draft = database.draft(|at| extend(at, b"late"));
-    database.commit_late(draft);
+    let read_write_set = database.read_write_set(|at| extend(at, b"late"));
+    database.commit_late(read_write_set);
     assert!(!database.has_keys_after_the_deadline());
 }
 
 #[test]
 fn a_proposal_that_reaches_the_leader_after_its_own_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
-    let draft = database.draft(expiring);
-    database.propose_late(draft);
+    let read_write_set = database.read_write_set(expiring);
+    database.propose_late(read_write_set);
     assert!(!database.has_keys_after_the_deadline());
 }
 
@@ -207,14 +207,14 @@ fn a_late_commit_replaces_a_field_until_the_deadline() {
         };
         let mut database = Database::new(&database());
         database.write(START, |at| write(at, fields, b"old")).unwrap();
-        let draft = database.draft(|at| {
+        let read_write_set = database.read_write_set(|at| {
             if deletes {
                 at.delete(b"hash")?;
             }
             write(at, 1, b"new")
         });
         let early = database.at(START).start();
-        database.commit_late(draft);
+        database.commit_late(read_write_set);
         let value = {
             let mut at = Transaction::new(&database.reader, early);
             let mut hash = at.hash_mut(b"hash").unwrap();
@@ -242,7 +242,7 @@ fn a_late_commit_removes_from_a_stream_only_what_it_has_deleted() {
             database
                 .write(START, |at| (1..=entries).try_for_each(|ms| fill_stream(at, ms)))
                 .unwrap();
-            let draft = database.draft(|at| {
+            let read_write_set = database.read_write_set(|at| {
                 if deletes {
                     at.delete(b"stream")?;
                     fill_stream(at, 1)?;
@@ -251,7 +251,7 @@ fn a_late_commit_removes_from_a_stream_only_what_it_has_deleted() {
                 at.set_expiry(b"stream", Some(moment(DEADLINE)))
             });
             let early = database.at(START).start();
-            finish(&mut database, draft);
+            finish(&mut database, read_write_set);
             let stream = Transaction::new(&database.reader, early).stream(b"stream").unwrap();
             let left = (stream.exists(), stream.len(), stream.entries_added());
             assert_eq!(left, if deletes { (false, 0, 0) } else { (true, 1, 1) });

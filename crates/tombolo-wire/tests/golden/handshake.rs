@@ -1,6 +1,6 @@
 //! The frames of the handshake.
 
-use super::{MEMBER, assert_bytes, hex, member};
+use super::{NODE, assert_bytes, hex, node};
 use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::hello::{
     ConnectionKind, Handshake, Hello, OLDEST_PROTOCOL, PROTOCOLS, Refusal, Welcome,
@@ -25,7 +25,7 @@ fn hello_after_the_magic_bytes() {
         protocol: OLDEST_PROTOCOL,
         speaks: 16..=18,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
-        id: member().id,
+        id: node().id,
         address: "h:1".to_owned(),
         connection: ConnectionKind::Control,
         link: 7,
@@ -62,7 +62,7 @@ fn welcome() {
         protocol: OLDEST_PROTOCOL,
         speaks: 16..=18,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
-        id: member().id,
+        id: node().id,
         address: "h:1".to_owned(),
         key: [0xee; 48],
         encrypts: true,
@@ -82,15 +82,15 @@ fn welcome() {
 #[test]
 fn prove_accepted_confirm_and_sealed() {
     let proof = "cc".repeat(32);
-    let members = vec![member()];
+    let members = vec![node()];
     let proofs = vec![[0xcc; 32], [0xdd; 32]];
     let other = "dd".repeat(32);
     check_handshake(Handshake::Prove { proofs }, &format!("42000000 22 02 {proof} {other}"));
     check_handshake(
         Handshake::Accepted { nodes: members.clone() },
-        &format!("1c000000 23 01 {MEMBER}"),
+        &format!("1c000000 23 01 {NODE}"),
     );
-    check_handshake(Handshake::Confirm { nodes: members }, &format!("1c000000 25 01 {MEMBER}"));
+    check_handshake(Handshake::Confirm { nodes: members }, &format!("1c000000 25 01 {NODE}"));
     check_handshake(Handshake::Sealed { records: vec![0xab; 3] }, "04000000 26 ababab");
 }
 

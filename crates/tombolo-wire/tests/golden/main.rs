@@ -57,7 +57,7 @@ fn vector() -> VersionVector {
     [(SENDER, 5), (OTHER, 300)].into_iter().collect()
 }
 
-fn member() -> Member {
+fn node() -> Member {
     Member {
         id: NodeId { name: "n1".to_owned(), started: 0x0102 },
         address: "h:1".to_owned(),
@@ -68,7 +68,7 @@ fn member() -> Member {
     }
 }
 
-const MEMBER: &str = "02 6e31 0201000000000000 03 683a31 00 03 01 5200000000000000";
+const NODE: &str = "02 6e31 0201000000000000 03 683a31 00 03 01 5200000000000000";
 
 fn remembered() -> Remembered {
     let id = RequestId { origin: OTHER, number: 4 };
@@ -222,13 +222,13 @@ fn sync_request() {
 
 #[test]
 fn sync_request_with_every_purpose() {
-    let ask = |purpose| Ask { purpose, ..Ask::default() };
+    let sync_request = |purpose| Ask { purpose, ..Ask::default() };
     check(
-        sync(SyncBody::Ask(ask(Purpose::Fill { index: 1, of: 0x0203 }))),
+        sync(SyncBody::Ask(sync_request(Purpose::Fill { index: 1, of: 0x0203 }))),
         "19000000 05 a100000000000000 02 01 00 00 00 00 00 02 01000000 03020000",
     );
     check(
-        sync(SyncBody::Ask(ask(Purpose::Look))),
+        sync(SyncBody::Ask(sync_request(Purpose::Look))),
         "11000000 05 a100000000000000 02 01 00 00 00 00 00 03",
     );
 }
@@ -340,9 +340,9 @@ fn report() {
 
 #[test]
 fn node_list() {
-    check(Message::Members(vec![member()]), &format!("1c000000 07 01 {MEMBER}"));
-    let forgotten = Member { left: true, forgotten: 5, ..member() };
-    let bytes = MEMBER.replace(" 00 03 01 ", " 03 05 03 01 ");
+    check(Message::Members(vec![node()]), &format!("1c000000 07 01 {NODE}"));
+    let forgotten = Member { left: true, forgotten: 5, ..node() };
+    let bytes = NODE.replace(" 00 03 01 ", " 03 05 03 01 ");
     check(Message::Members(vec![forgotten]), &format!("1d000000 07 01 {bytes}"));
 }
 

@@ -283,17 +283,18 @@ fn a_table_with_too_many_alterations_is_refused() {
 #[test]
 fn an_invalid_part_of_a_sync_is_refused() {
     // A request for table 0 and session 0, with an empty version vector and a purpose.
-    let ask = |purpose: &[u8]| [b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0", purpose].concat();
-    let fill =
-        |index: u32, of: u32| ask(&[&[2], &index.to_le_bytes()[..], &of.to_le_bytes()].concat());
+    let sync_request = |purpose: &[u8]| [b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0", purpose].concat();
+    let fill = |index: u32, of: u32| {
+        sync_request(&[&[2], &index.to_le_bytes()[..], &of.to_le_bytes()].concat())
+    };
     assert!(decode_frame(&fill(1, 2)).is_ok());
     let cases = [
         (fill(0, 0), "parts", 0),
         (fill(7, 0), "parts", 0),
         (fill(2, 2), "part", 2),
         (fill(u32::MAX, 1), "part", u32::MAX.into()),
-        (ask(&[0]), "purpose", 0),
-        (ask(&[4]), "purpose", 4),
+        (sync_request(&[0]), "purpose", 0),
+        (sync_request(&[4]), "purpose", 4),
     ];
     for (frame, field, value) in cases {
         let error = refusal_of(&frame);

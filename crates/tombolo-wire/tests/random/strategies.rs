@@ -46,12 +46,12 @@ fn request_id() -> impl Strategy<Value = RequestId> {
     (incarnation(), number()).prop_map(|(origin, number)| RequestId { origin, number })
 }
 
-fn told() -> impl Strategy<Value = Option<Arc<[u8]>>> {
+fn reply_payload() -> impl Strategy<Value = Option<Arc<[u8]>>> {
     option::of(bytes().prop_map(Arc::from))
 }
 
 fn remembered() -> impl Strategy<Value = Remembered> {
-    let told = prop_oneof![told().prop_map(|told| (told, false)), Just((None, true))];
+    let told = prop_oneof![reply_payload().prop_map(|told| (told, false)), Just((None, true))];
     let parts = (request_id(), number(), dot(), told, any::<bool>());
     parts.prop_map(|(id, floor, dot, (told, lost), old)| Remembered {
         old,
@@ -81,15 +81,16 @@ fn request() -> impl Strategy<Value = Request> {
 
 fn reply() -> impl Strategy<Value = Reply> {
     let names = || vec(r"\PC{0,20}", 0..3);
-    let done = (option::of(dot()), option::of(dot()), told(), any::<bool>(), names(), names())
-        .prop_map(|(dot, read, told, lost, by, missing)| Done {
-            dot,
-            read,
-            told,
-            lost,
-            by: by.into(),
-            missing,
-        });
+    let done =
+        (option::of(dot()), option::of(dot()), reply_payload(), any::<bool>(), names(), names())
+            .prop_map(|(dot, read, told, lost, by, missing)| Done {
+                dot,
+                read,
+                told,
+                lost,
+                by: by.into(),
+                missing,
+            });
     let refused = prop_oneof![
         Just(Refused::Changed),
         Just(Refused::UnresolvedConflict),
@@ -330,7 +331,7 @@ fn dots() -> impl Strategy<Value = Dots> {
     btree_map(incarnation(), dot_set(), 0..4)
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn sync_request() -> impl Strategy<Value = Ask> {
     let sums = btree_map(incarnation(), any::<u64>(), 0..4);
     let whole = vec(any::<u8>(), 0..9);
     let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
@@ -365,7 +366,7 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
             SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed, ..SyncEnd::default() })
         });
     prop_oneof![
-        ask().prop_map(SyncBody::Ask),
+        sync_request().prop_map(SyncBody::Ask),
         vec(any::<u8>(), 0..9).prop_map(|parts| SyncBody::AskMore { parts }),
         begin().prop_map(SyncBody::Begin),
         chunk().prop_map(SyncBody::Chunk),
@@ -380,7 +381,7 @@ fn node_id() -> impl Strategy<Value = NodeId> {
     (r"\PC{0,20}", 0..=LATEST_START).prop_map(|(name, started)| NodeId { name, started })
 }
 
-fn member() -> impl Strategy<Value = Member> {
+fn node() -> impl Strategy<Value = Member> {
     let links = vec(incarnation(), 0..6);
     (node_id(), r"\PC{0,30}", any::<(bool, u32)>(), links, number()).prop_map(
         |(id, address, (left, forgotten), linked_to, links_version)| Member {
@@ -394,8 +395,8 @@ fn member() -> impl Strategy<Value = Member> {
     )
 }
 
-pub fn members() -> impl Strategy<Value = Vec<Member>> {
-    vec(member(), 0..5)
+pub fn nodes() -> impl Strategy<Value = Vec<Member>> {
+    vec(node(), 0..5)
 }
 
 /// Valid words of a policy, up to the longest.
@@ -411,7 +412,7 @@ pub fn policy() -> impl Strategy<Value = Policy> {
     (select(known), arguments).prop_map(|(policy, arguments)| policy.with(arguments))
 }
 
-fn declaration() -> impl Strategy<Value = TableConfig> {
+fn table_config() -> impl Strategy<Value = TableConfig> {
     let kind = prop_oneof![Just(Kind::Set), Just(Kind::OrderedSet), Just(Kind::Bag)];
     let owner_down = prop_oneof![Just(OwnerDown::Keep), Just(OwnerDown::Hide)];
     let merge = prop_oneof![Just(Merge::Auto), Just(Merge::Manual)];
@@ -446,7 +447,7 @@ fn declaration() -> impl Strategy<Value = TableConfig> {
     })
 }
 
-fn epochs() -> impl Strategy<Value = Epochs> {
+fn config_versions() -> impl Strategy<Value = Epochs> {
     let past = any::<(u64, bool)>()
         .prop_map(|(declaration, last_writer_wins)| Past { declaration, last_writer_wins });
     let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=Epochs::MOST)];
@@ -459,7 +460,7 @@ pub fn message() -> impl Strategy<Value = Message> {
     // The end is the number of a generation.
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
-        2 => (table_name, declaration(), epochs()).prop_map(|(name, declaration, epochs)| {
+        2 => (table_name, table_config(), config_versions()).prop_map(|(name, declaration, epochs)| {
             Message::Declare { name, declaration, epochs }
         }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Attach { table, seq }),
@@ -491,7 +492,7 @@ pub fn message() -> impl Strategy<Value = Message> {
             let dropped = |(name, generations)| Dropped { name, generations };
             Message::Dropped(tables.into_iter().map(dropped).collect())
         }),
-        1 => members().prop_map(Message::Members),
+        1 => nodes().prop_map(Message::Members),
     ]
 }
 
@@ -571,8 +572,8 @@ pub fn handshake() -> impl Strategy<Value = Handshake> {
         hello().prop_map(Handshake::Hello),
         welcome().prop_map(Handshake::Welcome),
         vec(any::<[u8; 32]>(), 0..=MAX_ACCEPTED).prop_map(|proofs| Handshake::Prove { proofs }),
-        members().prop_map(|members| Handshake::Accepted { nodes: members }),
-        members().prop_map(|members| Handshake::Confirm { nodes: members }),
+        nodes().prop_map(|members| Handshake::Accepted { nodes: members }),
+        nodes().prop_map(|members| Handshake::Confirm { nodes: members }),
         refusal().prop_map(Handshake::Refuse),
         bytes().prop_map(|records| Handshake::Sealed { records }),
     ]

@@ -119,8 +119,8 @@ proptest! {
                 prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);
             }
             let small = record.as_ref().map_or(SmallCollection::EMPTY, SmallCollection::of);
-            let shows = small.to_large().in_state(SegmentState::Shown).next().is_some();
-            prop_assert_eq!(small.shows(), shows);
+            let has_visible = small.to_large().in_state(SegmentState::Visible).next().is_some();
+            prop_assert_eq!(small.has_visible(), has_visible);
         }
     }
 }

@@ -6,7 +6,7 @@ use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, Mark, Millis, Stamp, S
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 /// Duration of the tests in which a writer and a reader run concurrently.
-const MEETING: Duration = Duration::from_millis(300);
+const CONCURRENT_RUN_TIME: Duration = Duration::from_millis(300);
 
 pub const NOW: Millis = Millis(1_000);
 
@@ -39,7 +39,7 @@ impl Writer {
         (Writer { store, seq: 0 }, reader)
     }
 
-    pub fn event(&mut self, key: &[u8], value: Option<&[u8]>, expires: Option<Millis>) {
+    pub fn version(&mut self, key: &[u8], value: Option<&[u8]>, expires: Option<Millis>) {
         self.seq += 1;
         let mut gone = Vec::new();
         self.store.entries(key, &mut |entry| gone.push(entry.dot));
@@ -49,7 +49,7 @@ impl Writer {
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.event(key, Some(value), None);
+        self.version(key, Some(value), None);
     }
 
     /// Removes the key from the store, as the core does once a delete is stable.
@@ -76,7 +76,7 @@ pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
         // The writer must also end if `inspect` panics. Otherwise the scope would wait for ever.
         let end = EndOnDrop(&over);
         let start = Instant::now();
-        while start.elapsed() < MEETING {
+        while start.elapsed() < CONCURRENT_RUN_TIME {
             inspect();
         }
         drop(end);
