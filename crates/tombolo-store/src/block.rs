@@ -67,6 +67,7 @@ impl BlockCache {
         }
         self.by_class[class].push(block);
         self.bytes += class_bytes(class);
+        debug_assert!(self.bytes <= MAX_CACHED_BYTES);
         Some(())
     }
 

@@ -213,6 +213,7 @@ impl LargeCollection {
         if !kept.is_empty() {
             self.add_siblings(part, &kept, new);
         }
+        debug_assert!(self.segments.is_sorted_by_key(|segment| (segment.kind, segment.state)));
         if part.role == Role::Cleared {
             self.follow_range_tombstone(part, !kept.is_empty() || !new.is_empty(), range_deletes);
         } else if self.tombstone_range.is_some()

@@ -252,6 +252,7 @@ impl Tree {
         if is_thin || self.len == 0 || split.is_some() {
             self.change_root(split);
         }
+        debug_assert_eq!(self.root.is_none(), self.len == 0, "only an empty tree has no root");
         if is_done { copied } else { copied + self.put(change, visit) }
     }
 

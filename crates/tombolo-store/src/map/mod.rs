@@ -436,6 +436,8 @@ impl<T: MapItem> PinnedMap<'_, T> {
 }
 
 /// Number of slots in use in a shard, as the writer counts them.
+///
+/// Invariant: `items <= used`.
 #[derive(Clone, Copy, Default)]
 struct SlotCounts {
     /// Slots with an item.
@@ -663,6 +665,7 @@ impl<T: MapItem> WriteSlot<'_, T> {
         let count = &mut self.writer.counts[shard];
         count.items += 1;
         count.used += usize::from(was_empty);
+        debug_assert!(count.items <= count.used, "every item occupies a used slot");
     }
 
     /// Removes the present item.

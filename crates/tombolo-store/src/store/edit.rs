@@ -367,6 +367,12 @@ impl OpenKeyList {
     /// Adds `key` without any content, as the current key. Returns its number.
     #[inline]
     pub(crate) fn push(&mut self, hash: u64, key: &[u8]) -> usize {
+        debug_assert!(
+            self.keys
+                .last()
+                .is_none_or(|last| last.is_string_changed || last.collection.is_edited()),
+            "a key that was only read is closed before the next one opens"
+        );
         self.current = self.keys.len();
         self.keys.push(OpenKey {
             bytes: append(&mut self.key_bytes, key),
