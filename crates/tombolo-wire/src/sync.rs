@@ -3,12 +3,12 @@
 //!
 //! For example, node B has missed some writes of a table, and syncs with node A:
 //!
-//! 1. B sends a *request* with its version vector, and with checksums of the dots that it stores.
-//!    If B has summarised some origins in a digest, A may ask for more detail about them.
+//! 1. B sends a *request* with its version vector, and with a checksum of its values from each
+//!    origin. If B has summarised some origins in a digest, A may ask for more detail about them.
 //! 2. A replies with a *begin* message, which says how its version vector differs from B's.
 //! 3. A sends *chunks* with the records and pages that B lacks.
-//! 4. A ends with a *done* message, which lists the dots that A still stores, so that B can remove
-//!    the records that A has deleted.
+//! 4. A ends with a *done* message. For each origin on which the two differ, it lists the dots that
+//!    A still stores, so that B can remove the records that A has deleted.
 //!
 //! Each message is the body of a sync frame, and begins with a tag. A chunk with pages and an end
 //! with notes about leases have tags of their own. So the usual messages need no bytes for those

@@ -1,4 +1,4 @@
-//! [`Collection`]: the snapshot of one collection that commands read.
+//! A [`Collection`] is the snapshot of one collection that commands read.
 //!
 //! A reader may keep a collection for long, for example in a script, while the writer continues. A
 //! `Collection` therefore owns references to the record and the pages. The writer copies whatever

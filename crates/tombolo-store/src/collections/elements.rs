@@ -67,8 +67,8 @@ impl<'a> Elements<'a> {
         self.rows.may_expire() && self.expired(now) == self.len()
     }
 
-    /// Returns the highest position among the elements. Positions are stored with the values, and
-    /// record the order of insertion. Takes linear time.
+    /// Returns the highest position among the elements. In a hash or a set, each value is stored
+    /// with a position, which records the order of insertion. Takes linear time.
     #[inline(always)]
     pub(super) fn last_position(self) -> u64 {
         let mut last = 0;

@@ -136,7 +136,7 @@ impl<'a> SmallCollection<'a> {
         Rows::in_page(PageKind::Of(of), self.anchor, self.elements)
     }
 
-    /// The rows of the lifetime, and those of the elements.
+    /// Returns the rows of the TTL record, and then those of the elements.
     pub(super) fn all(self) -> impl Iterator<Item = Rows<'a>> {
         iter::once(PageKind::TtlRecord)
             .chain(self.element_type().map(PageKind::Of))

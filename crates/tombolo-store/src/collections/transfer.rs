@@ -44,8 +44,8 @@ const MAX_PAGE_BYTES: usize = 16 << 10;
 pub(crate) struct OutgoingPage<'a> {
     pub(super) key: &'a [u8],
     pub(super) pages: PageBytes<'a>,
-    /// For a leaf, the number of visible elements in its entire collection. `None` if `pages` are a
-    /// complete small collection.
+    /// For a leaf, the number of elements in its collection, as far as the sender knows. `None` if
+    /// `pages` are a complete small collection.
     pub(super) elements_of_large: Option<usize>,
 }
 

@@ -64,7 +64,6 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     /// The type that the pointer refers to.
     type Target: 'static;
 
-    /// The key of the item.
     fn key(&self) -> &[u8];
 
     /// True if the item has this key.
@@ -201,7 +200,6 @@ impl<T: MapItem> Map<T> {
         (MapWriter { map: Arc::clone(&map), counts, retired, last: Cell::new(None) }, map)
     }
 
-    /// The hash of a key.
     #[inline]
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         self.order.hash(key)
@@ -483,7 +481,6 @@ impl<T: MapItem> MapWriter<T> {
         self.get_hashed(self.hash(key), key)
     }
 
-    /// The hash of a key.
     #[inline]
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         self.map.hash(key)
@@ -634,7 +631,6 @@ pub(crate) struct WriteSlot<'w, T: MapItem> {
 }
 
 impl<T: MapItem> WriteSlot<'_, T> {
-    /// The present item.
     pub(crate) fn get(&self) -> Option<ItemRef<'_, T>> {
         // SAFETY: The item was in the map when this entry was created, and only this writer could
         // change that.

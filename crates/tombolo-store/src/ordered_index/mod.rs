@@ -488,7 +488,6 @@ impl KeyBlock {
         self.block.len() - self.prefix as usize
     }
 
-    /// All keys.
     fn all(&self) -> KeyRun<'_> {
         let count = usize::from(self.count);
         let (ends, rest) = self.block.split_at(self.width.of(count));
@@ -540,7 +539,6 @@ impl<'r, 'a> BlockLayout<'r, 'a> {
         BlockLayout { runs, prefix, count, suffixes, width }
     }
 
-    /// Number of keys.
     fn len(&self) -> usize {
         self.count
     }

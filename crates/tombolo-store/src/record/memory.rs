@@ -1,4 +1,5 @@
-//! [`Record`]: metadata, key and value in one reference-counted allocation, behind a thin pointer.
+//! A [`Record`] has its metadata, key and value in one reference-counted allocation, behind a thin
+//! pointer.
 //!
 //! This needs `unsafe`, because the slots of the map are single words, and Rust has no safe
 //! one-word pointer to a reference-counted object of variable length. With safe types, a record

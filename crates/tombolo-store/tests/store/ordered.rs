@@ -54,7 +54,7 @@ fn expected(model: &BTreeMap<Vec<u8>, Vec<u8>>, from: &Owned, to: &Owned) -> Pai
 }
 
 /// Keys from a small range, so that many steps use the same ones. Most are short, some are longer,
-/// and of a few a leaf cannot hold two.
+/// and a few are so long that two do not fit into one leaf.
 fn key_of(number: u16) -> Vec<u8> {
     let mut key = number.to_be_bytes().to_vec();
     if number.is_multiple_of(5) {

@@ -96,7 +96,7 @@ fn a_reader_sees_the_last_write() {
 #[test]
 fn the_newest_sibling_is_read_even_beside_a_tombstone() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
-    let event = |origin, stamp, value| EntryRef {
+    let version = |origin, stamp, value| EntryRef {
         dot: Dot { origin: Incarnation(origin), seq: 1 },
         stamp: Stamp(stamp),
         mark: Mark::default(),

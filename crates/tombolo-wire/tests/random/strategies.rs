@@ -460,8 +460,8 @@ pub fn message() -> impl Strategy<Value = Message> {
     // The end is the number of a generation.
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
-        2 => (table_name, table_config(), config_versions()).prop_map(|(name, declaration, epochs)| {
-            Message::Declare { name, declaration, epochs }
+        2 => (table_name, table_config(), config_versions()).prop_map(|(name, config, versions)| {
+            Message::Declare { name, declaration: config, epochs: versions }
         }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Attach { table, seq }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Ack { table, seq }),
@@ -572,8 +572,8 @@ pub fn handshake() -> impl Strategy<Value = Handshake> {
         hello().prop_map(Handshake::Hello),
         welcome().prop_map(Handshake::Welcome),
         vec(any::<[u8; 32]>(), 0..=MAX_ACCEPTED).prop_map(|proofs| Handshake::Prove { proofs }),
-        nodes().prop_map(|members| Handshake::Accepted { nodes: members }),
-        nodes().prop_map(|members| Handshake::Confirm { nodes: members }),
+        nodes().prop_map(|nodes| Handshake::Accepted { nodes }),
+        nodes().prop_map(|nodes| Handshake::Confirm { nodes }),
         refusal().prop_map(Handshake::Refuse),
         bytes().prop_map(|records| Handshake::Sealed { records }),
     ]
