@@ -1,5 +1,6 @@
 //! Measures the cost of a table that has outlived 100,000 processes: its memory, and the size and
-//! duration of a sync. By rule 5, no process is ever forgotten.
+//! duration of a sync. The version vector keeps an entry for each process
+//! (rule "Origins are never forgotten").
 //!
 //! `cargo run --release -p tombolo-wire --example incarnations [COUNT]`
 
@@ -54,46 +55,49 @@ fn bytes(body: &SyncBody) -> usize {
 
 /// Runs a sync. Returns the bytes of the request, the bytes of the response, and the milliseconds
 /// it took.
-fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usize, usize, f64) {
+fn sync(
+    requester: &mut Table<BTreeStore>,
+    responder: &mut Table<BTreeStore>,
+) -> (usize, usize, f64) {
     let one = incarnation(u64::MAX);
     let other = incarnation(u64::MAX - 1);
     let begun = Instant::now();
     let mut asked = 0;
     let mut answered = 0;
-    let (mut session, mut body) = asker.ask(other, SyncGoal::Merge, Vec::new(), NOW);
+    let (mut session, mut body) = requester.ask(other, SyncGoal::Merge, Vec::new(), NOW);
     let begin = loop {
         asked += bytes(&body);
         let SyncBody::Request(ask) = body else { panic!("a question") };
-        match answerer.answer(one, session, ask) {
+        match responder.answer(one, session, ask) {
             SyncBody::Begin(begin) => break begin,
             SyncBody::NeedOrigins { parts } => {
                 answered += bytes(&SyncBody::NeedOrigins { parts: parts.clone() });
-                (session, body) = asker.ask(other, SyncGoal::Merge, parts, NOW);
+                (session, body) = requester.ask(other, SyncGoal::Merge, parts, NOW);
             }
             _ => panic!("an answer"),
         }
     };
     answered += bytes(&SyncBody::Begin(begin.clone()));
-    asker.on_begin(other, session, &begin, NOW);
+    requester.on_begin(other, session, &begin, NOW);
     loop {
-        match answerer.response_step(one) {
+        match responder.response_step(one) {
             ResponseStep::Nothing => break,
             ResponseStep::Walked => {}
             ResponseStep::Send(_, body) => {
                 answered += bytes(&body);
                 match body {
                     SyncBody::Chunk(chunk) => {
-                        asker.on_chunk(other, session, &chunk, NOW);
+                        requester.on_chunk(other, session, &chunk, NOW);
                     }
                     SyncBody::End(end) => {
-                        asker.on_done(other, session, end, NOW);
+                        requester.on_done(other, session, end, NOW);
                     }
                     _ => {}
                 }
             }
         }
     }
-    while !matches!(asker.finish_step(other), FinishStep::Complete(_)) {}
+    while !matches!(requester.finish_step(other), FinishStep::Complete(_)) {}
     (asked, answered, begun.elapsed().as_secs_f64() * 1e3)
 }
 

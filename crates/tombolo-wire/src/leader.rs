@@ -1,8 +1,16 @@
-//! Encoding of atomic operations: leases, requests and replies.
+//! The encoding of the messages between a table's leader and its followers.
 //!
-//! Encoding of the routes to a leader.
+//! The core calls these *atomic messages*, because the leader executes the table's atomic
+//! operations (rule "Requests to the leader"). They cover three things:
 //!
-//! The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
+//! - **Choosing a leader:** each node announces its route to the leader that it follows, and probes
+//!   that route.
+//! - **Requests and replies.** For example, node B forwards `INCR c` to the leader A as a request,
+//!   and A replies with the result. If B has no link to A, the messages are wrapped in `Relayed`,
+//!   with the path of nodes that pass them on.
+//! - **Executed requests.** The op that A replicates for the `INCR` also names B's request and its
+//!   reply payload, and so do the chunks of a sync. If A fails and B retries, the new leader knows
+//!   that the request was already executed.
 
 use crate::fields::{
     MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,
@@ -12,11 +20,11 @@ use crate::read::{DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, ExecutedReply, Following, Incarnation, NodeId, Refused, ExecutedRequest, Reply, Request,
-    RequestId, RequestRef, Route, LeaderPriority, MAX_REMEMBERED_PAYLOAD,
+    AtomicMessage, Done, Following, Incarnation, NodeId, Refused, Remembered, Reply, Request,
+    RequestId, RequestRef, Route, Standing, TOLD_BYTES,
 };
 
-// Tags of the atomic messages.
+// Tags of the variants of `AtomicMessage`.
 const READY: u8 = 1;
 const FOLLOWING: u8 = 2;
 const PROBE: u8 = 3;
@@ -27,17 +35,18 @@ const REPLY: u8 = 7;
 const DEFER: u8 = 8;
 const CAUGHT_UP: u8 = 9;
 
-// Tags of the replies.
+// Tags of the variants of `Reply`.
 const DONE: u8 = 1;
 const AGAIN: u8 = 2;
 const UNCERTAIN: u8 = 3;
 const REFUSED: u8 = 4;
 
-/// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
-const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequest::MIN_BYTES + 1;
+/// Shortest encoding of an executed request in a sync: a dot, the same fields as in an op, and a
+/// flag.
+const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequestCodec::MIN_BYTES + 1;
 
-const LEADER_PRIORITIES: Tags<LeaderPriority> =
-    &[(1, LeaderPriority::Preferred), (2, LeaderPriority::Ordinary), (3, LeaderPriority::Leaving)];
+const LEADER_PRIORITIES: Tags<Standing> =
+    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
@@ -58,7 +67,7 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
             out.push(PROBE);
             write::varint(out, *serial);
         }
-        AtomicMessage::ProbeReply { serial, serves } => {
+        AtomicMessage::Echo { serial, serves } => {
             out.push(ECHO);
             write::varint(out, *serial);
             write::flag(out, *serves);
@@ -99,16 +108,17 @@ pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMe
     }
 }
 
-/// Reads one of the messages that peers may pass on.
+/// Reads one of the messages that may be relayed. `Relayed` itself is not among them, so a peer
+/// cannot nest messages without limit.
 fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<AtomicMessage> {
     match what {
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
         ECHO => {
             let serial = reader.varint("route")?;
-            Ok(AtomicMessage::ProbeReply { serial, serves: reader.flag("serves")? })
+            Ok(AtomicMessage::Echo { serial, serves: reader.flag("serves")? })
         }
-        // Rename the reader, so that errors name the request instead of the whole group of
-        // messages.
+        // Name the frame more precisely, so that an error mentions the request and not the entire
+        // group of messages.
         REQUEST => read_request(reader.name_frame("request")).map(AtomicMessage::Request),
         REPLY => {
             reader.name_frame("reply");
@@ -134,11 +144,11 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
     write_id(out, request.id);
     write::varint(out, request.floor);
     write::varint(out, request.attempt.into());
-    write::flag(out, request.is_lookup_only);
+    write::flag(out, request.is_recall);
     write::varint(out, request.after);
     write::bytes(out, &request.call);
     write_option(out, request.copies, write::u32);
-    write::u32(out, request.ack_timeout);
+    write::u32(out, request.patience);
 }
 
 fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
@@ -150,12 +160,12 @@ fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, is_lookup_only: is_recall, after, call, copies, ack_timeout: patience })
+    Ok(Request { id, floor, attempt, is_recall, after, call, copies, patience })
 }
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
-        Reply::Executed(ExecutedReply { dot, read, payload: told, is_payload_lost: lost, by, missing }) => {
+        Reply::Done(Done { dot, read, told, lost, by, missing }) => {
             out.push(DONE);
             write_option(out, *dot, write_dot);
             write_option(out, *read, write_dot);
@@ -165,18 +175,18 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
             write_names(out, missing);
         }
         Reply::Refused(refused) => out.extend([REFUSED, refused.number() as u8]),
-        Reply::Retry => out.push(AGAIN),
+        Reply::Again => out.push(AGAIN),
         Reply::Uncertain => out.push(UNCERTAIN),
     }
 }
 
 fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
     match reader.u8("answer")? {
-        DONE => Ok(Reply::Executed(ExecutedReply {
+        DONE => Ok(Reply::Done(Done {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
             read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
-            payload: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
-            is_payload_lost: reader.flag("lost")?,
+            told: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
+            lost: reader.flag("lost")?,
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
         })),
@@ -185,7 +195,7 @@ fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
             let refused = Refused::ALL.get(usize::from(number)).cloned();
             refused.map(Reply::Refused).ok_or_else(|| reader.unknown("refusal", number))
         }
-        AGAIN => Ok(Reply::Retry),
+        AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),
     }
@@ -195,22 +205,22 @@ fn read_names(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<String>> {
     reader.list("names", 1, |reader| read_name(reader, "name"))
 }
 
-pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[ExecutedRequest]) {
+pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[Remembered]) {
     write::list(out, requests, |out, known| {
         write_dot(out, known.dot);
-        let ExecutedRequest { id, floor, is_payload_lost: lost, .. } = *known;
-        write_executed_request(out, &RequestRef { id, floor, payload: known.payload.as_deref(), is_payload_lost: lost });
+        let Remembered { id, floor, lost, .. } = *known;
+        write_executed_request(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
         write::flag(out, known.old);
     });
 }
 
-pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<ExecutedRequest>> {
+pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Remembered>> {
     reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
         let dot = read_dot(reader, "dot")?;
-        let RequestRef { id, floor, payload: told, is_payload_lost: lost } = read_executed_request(reader)?;
+        let RequestRef { id, floor, told, lost } = read_executed_request(reader)?;
         let told = told.map(Arc::from);
         let old = reader.flag("old")?;
-        Ok(ExecutedRequest { id, floor, dot, payload: told, is_payload_lost: lost, old })
+        Ok(Remembered { id, floor, dot, told, lost, old })
     })
 }
 
@@ -228,7 +238,7 @@ fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
 
 fn write_route(out: &mut Vec<u8>, route: &Route) {
     write_node_id(out, &route.leader);
-    write::tag(out, LEADER_PRIORITIES, &route.priority);
+    write::tag(out, LEADER_PRIORITIES, &route.standing);
     write::varint(out, route.term);
     write_path(out, &route.path);
     write::u32(out, route.cost);
@@ -240,7 +250,7 @@ fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
     let standing = reader.tag("standing", LEADER_PRIORITIES)?;
     let term = reader.varint("term")?;
     let path = read_path(reader)?;
-    Ok(Route { leader, priority: standing, term, path, cost: reader.u32("cost")? })
+    Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
 }
 
 fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
@@ -251,34 +261,37 @@ fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
     reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
 }
 
-/// The part of an op that identifies the request it executes, with the result.
-pub(crate) struct ExecutedRequest;
+/// The constants for encoding an executed request with its reply payload. Ops and the chunks of a
+/// sync both carry that.
+pub(crate) struct ExecutedRequestCodec;
 
-impl ExecutedRequest {
-    /// Length of the fixed-size fields: request id, floor, and length of the result.
+impl ExecutedRequestCodec {
+    /// Length of the fixed-size fields: the request id, the floor (the lowest request number that
+    /// the requester may still wait for), and the length of the payload.
     const MIN_BYTES: usize = 26;
-    /// Reserved length that means "no result".
+    /// A reserved length, which says that there is no reply payload.
     const NO_PAYLOAD: u16 = u16::MAX;
-    /// Reserved length that means "the result is lost".
+    /// A reserved length, which says that the reply payload is lost.
     const LOST: u16 = u16::MAX - 1;
 }
 
-/// Appends the request that an op executes, with its result.
+/// Appends the request that an op has executed, with its reply payload.
 pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
-    let length = match request.payload {
-        // The two largest lengths can serve as markers, because `MAX_REMEMBERED_PAYLOAD` is far below them.
-        _ if request.is_payload_lost => ExecutedRequest::LOST,
-        None => ExecutedRequest::NO_PAYLOAD,
+    let length = match request.told {
+        // The two largest lengths can be reserved, because the size limit of a payload is far below
+        // them.
+        _ if request.lost => ExecutedRequestCodec::LOST,
+        None => ExecutedRequestCodec::NO_PAYLOAD,
         Some(told) => told.len() as u16,
     };
     out.extend_from_slice(&request.id.origin.0.to_le_bytes());
     out.extend_from_slice(&request.id.number.to_le_bytes());
     out.extend_from_slice(&request.floor.to_le_bytes());
     out.extend_from_slice(&length.to_le_bytes());
-    out.extend_from_slice(request.payload.unwrap_or_default());
+    out.extend_from_slice(request.told.unwrap_or_default());
 }
 
-/// Reads the request that an op executes, with its result.
+/// Reads the request that an op has executed, with its reply payload.
 pub(crate) fn read_executed_request<'a>(
     reader: &mut FieldReader<'a>,
 ) -> DecodeResult<RequestRef<'a>> {
@@ -286,16 +299,15 @@ pub(crate) fn read_executed_request<'a>(
     let id = RequestId { origin, number: reader.u64("number")? };
     let floor = reader.u64("floor")?;
     let length = reader.u16("told")?;
-    // Two reserved lengths mean "no result" and "the result is lost".
     let (told, lost) = match length {
-        ExecutedRequest::NO_PAYLOAD => (None, false),
-        ExecutedRequest::LOST => (None, true),
-        length if usize::from(length) > MAX_REMEMBERED_PAYLOAD => {
+        ExecutedRequestCodec::NO_PAYLOAD => (None, false),
+        ExecutedRequestCodec::LOST => (None, true),
+        length if usize::from(length) > TOLD_BYTES => {
             let length = length.into();
-            let limit = MAX_REMEMBERED_PAYLOAD;
+            let limit = TOLD_BYTES;
             return Err(reader.error("told", DecodeProblem::Length { length, limit }));
         }
         length => (Some(reader.take("told", length.into())?), false),
     };
-    Ok(RequestRef { id, floor, payload: told, is_payload_lost: lost })
+    Ok(RequestRef { id, floor, told, lost })
 }

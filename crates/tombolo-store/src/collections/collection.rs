@@ -1,4 +1,17 @@
-//! A consistent snapshot of one collection.
+//! A [`Collection`] is the snapshot of one collection that commands read.
+//!
+//! A reader may keep a collection for long, for example in a script, while the writer continues. A
+//! `Collection` therefore owns references to the record and the pages. The writer copies whatever
+//! is shared before it edits, so the snapshot never changes.
+//!
+//! What a snapshot shows depends on the time. Suppose that the hash `h` expires at time 100. Its
+//! fields stay stored until garbage collection removes them, but a snapshot at time 101 must be
+//! empty. To *settle* a collection is to work out which elements its TTL record hides at a given
+//! time.
+//!
+//! After a merge, one key can have elements of several types, for example if one side ran
+//! `HSET k …` and the other `SADD k …`. Readers then see only the first type that has visible
+//! elements, in the order of `CollectionType`.
 
 use super::elements::Elements;
 use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
@@ -17,36 +30,43 @@ use tombolo_data as data;
 use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, TtlRecord, PartKey, RecordRole, OriginTally};
 use tombolo_data::{Member, CollectionRecord, SampledKey, UsageLevel};
 
-/// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
+/// Bytes that a collection takes in addition to its record: a slot of the map, and the allocator's
+/// header.
 const OVERHEAD: usize = 24;
 
-/// All members under one key, and their lifetime.
+/// An immutable snapshot of the elements under one key, and of the key's TTL record. Cloning takes
+/// constant time. Read it through the trait [`tombolo_data::Collection`].
 #[derive(Clone)]
 pub struct Collection {
-    /// The record in the map. For a large collection it only gives the key and the level of use.
+    /// The record from the map. For a large collection, it only provides the key and the LFU
+    /// counter.
     record: Record,
     form: Representation,
     ttl_record: Option<TtlRecord>,
-    /// True if the fields of a hash have all expired. The table keeps them until they are swept.
-    lacks_hash: bool,
-    /// The type that readers see, and the number of its shelf if there are shelves.
-    first: Option<(CollectionType, usize)>,
+    /// True if the key has a hash whose fields have all expired individually. Readers must not see
+    /// that hash, although the fields are still stored.
+    is_hash_expired: bool,
+    /// The type that readers see, and the index of its segment (0 in a packed collection). `None`
+    /// if no element is visible.
+    visible_type: Option<(CollectionType, usize)>,
 }
 
 #[derive(Clone)]
 enum Representation {
-    /// A small collection that is read where it lies. Its lifetime hides the first members.
+    /// A small collection that is read directly from its page. The TTL record hides the first
+    /// `hidden` elements.
     Packed {
         hidden: usize,
     },
-    /// Any other small collection, which was put on shelves for this read.
+    /// A small collection with siblings, tombstones or scattered hidden elements, which was
+    /// converted to segments for this read.
     Unpacked(Arc<LargeCollection>),
     Large(Arc<LargeCollection>),
 }
 
 impl Collection {
-    /// The collection in `record` as it is at `now`. `None` if it has neither members, not even
-    /// hidden ones, nor a lifetime.
+    /// Returns the collection in `record` as it is at `now`. Returns `None` if it has no TTL record
+    /// and no elements, not even hidden ones.
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(|slot| slot.at(now));
@@ -55,14 +75,15 @@ impl Collection {
         found.unless_bare()
     }
 
-    /// The collection in `record` as it is before its deadline, or as the last reader has left it.
+    /// Returns the collection in `record` without applying its deadline. A large collection may
+    /// still appear expired, if a reader has already settled it after the deadline.
     pub(crate) fn unexpired(record: Record) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(LargeSlot::get);
         Collection::of(record, large, |ttl_record| ttl_record.floor).unless_bare()
     }
 
-    /// Does the same as [`Collection::at`] for a snapshot.
-    pub(crate) fn captured(
+    /// Like [`Collection::at`], for a collection that a copy-on-write snapshot has preserved.
+    pub(crate) fn from_snapshot(
         StoredCollection { record, large }: StoredCollection,
         now: Millis,
     ) -> Option<Collection> {
@@ -71,24 +92,25 @@ impl Collection {
         found.unless_bare()
     }
 
-    /// Returns a collection that shows no members until it is [settled](Collection::settle).
-    /// `large` is the content of the slot of `record`, if that has one.
+    /// Wraps `record` without working out what is visible. The result shows no elements until it is
+    /// [settled](Collection::settle). For a large collection, `large` is the content of the
+    /// record's slot.
     #[inline(always)]
     pub(super) fn unsettled(record: Record, large: Option<Arc<LargeCollection>>) -> Collection {
         let ttl_record = large
             .as_deref()
             .map_or_else(|| SmallCollection::of(&record).ttl_record(), LargeCollection::ttl_record);
         let form = large.map_or(Representation::Packed { hidden: 0 }, Representation::Large);
-        Collection { record, form, ttl_record, lacks_hash: false, first: None }
+        Collection { record, form, ttl_record, is_hash_expired: false, visible_type: None }
     }
 
-    /// Returns what [`Collection::unsettled`] was given.
+    /// Returns the record, and the segments if the collection is large.
     #[inline]
     pub(super) fn into_parts(self) -> (Record, Option<Arc<LargeCollection>>) {
         (self.record, if let Representation::Large(large) = self.form { Some(large) } else { None })
     }
 
-    /// Borrows what [`Collection::unsettled`] was given.
+    /// Borrows the record, and the segments if the collection is large.
     #[inline]
     pub(super) fn parts(&self) -> (&Record, Option<&LargeCollection>) {
         (
@@ -97,7 +119,8 @@ impl Collection {
         )
     }
 
-    /// The content of a large collection, for changes. The collection must be settled afterwards.
+    /// Returns a large collection for editing, and first copies it if it is shared. The caller must
+    /// settle the collection afterwards.
     #[inline]
     pub(super) fn large_mut(&mut self) -> Option<&mut LargeCollection> {
         if let Representation::Large(large) = &mut self.form {
@@ -107,12 +130,13 @@ impl Collection {
         }
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`, which is one at most. The
-    /// collection must be settled afterwards, unless the result is true.
+    /// Removes the versions `gone` of the record `part`, and adds `new`, which has at most one
+    /// version. Returns true if the edit cannot have changed the visible type or the hidden
+    /// elements. Otherwise the caller must settle the collection again.
     ///
     /// # Errors
     ///
-    /// Those of [`small::edit`].
+    /// [`NeedsLarge`], as for [`small::edit`].
     #[inline]
     pub(super) fn edit(
         &mut self,
@@ -132,7 +156,7 @@ impl Collection {
         Ok(false)
     }
 
-    /// Follows a change of the TTL record.
+    /// Updates the cached `ttl_record` after that record has changed.
     #[inline(never)]
     pub(super) fn reload_ttl_record(&mut self) {
         let (record, large) = self.parts();
@@ -140,14 +164,14 @@ impl Collection {
             .map_or_else(|| SmallCollection::of(record).ttl_record(), LargeCollection::ttl_record);
     }
 
-    /// Makes the collection show what it has at `now`.
+    /// Works out which elements are hidden at `now`, and which type readers see.
     #[inline(always)]
     pub(super) fn settle(&mut self, now: Millis) {
         if let Representation::Packed { hidden: 0 } = self.form
-            && !self.lacks_hash
+            && !self.is_hash_expired
             && let Some(of) = SmallCollection::of(&self.record).plain_elements()
         {
-            self.first = Some((of, 0));
+            self.visible_type = Some((of, 0));
             return;
         }
         self.settle_any(now);
@@ -160,11 +184,12 @@ impl Collection {
         {
             Arc::make_mut(large).settle(now);
         }
-        self.find_first(now);
+        self.find_visible_type(now);
         self.hide_expired_hash(now);
     }
 
-    /// `now` gives the time for a small collection with a lifetime.
+    /// Wraps `record`, and finds its visible type. For a small collection with a TTL record, `now`
+    /// chooses the time at which to read.
     #[inline]
     fn of(
         record: Record,
@@ -172,13 +197,14 @@ impl Collection {
         now: impl Fn(TtlRecord) -> Millis,
     ) -> Collection {
         let mut found = Collection::unsettled(record, large);
-        found.find_first(found.ttl_record.map_or(Millis(0), now));
+        found.find_visible_type(found.ttl_record.map_or(Millis(0), now));
         found
     }
 
-    /// Finds the type that readers see. `now` is the time for a small collection.
+    /// Sets `visible_type`, and chooses the representation of a small collection for the time
+    /// `now`. A large collection must already be settled.
     #[inline(always)]
-    fn find_first(&mut self, now: Millis) {
+    fn find_visible_type(&mut self, now: Millis) {
         if !matches!(self.form, Representation::Large(_)) {
             self.form = match SmallCollection::of(&self.record)
                 .hidden_prefix(self.ttl_record.as_ref(), now)
@@ -187,8 +213,8 @@ impl Collection {
                 None => self.unpacked(now),
             };
         }
-        self.lacks_hash = false;
-        self.first = self.find(|_| true);
+        self.is_hash_expired = false;
+        self.visible_type = self.find(|_| true);
     }
 
     #[cold]
@@ -200,15 +226,15 @@ impl Collection {
 
     #[inline(always)]
     fn hide_expired_hash(&mut self, now: Millis) {
-        let may_have_hash = self.first.is_some_and(|(of, _)| match self.form {
+        let may_have_hash = self.visible_type.is_some_and(|(of, _)| match self.form {
             Representation::Packed { .. } => {
-                of == CollectionType::Hash && self.on((of, 0)).rows.may_expire()
+                of == CollectionType::Hash && self.elements_at((of, 0)).rows.may_expire()
             }
             _ => of <= CollectionType::Hash,
         });
         if may_have_hash && self.has_expired_hash(now) {
-            self.lacks_hash = true;
-            self.first = self.after(None);
+            self.is_hash_expired = true;
+            self.visible_type = self.type_after(None);
         }
     }
 
@@ -222,13 +248,15 @@ impl Collection {
         (!self.is_bare()).then_some(self)
     }
 
-    /// Returns true if there are neither members, not even hidden ones, nor a lifetime.
+    /// Returns true if the collection has no TTL record and no elements, not even hidden ones.
     #[inline]
     pub(super) fn is_bare(&self) -> bool {
         let has_elements = |large: &LargeCollection| {
             large.segments().iter().any(|it| it.state != SegmentState::Internal)
         };
-        self.first.is_none() && self.ttl_record.is_none() && !self.large().is_none_or(has_elements)
+        self.visible_type.is_none()
+            && self.ttl_record.is_none()
+            && !self.large().is_none_or(has_elements)
     }
 
     #[inline]
@@ -239,9 +267,10 @@ impl Collection {
         }
     }
 
-    /// The members of the type `of` in the page, or on the shelf with the number `at`.
+    /// Returns the elements of the type `of`: those in the page of a packed collection, or else
+    /// those in the segment with the index `at`.
     #[inline(always)]
-    fn on(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
+    fn elements_at(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
         let (rows, summary) = match &self.form {
             Representation::Packed { hidden } => {
                 (SmallCollection::of(&self.record).rows_of(of).without_first(*hidden), None)
@@ -254,13 +283,14 @@ impl Collection {
         Elements { of, key: self.record.key(), rows, summary }
     }
 
-    /// Number of the members of a packed collection that its lifetime hides.
+    /// Returns the number of elements that the TTL record hides in a packed collection.
     #[inline]
     fn hidden_in_page(&self) -> usize {
         if let Representation::Packed { hidden } = self.form { hidden } else { 0 }
     }
 
-    /// Finds the first members that are not hidden, and whose type `is_wanted`.
+    /// Finds the first type that `is_wanted` accepts and that has elements which the TTL record
+    /// does not hide. Returns the type and the index of its segment.
     #[inline(always)]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
@@ -271,59 +301,62 @@ impl Collection {
         };
         large.segments().iter().enumerate().find_map(|(at, segment)| {
             match (segment.kind, segment.state) {
-                (PageKind::Of(of), SegmentState::Shown) if is_wanted(of) => Some((of, at)),
+                (PageKind::Of(of), SegmentState::Visible) if is_wanted(of) => Some((of, at)),
                 _ => None,
             }
         })
     }
 
-    /// The fields of a hash, even if they have all expired.
+    /// Returns the fields of the key's hash, even if they have all expired individually.
     #[inline]
     fn hash(&self) -> Option<Elements<'_>> {
-        let found = match self.first {
-            Some((CollectionType::Hash, _)) => self.first,
-            Some((of, _)) if of > CollectionType::Hash && !self.lacks_hash => None,
+        let found = match self.visible_type {
+            Some((CollectionType::Hash, _)) => self.visible_type,
+            Some((of, _)) if of > CollectionType::Hash && !self.is_hash_expired => None,
             _ => self.find(|of| of == CollectionType::Hash),
         };
-        Some(self.on(found?))
+        Some(self.elements_at(found?))
     }
 
-    /// Finds the members of the first type after `previous`.
-    fn after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
-        self.find(|of| Some(of) > previous && !(self.lacks_hash && of == CollectionType::Hash))
+    /// Finds the next visible type after `previous`, and the index of its segment.
+    fn type_after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
+        self.find(|of| Some(of) > previous && !(self.is_hash_expired && of == CollectionType::Hash))
     }
 
-    /// The members of the first type.
+    /// Returns the elements that readers see.
     #[inline(always)]
     fn elements(&self) -> Option<Elements<'_>> {
-        Some(self.on(self.first?))
+        Some(self.elements_at(self.visible_type?))
     }
 
-    /// Calls `inspect` with the members of the first type, which it gets as a [constant](for_type).
+    /// Calls `inspect` with the elements that readers see, compiled separately for each type (see
+    /// [`for_type`]).
     #[inline(always)]
     fn with_elements<'c, R>(
         &'c self,
         inspect: impl FnOnce(Elements<'c>) -> Option<R>,
     ) -> Option<R> {
-        let (of, at) = self.first?;
+        let (of, at) = self.visible_type?;
         for_type(
             of,
             #[inline(always)]
-            |of| inspect(self.on((of, at))),
+            |of| inspect(self.elements_at((of, at))),
         )
     }
 
-    /// The members that are not hidden, by type.
-    fn shown(&self) -> impl Iterator<Item = Elements<'_>> {
-        iter::successors(self.first, |(of, _)| self.after(Some(*of))).map(|found| self.on(found))
+    /// Returns the visible elements of every type, including the types that the first one shadows.
+    fn all_visible(&self) -> impl Iterator<Item = Elements<'_>> {
+        iter::successors(self.visible_type, |(of, _)| self.type_after(Some(*of)))
+            .map(|found| self.elements_at(found))
     }
 
-    /// Returns true if the lifetime leaves a member, even one whose own expiry has passed.
+    /// Returns true if there is an element that the TTL record does not hide, even if that
+    /// element's own expiry has passed.
     pub(crate) fn has_elements(&self) -> bool {
         self.find(|_| true).is_some()
     }
 
-    /// Returns true if the lifetime hides a member.
+    /// Returns true if the TTL record hides an element.
     pub(super) fn has_hidden_elements(&self) -> bool {
         self.hidden_in_page() > 0
             || self
@@ -331,7 +364,7 @@ impl Collection {
                 .is_some_and(|large| large.in_state(SegmentState::Hidden).next().is_some())
     }
 
-    /// Describes the collection for a search for victims, and changes its level of use by `age`.
+    /// Describes the collection as a candidate for eviction, and lowers its LFU counter by `age`.
     pub(crate) fn sampled(&self, age: &dyn Fn(UsageLevel) -> UsageLevel) -> SampledKey<'_> {
         let in_page = || {
             SmallCollection::of(&self.record)
@@ -365,11 +398,11 @@ impl data::Collection for Collection {
     }
 
     fn of(&self) -> Option<CollectionType> {
-        self.first.map(|(of, _)| of)
+        self.visible_type.map(|(of, _)| of)
     }
 
     fn types(&self) -> usize {
-        self.shown().count()
+        self.all_visible().count()
     }
 
     fn count(&self) -> usize {
@@ -377,8 +410,8 @@ impl data::Collection for Collection {
     }
 
     fn expired(&self, now: Millis) -> usize {
-        let fields = self.first.filter(|(of, _)| *of == CollectionType::Hash);
-        fields.map_or(0, |fields| self.on(fields).expired(now))
+        let fields = self.visible_type.filter(|(of, _)| *of == CollectionType::Hash);
+        fields.map_or(0, |fields| self.elements_at(fields).expired(now))
     }
 
     fn last_position(&self) -> u64 {
@@ -430,8 +463,8 @@ impl data::Collection for Collection {
     }
 
     fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool) {
-        let Some((CollectionType::List, at)) = self.first else { return };
-        let elements = self.on((CollectionType::List, at)).rows;
+        let Some((CollectionType::List, at)) = self.visible_type else { return };
+        let elements = self.elements_at((CollectionType::List, at)).rows;
         elements.each(
             ranks,
             #[inline(always)]
@@ -471,21 +504,21 @@ impl data::Collection for Collection {
     }
 
     fn has_shards(&self) -> bool {
-        self.elements().is_some_and(Elements::has_sums)
+        self.elements().is_some_and(Elements::has_shards)
     }
 
     fn may_have_shards(&self) -> bool {
         use CollectionType::{Hash, SortedSet};
-        let may_have = matches!(self.first, Some((Hash | SortedSet, _)));
-        self.lacks_hash || may_have && self.elements().is_some_and(Elements::may_have_sums)
+        let may_have = matches!(self.visible_type, Some((Hash | SortedSet, _)));
+        self.is_hash_expired || may_have && self.elements().is_some_and(Elements::may_have_shards)
     }
 
     fn shards<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&CollectionRecord<'c>)) -> Option<Bytes<'c>> {
-        self.elements()?.sums(name, visit)
+        self.elements()?.shards(name, visit)
     }
 
     fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
-        Box::new(self.shown().flat_map(|elements| elements.rows.parts(elements.key)))
+        Box::new(self.all_visible().flat_map(|elements| elements.rows.parts(elements.key)))
     }
 
     fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
@@ -497,7 +530,8 @@ impl data::Collection for Collection {
                 .any(|segment| matches!(segment.state, SegmentState::Hidden | SegmentState::Reset))
         };
         match &self.form {
-            // Every removal of a member asks, and an empty iterator needs no allocation.
+            // Every removal of an element calls this method, and boxing an empty iterator allocates
+            // nothing.
             Representation::Packed { hidden: 0 } => Box::new(iter::empty()),
             Representation::Large(large) if !has_remains(large) => Box::new(iter::empty()),
             Representation::Packed { hidden } => {
@@ -525,7 +559,7 @@ impl data::Collection for Collection {
     }
 
     fn fingerprint(&self) -> u64 {
-        self.shown().map(Elements::fingerprint).fold(0, u64::wrapping_add)
+        self.all_visible().map(Elements::fingerprint).fold(0, u64::wrapping_add)
     }
 
     fn bytes(&self) -> usize {
@@ -548,7 +582,7 @@ impl data::Collection for Collection {
     }
 
     fn snapshot(&self) -> Arc<dyn data::Collection> {
-        // A lent record is about to change in place.
+        // A lent record is about to change in place, so the snapshot needs a copy.
         let record = match self.record.is_busy() {
             true => self.record.copy_of_collection(None),
             false => self.record.clone(),

@@ -1,4 +1,4 @@
-//! Reads of an ordered table in the order of its keys, alone and beside a writer.
+//! Range reads of an ordered table, alone and with a concurrent writer.
 
 use crate::common::{NOW, Writer, beside, beside_a_writer, staying};
 use proptest::collection::vec;
@@ -54,7 +54,7 @@ fn expected(model: &BTreeMap<Vec<u8>, Vec<u8>>, from: &Owned, to: &Owned) -> Pai
 }
 
 /// Keys from a small range, so that many steps use the same ones. Most are short, some are longer,
-/// and of a few a leaf cannot hold two.
+/// and a few are so long that two do not fit into one leaf.
 fn key_of(number: u16) -> Vec<u8> {
     let mut key = number.to_be_bytes().to_vec();
     if number.is_multiple_of(5) {
@@ -152,9 +152,9 @@ fn a_hashed_table_has_no_order() {
 fn invisible_keys_are_skipped() {
     let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"one");
-    writer.event(b"b", None, None);
-    writer.event(b"c", Some(b"past"), Some(NOW));
-    writer.event(b"d", Some(b"two"), Some(Millis(NOW.0 + 1)));
+    writer.version(b"b", None, None);
+    writer.version(b"c", Some(b"past"), Some(NOW));
+    writer.version(b"d", Some(b"two"), Some(Millis(NOW.0 + 1)));
     let seen = vec![(b"a".to_vec(), b"one".to_vec()), (b"d".to_vec(), b"two".to_vec())];
     assert_eq!(range(&reader, Unbounded, Unbounded, usize::MAX), seen);
     assert_eq!(range(&reader, Excluded(b"a"), Unbounded, 1), seen[1..]);

@@ -1,4 +1,5 @@
-//! Transactions that build their pages before the commit, beside the same ones that are replayed.
+//! Transactions that build their pages before the commit must have the same effect as transactions
+//! whose changes are replayed.
 
 use crate::writes::Database;
 use tombolo_core::{BatchKind, Consistency, Entry, ConfigHistory, Incarnation, TableLimits, WriteMeta, Millis};
@@ -46,7 +47,7 @@ impl Outbox for Peer {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-/// Adds the members with these numbers to `KEY`, as `RESTORE` does.
+/// Adds the elements with these numbers to `KEY`, as `RESTORE` does.
 fn load(
     at: &mut Transaction<'_>,
     of: CollectionType,
@@ -83,8 +84,9 @@ fn load(
     }
 }
 
-/// Runs a transaction without the lock. Returns its draft, and the number of rows in its pages.
-fn draft(
+/// Runs a transaction without the lock. Returns its read and write set, and the number of rows in
+/// its pages.
+fn read_write_set(
     database: &mut Database,
     run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
 ) -> (ReadWriteSet, usize) {
@@ -97,12 +99,12 @@ fn draft(
 
 /// Runs and commits a transaction. Returns the number of rows in its pages.
 fn write(database: &mut Database, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> usize {
-    let (draft, rows) = draft(database, run);
-    database.at(NOW).commit(draft, Order::Table).unwrap();
+    let (read_write_set, rows) = read_write_set(database, run);
+    database.at(NOW).commit(read_write_set, Order::Table).unwrap();
     rows
 }
 
-/// The records, the names of the members by rank, and the fingerprints and counts of a table.
+/// The records, the names of the elements by rank, and the fingerprints and counts of a table.
 type TableState = (Vec<(Vec<u8>, Entry)>, Vec<Vec<u8>>, [u64; 4]);
 
 fn state(database: &Database) -> TableState {
@@ -126,13 +128,16 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
         // A table with watchers refuses all pages.
         replayed.table.watch();
         let mut peer = Peer::new();
-        // The second transaction continues a list, but meets the members of a hash, and even
+        // The second transaction continues a list, but meets the elements of a hash, and even
         // overwrites some of them.
         let second = if of == Stream { 9_000..12_000 } else { 8_900..12_000 };
         for numbers in [0..9_000, second] {
-            let (draft, rows) = draft(&mut paged, |at| load(at, of, numbers.clone()));
+            let (read_write_set, rows) =
+                read_write_set(&mut paged, |at| load(at, of, numbers.clone()));
             assert!(rows + 1 >= numbers.clone().count(), "{of:?}: {rows} rows");
-            Writer { outbox: &mut peer, ..paged.at(NOW) }.commit(draft, Order::Table).unwrap();
+            Writer { outbox: &mut peer, ..paged.at(NOW) }
+                .commit(read_write_set, Order::Table)
+                .unwrap();
             write(&mut replayed, |at| load(at, of, numbers));
             assert!(state(&paged) == state(&replayed), "{of:?}");
             assert!(state(&paged) == state(&peer.0), "{of:?}");
@@ -224,18 +229,18 @@ fn pages_that_are_committed_after_the_deadline_do_not_bring_the_key_back() {
         load(at, List, 0..10)?;
         at.set_expiry(KEY, Some(moment(deadline)))
     });
-    let (draft, rows) = draft(&mut database, |at| load(at, List, 10..3_000));
+    let (read_write_set, rows) = read_write_set(&mut database, |at| load(at, List, 10..3_000));
     assert_eq!(rows, 2_990);
-    database.at(deadline).commit(draft, Order::Table).unwrap();
+    database.at(deadline).commit(read_write_set, Order::Table).unwrap();
     assert!(!database.at(deadline.plus(1_000)).begin().exists(KEY));
 }
 
 #[test]
 fn pages_count_for_the_memory_limit() {
     let mut database = Database::new(&TableConfig { max_memory: Some(64 << 10), ..config() });
-    let (draft, rows) = draft(&mut database, |at| load(at, List, 0..9_000));
+    let (read_write_set, rows) = read_write_set(&mut database, |at| load(at, List, 0..9_000));
     assert_eq!(rows, 9_000);
-    let refusal = database.at(NOW).commit(draft, Order::Table);
+    let refusal = database.at(NOW).commit(read_write_set, Order::Table);
     assert_eq!(refusal, Err(tombolo_data::Refusal::MemoryFull));
     assert!(database.table.is_empty());
 }

@@ -1,4 +1,4 @@
-//! A writer for tests, and helpers that run readers beside it.
+//! A writer for tests, and helpers that run readers concurrently with it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, WriteMeta, Millis, Tim
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 /// Duration of the tests in which a writer and a reader run concurrently.
-const MEETING: Duration = Duration::from_millis(300);
+const CONCURRENT_RUN_TIME: Duration = Duration::from_millis(300);
 
 pub const NOW: Millis = Millis(1_000);
 
@@ -39,7 +39,7 @@ impl Writer {
         (Writer { store, seq: 0 }, reader)
     }
 
-    pub fn event(&mut self, key: &[u8], value: Option<&[u8]>, expires: Option<Millis>) {
+    pub fn version(&mut self, key: &[u8], value: Option<&[u8]>, expires: Option<Millis>) {
         self.seq += 1;
         let mut gone = Vec::new();
         self.store.entries(key, &mut |entry| gone.push(entry.dot));
@@ -49,7 +49,7 @@ impl Writer {
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.event(key, Some(value), None);
+        self.version(key, Some(value), None);
     }
 
     /// Removes the key from the store, as the core does once a delete is stable.
@@ -62,8 +62,7 @@ pub fn staying(number: usize) -> Vec<u8> {
     format!("stays {number}").into_bytes()
 }
 
-/// Runs `inspect` repeatedly while another thread calls `write` with the numbers of its rounds,
-/// from 1.
+/// Runs `inspect` repeatedly, while another thread calls `write` with 1, 2, 3 and so on.
 pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -77,14 +76,14 @@ pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
         // The writer must also end if `inspect` panics. Otherwise the scope would wait for ever.
         let end = EndOnDrop(&over);
         let start = Instant::now();
-        while start.elapsed() < MEETING {
+        while start.elapsed() < CONCURRENT_RUN_TIME {
             inspect();
         }
         drop(end);
     });
 }
 
-/// Number of the writer's rounds in which the map grows.
+/// Number of the writer's passes in which the map grows.
 const GROWING: u64 = 64;
 
 /// Runs `inspect` repeatedly while a writer overwrites half of the `staying` keys, and adds and
@@ -101,7 +100,7 @@ pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&R
                 writer.put(&staying(number), &pass.to_be_bytes());
             }
             writer.put(&coming(pass, number), b"new");
-            // In the first rounds, one of eight new keys stays, so that the map grows. Later none
+            // In the first passes, one of eight new keys stays, so that the map grows. Later none
             // does, so that `inspect` can catch up.
             if pass > 4 && (number % 8 != 0 || pass > GROWING) {
                 writer.remove(&coming(pass - 4, number));
