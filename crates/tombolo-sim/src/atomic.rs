@@ -122,7 +122,7 @@ impl World {
         let ReceivedRequest { table, asker, request: Request { id, attempt, .. }, .. } = *received;
         self.trace.say(self.now, &[self.procs[process].slot], || format!("serves {served:?}"));
         match served {
-            ServeResult::Executed { dot, told, lost } => {
+            ServeResult::Executed { dot, payload: told, is_payload_lost: lost } => {
                 let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
                 self.procs[process].serving.push(serving);
             }
@@ -141,7 +141,7 @@ impl World {
     ) {
         // The network has no link from a process to itself.
         if asker == self.procs[process].incarnation {
-            self.event(process, Event::Answered { table, id, attempt, reply });
+            self.event(process, Event::Replied { table, id, attempt, reply });
         } else {
             let body = AtomicMessage::Reply { id, attempt, reply };
             self.send(process, asker, &Message::Atomic { table, body });
@@ -155,7 +155,7 @@ impl World {
             let me = &self.procs[process];
             let there = me.look(one.table, |t| {
                 let is_here = t.has_applied(one.dot);
-                let mut near = t.contacts().filter(|(peer, _)| !t.is_remote(*peer));
+                let mut near = t.attached_peers().filter(|(peer, _)| !t.is_remote(*peer));
                 (is_here, is_here && near.all(|(peer, _)| t.peer_has(peer, one.dot)))
             });
             match there {
@@ -172,8 +172,8 @@ impl World {
                 }
             }
             let UnansweredRequest { table, asker, id, dot, told, lost, attempt } = one;
-            let done = tombolo_core::ExecutedReply { dot: Some(dot), told, lost, ..Default::default() };
-            self.reply(process, table, asker, (id, attempt), Reply::Done(done));
+            let done = tombolo_core::ExecutedReply { dot: Some(dot), payload: told, is_payload_lost: lost, ..Default::default() };
+            self.reply(process, table, asker, (id, attempt), Reply::Executed(done));
         }
     }
 
@@ -184,7 +184,7 @@ impl World {
             self.found.get_or_insert(violation);
         }
         let Some(asked) = self.requests.get_mut(&id) else { return };
-        if let Reply::Done(tombolo_core::ExecutedReply { dot: Some(dot), told, lost, .. }) = &reply {
+        if let Reply::Executed(tombolo_core::ExecutedReply { dot: Some(dot), payload: told, is_payload_lost: lost, .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
             let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
             // The reply must name a write that really executed this request, and have its answer.
@@ -241,7 +241,7 @@ impl World {
         // An asker that has ended is no part of `whole`, and may have lost its leader or its table.
         let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;
         let may_be_done =
-            |reply: &Reply| reply.is_done() || has_ended && *reply == Reply::Uncertain;
+            |reply: &Reply| reply.has_written() || has_ended && *reply == Reply::Uncertain;
         if whole && !asked.reply.as_ref().is_none_or(may_be_done) {
             let text = format!("{id:?} was answered {:?} and is done by {by:?}", asked.reply);
             return Err(Violation { invariant, slots: vec![self.procs[process].slot], text });

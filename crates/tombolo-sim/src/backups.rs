@@ -41,7 +41,7 @@ impl World {
         if let Some(captured) = backup.capture.next() {
             let Backup { capture, at, saved, .. } = &mut backup;
             let captured = captured.expect("the capture has no limit");
-            capture.show(captured, *at, ClockOffset::NONE, |key, value| {
+            capture.for_each_value(captured, *at, ClockOffset::NONE, |key, value| {
                 saved.push((key.into(), pieces(key, value)))
             });
             self.disks.backups.insert((process, id), backup);
@@ -69,7 +69,7 @@ fn begin(writer: &mut SimWriter<'_>) -> Backup {
     transaction.for_each_key(|key| keys.push(key.into()));
     let mut read = |key: Vec<u8>| (key.clone(), transaction.value(&key, |it| pieces(&key, it)));
     let shown = keys.into_iter().map(&mut read).collect();
-    let capture = writer.table.store_mut().shipped.capture(SnapshotUnit::Keys, usize::MAX);
+    let capture = writer.table.store_mut().shipped.cow_snapshot(SnapshotUnit::Keys, usize::MAX);
     Backup { capture, at: millis_at(transaction.now()), saved: Vec::new(), shown }
 }
 
@@ -77,7 +77,7 @@ fn pieces(key: &[u8], value: Value<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = CollectionSaver::begin(key, value, &mut bytes);
     while let Some(saving) = rest {
-        rest = saving.go_on(&mut bytes);
+        rest = saving.save_next(&mut bytes);
     }
     bytes
 }
@@ -92,10 +92,10 @@ fn restore(transaction: &mut Transaction<'_>, keys: &[(Vec<u8>, Vec<u8>)]) -> Op
         let (found, restored) = transaction.value(key, |value| {
             let mut comparison = saved::Comparison::begin(&piece, value.clone(), now);
             comparison.add(&piece);
-            (comparison.found(), pieces(key, value))
+            (comparison.state(), pieces(key, value))
         });
-        let is_gone = found == saved::Found::Expired && restored == pieces(key, Value::Missing);
-        let is_right = found == saved::Found::Same || is_gone;
+        let is_gone = found == saved::KeyState::Expired && restored == pieces(key, Value::Missing);
+        let is_right = found == saved::KeyState::Same || is_gone;
         (!is_right)
             .then(|| format!("{piece:?} is restored as {:?}", saved::Piece::decode(&restored)))
     })

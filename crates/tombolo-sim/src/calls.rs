@@ -41,7 +41,7 @@ impl World {
         let bytes = &request.call;
         let call = Call::decode(bytes).expect("a call of ours");
         if self.procs[process].look(table, |_| ()).is_none() {
-            return Some(ServeResult::Reply(Reply::Again));
+            return Some(ServeResult::Reply(Reply::Retry));
         }
         if !call.is_long {
             let procedure = call.built_in().unwrap_or(&serve_commands);
@@ -60,7 +60,7 @@ impl World {
         let stale = reads.into_iter().find(is_stale);
         let before = self.requests[&request.id].carried.len();
         let served = self.commit(process, (request, &call), Some(time), |writer| {
-            writer.answer(request, &call, draft, answer)
+            writer.commit_request(request, &call, draft, answer)
         });
         let has_written = self.requests[&request.id].carried.len() > before;
         if let Some(stale) = stale.filter(|_| has_written) {
@@ -88,13 +88,13 @@ impl World {
         let by = (Cause::Client, Some(request.id.origin));
         let (served, packets) = self.with_writer(process, table, by, execute)?;
         let ending = match &served {
-            Some(ServeResult::Executed { dot, told: Some(answer), .. }) if !packets.is_empty() => {
+            Some(ServeResult::Executed { dot, payload: Some(answer), .. }) if !packets.is_empty() => {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
                 let asked = self.requests.get_mut(&request.id).expect("a client has asked");
                 asked.answers.insert(*dot, answer.clone());
                 Ending::Executed { answer, has_written: true }
             }
-            Some(ServeResult::Reply(Reply::Done(ExecutedReply { told: Some(answer), .. }))) => {
+            Some(ServeResult::Reply(Reply::Executed(ExecutedReply { payload: Some(answer), .. }))) => {
                 Ending::Executed { answer, has_written: false }
             }
             Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,

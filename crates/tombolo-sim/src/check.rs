@@ -214,7 +214,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
 fn written(entry: &Entry) -> Written {
     Written {
         value: entry.value.as_deref().unwrap_or_default().to_vec(),
-        stamp: entry.stamp.0,
-        outcome: entry.mark.outcome,
+        stamp: entry.timestamp.0,
+        outcome: entry.meta.is_resolution,
     }
 }

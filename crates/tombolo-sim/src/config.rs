@@ -352,11 +352,11 @@ impl Config {
             site: self.site_of(slot),
             report_interval: 15,
             sync_interval: SYNC_INTERVAL,
-            ask_timeout: 80,
+            sync_timeout: 80,
             forget_after: if self.forgetting { 60 } else { u64::MAX },
             redial: (5, 60),
-            patience: 40,
-            steady_after: 200,
+            startup_timeout: 40,
+            flap_reset_after: 200,
             begin: BootstrapRule {
                 expect: self.expect,
                 after: Some(self.bootstrap_timeout),
@@ -385,7 +385,7 @@ impl Config {
             max_drift: self.max_drift,
             // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
             // reaches it.
-            removed_ahead: 6,
+            pending_removals: 6,
             chunk_bytes: 1,
             conflict_log_bytes: self.conflict_log_bytes,
             // The feed holds about three changes in half of the schedules, and a few hundred in the

@@ -172,7 +172,7 @@ impl World {
         let taken = self.procs[channel.to].node.tables().write(table, |writer| {
             let attached = writer.table.is_attached(from);
             let arrival = match ops {
-                [op] => writer.table.take_in(from, op),
+                [op] => writer.table.apply_op(from, op),
                 ops => writer.table.apply_batch(from, ops),
             };
             (attached, arrival, writer.table.relays(origin, from, arrival).to_vec())
@@ -245,13 +245,13 @@ impl World {
             self.procs[process].node.tables().plan(steps, wanted);
         }
         // A forgotten member is detected by a drop in the number of awaited members.
-        let awaited = self.procs[process].node.members().awaited().len();
+        let awaited = self.procs[process].node.nodes().awaited().len();
         let wall = self.wall(process);
         let effects = self.procs[process].node.handle(steady, Event::Tick { wall });
         if let Err(violation) = check_rest(self.procs[process].slot, &resting, &effects) {
             self.found.get_or_insert(violation);
         }
-        if self.procs[process].node.members().awaited().len() < awaited {
+        if self.procs[process].node.nodes().awaited().len() < awaited {
             self.fault(Fault::Forgotten, &[self.procs[process].slot]);
         }
         if let Some(reading) = self.procs[process].node.tables().before_planned.take() {
@@ -282,7 +282,7 @@ impl World {
         let tables = node.tables();
         let may_sweep = node.may_sweep(now);
         for id in tables.ids() {
-            let step = || tables.look(id, |table| table.upkeep(now, time, may_sweep));
+            let step = || tables.look(id, |table| table.gc(now, time, may_sweep));
             (0..steps).take_while(|_| step() == Some(true)).for_each(drop);
         }
         if self.config.database {

@@ -158,7 +158,7 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Adopt { .. } => self.adopt(process, &effect),
-                Effect::Judge { table, rank } => self.judge(process, table, rank == Some(0)),
+                Effect::ResolveConflicts { table, rank } => self.judge(process, table, rank == Some(0)),
                 Effect::Override { table, exclusive } => {
                     self.override_writes(process, table, &exclusive)
                 }
@@ -176,7 +176,7 @@ impl World {
                 Effect::Serve { table, to, request } => {
                     self.procs[process].to_serve.push(ReceivedRequest::new(table, to, request));
                 }
-                Effect::Answered { id, reply, .. } => self.answered(process, id, reply),
+                Effect::Replied { id, reply, .. } => self.answered(process, id, reply),
                 Effect::Notice(notice) => self.noticed(process, notice),
             }
         }
@@ -233,7 +233,7 @@ impl World {
         // A new zonal table is filled only by its own site (rule 21).
         let feeds = |peer: usize| !(opens_in_site && self.are_far(process, peer));
         let alone = self.procs[process]
-            .look(table, |t| !t.contacts().any(|(peer, _)| feeds(self.by_incarnation[&peer])));
+            .look(table, |t| !t.attached_peers().any(|(peer, _)| feeds(self.by_incarnation[&peer])));
         let opening = check_open(&self.procs[process], table, feeds);
         let truth = self.procs[process].truth.entry(table).or_default();
         truth.opened_alone = alone.expect("the table exists");
@@ -338,5 +338,5 @@ impl World {
 
 /// The table that the receiver of `message` must hold apart from the sender.
 pub(crate) fn table_to_hold(message: &Message) -> Option<TableId> {
-    message.table().filter(|_| matches!(message, Message::Apart { must_hold: true, .. }))
+    message.table().filter(|_| matches!(message, Message::MergeBlocked { must_block: true, .. }))
 }

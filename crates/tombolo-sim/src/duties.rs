@@ -93,7 +93,7 @@ impl World {
 
     /// Applies an altered declaration to a table of `process`.
     pub(crate) fn adopt(&mut self, process: usize, effect: &Effect) {
-        let Effect::Adopt { table, declaration, epochs } = effect else { return };
+        let Effect::Adopt { table, config: declaration, history: epochs } = effect else { return };
         let tables = self.procs[process].node.tables();
         // A new declaration for the same epoch means that two islands altered the table
         // concurrently.

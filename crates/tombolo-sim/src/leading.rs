@@ -77,7 +77,7 @@ impl World {
 
     /// Checks that a process has the write that it reports to its client.
     pub(crate) fn check_own_write(&self, process: usize, table: TableId, reply: &Reply) -> Checked {
-        let Reply::Done(done) = reply else { return Ok(()) };
+        let Reply::Executed(done) = reply else { return Ok(()) };
         let Some(dot) = done.dot.or(done.read).filter(|dot| !self.procs[process].has(table, *dot))
         else {
             return Ok(());
@@ -93,7 +93,7 @@ impl World {
         let mut asked = self.requests.values().filter(|asked| asked.process == process);
         let reply = asked.next_back().and_then(|asked| asked.reply.as_ref());
         match reply {
-            Some(Reply::Done(_)) if is_done => Ok(()),
+            Some(Reply::Executed(_)) if is_done => Ok(()),
             Some(Reply::Uncertain) if !is_done => Ok(()),
             _ => Err(Violation {
                 invariant: Invariant::Script,

@@ -77,7 +77,7 @@ impl World {
     /// whose node name belongs to a process to which it is linked already.
     fn agree(&self, a: usize, b: usize) -> bool {
         let accepts = |host: usize, guest: usize| {
-            let successor = self.procs[host].node.members().successor(&self.procs[guest].id);
+            let successor = self.procs[host].node.nodes().successor(&self.procs[guest].id);
             successor.is_none() && !self.is_taken(host, guest)
         };
         accepts(a, b) && accepts(b, a) && self.time_apart(a, b).is_none()
@@ -109,7 +109,7 @@ impl World {
 
     /// Tells a refused process that a newer process has its name.
     fn tell_superseded(&mut self, host: usize, guest: usize) {
-        let successor = self.procs[host].node.members().successor(&self.procs[guest].id);
+        let successor = self.procs[host].node.nodes().successor(&self.procs[guest].id);
         self.procs[guest].superseded |= successor.is_some();
     }
 
@@ -140,8 +140,8 @@ impl World {
         let slots = [self.procs[a].slot, self.procs[b].slot];
         self.trace.say(self.now, &slots, || "are linked".to_string());
         // Read both member lists before either end learns of the link, as in the handshake.
-        let told_b = self.procs[a].node.members().to_gossip();
-        let told_a = self.procs[b].node.members().to_gossip();
+        let told_b = self.procs[a].node.nodes().to_gossip();
+        let told_a = self.procs[b].node.nodes().to_gossip();
         let mut sides = [(a, b, told_a), (b, a, told_b)];
         // Either end may be the first to handle the new link.
         if self.rng.chance(50) {
@@ -154,7 +154,7 @@ impl World {
                 self.procs[end].joined_peers.insert(other, open);
             }
             let site = self.config.site_of(self.procs[other].slot);
-            self.event(end, Event::Linked { peer, site, members });
+            self.event(end, Event::Linked { peer, site, nodes: members });
         }
     }
 
@@ -193,7 +193,7 @@ impl World {
         for fill in fills {
             self.procs[process].fills.remove(&fill);
             let me = &self.procs[process];
-            let asks = me.look(fill.0, |t| t.asking(to).is_some()) == Some(true);
+            let asks = me.look(fill.0, |t| t.sync_activity(to).is_some()) == Some(true);
             let synced = me.truth.get(&fill.0).is_some_and(|truth| truth.synced);
             // Only a filling that was still in progress counts as interrupted.
             if asks && !synced {
@@ -205,7 +205,7 @@ impl World {
     fn is_syncing(&self, process: usize, peer: usize) -> bool {
         let to = self.procs[peer].incarnation;
         let tables = self.procs[process].node.tables();
-        let asks = |id| tables.look(id, |t| t.asking(to).is_some() || t.is_responding(to));
+        let asks = |id| tables.look(id, |t| t.sync_activity(to).is_some() || t.is_responding(to));
         tables.ids().into_iter().any(|id| asks(id) == Some(true))
     }
 

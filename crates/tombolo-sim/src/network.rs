@@ -30,11 +30,11 @@ impl Lane {
     /// Returns the lane of a message.
     pub fn of(message: &Message) -> Lane {
         match message {
-            Message::Members(_)
+            Message::Membership(_)
             | Message::Report { .. }
             | Message::Sync { body: SyncBody::Offer, .. }
-            | Message::AskClock { .. }
-            | Message::Clock { .. } => Lane::Control,
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => Lane::Control,
             Message::Sync { body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => Lane::Pieces,
             // Requests for atomic operations keep their place among the ops.
             message if message.goes_with_ops() => Lane::Ops,

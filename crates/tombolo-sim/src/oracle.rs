@@ -72,8 +72,8 @@ impl Op {
 
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
-        let own = OriginalWrite { stamp: self.stamp, origin: self.dot.origin };
-        Rank(self.mark.epoch, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
+        let own = OriginalWrite { timestamp: self.stamp, origin: self.dot.origin };
+        Rank(self.mark.config_version, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
     }
 }
 
@@ -210,7 +210,7 @@ impl Log {
 
     /// Returns the write that made the value of `op`, which may be a renewal.
     fn value_of(&self, op: &Op) -> Dot {
-        let Some(OriginalWrite { stamp, origin }) = op.mark.original else { return op.dot };
+        let Some(OriginalWrite { timestamp: stamp, origin }) = op.mark.original else { return op.dot };
         let mut all = self.newest_first(&op.key);
         all.find(|it| it.stamp == stamp && it.dot.origin == origin).map_or(op.dot, |it| it.dot)
     }
@@ -253,7 +253,7 @@ impl Log {
     pub fn replaced_beyond(&self, seen: &VersionVector) -> impl Iterator<Item = (Dot, &[Dot])> {
         self.origins.iter().flat_map(|origin| {
             // Dots are ordered by their origin, so the dots of one origin are one range of the map.
-            let first = Dot { origin: *origin, seq: seen.reach(*origin) + 1 };
+            let first = Dot { origin: *origin, seq: seen.seq_of(*origin) + 1 };
             let last = Dot { origin: *origin, seq: u64::MAX };
             self.replaced_by.range(first..=last).map(|(dot, by)| (*dot, by.as_slice()))
         })

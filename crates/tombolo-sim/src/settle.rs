@@ -124,7 +124,7 @@ impl World {
     fn note_ledgers(&mut self) {
         let noted = |process: &Process| {
             let tables = process.node.tables();
-            let entries = |id| tables.look(id, |t| t.ledger().noted()).unwrap_or(0);
+            let entries = |id| tables.look(id, |t| t.conflict_log().noted()).unwrap_or(0);
             tables.ids().into_iter().any(|id| entries(id) > 0)
         };
         if self.procs.iter().any(noted) {

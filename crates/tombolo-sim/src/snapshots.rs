@@ -41,12 +41,12 @@ impl World {
         // one.
         let open = self.disks.open.get(&key).is_some_and(|open| open.process == process);
         let declared = self.procs[process].node.declared(id);
-        let Some(Message::Declare { name, declaration, epochs }) = declared else { return };
+        let Some(Message::Declare { name, config: declaration, history: epochs }) = declared else { return };
         if !open {
-            if self.procs[process].look(id, |t| t.is_whole()) != Some(true) {
+            if self.procs[process].look(id, |t| t.is_consistent()) != Some(true) {
                 return;
             }
-            let members = self.procs[process].node.members().to_gossip();
+            let members = self.procs[process].node.nodes().to_gossip();
             let begin =
                 |t: &mut SimTable| (tombolo_store::SnapshotStream::begin(t, usize::MAX), held(t));
             let Some((rest, moment)) = self.procs[process].look(id, begin) else { return };
@@ -153,7 +153,7 @@ fn held(table: &SimTable) -> Moment {
     let mut entries = Vec::new();
     table.store().each(&mut |key, entry| entries.push((key.into(), entry.to_entry())));
     entries.sort_by_key(|(_, entry)| entry.dot);
-    Moment { seen: table.seen(), removed_ahead: table.origins().removed_ahead(), entries }
+    Moment { seen: table.seen(), removed_ahead: table.origins().pending_removals(), entries }
 }
 
 /// Returns the state that a snapshot holds.
@@ -169,7 +169,7 @@ fn saved(snapshot: &Snapshot) -> Moment {
                     moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
                 }
             }
-            SyncBody::End(end) => moment.removed_ahead = end.removed_ahead,
+            SyncBody::End(end) => moment.removed_ahead = end.pending_removals,
             other => panic!("a snapshot has {other:?}"),
         }
     }

@@ -293,12 +293,12 @@ impl Store for SimStore {
         self.shipped.growth(changes, structure)
     }
 
-    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
-        self.shipped.clear_markers()
+    fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
+        self.shipped.range_tombstones()
     }
 
-    fn reach_of(&self, marker: &[u8]) -> VersionVector {
-        self.shipped.reach_of(marker)
+    fn tombstone_range(&self, marker: &[u8]) -> VersionVector {
+        self.shipped.tombstone_range(marker)
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
@@ -309,21 +309,21 @@ impl Store for SimStore {
         self.shipped.may_hide_others(key)
     }
 
-    fn gaining<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
-        self.shipped.gaining(key, value)
+    fn key_gaining_from<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
+        self.shipped.key_gaining_from(key, value)
     }
 
-    fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        self.shipped.lifetime_of(key)
+    fn ttl_record_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        self.shipped.ttl_record_of(key)
     }
 
-    fn lifetime_showing(
+    fn ttl_record_showing(
         &self,
         lifetime: &[u8],
         member: &EntryRef<'_>,
         time: Millis,
     ) -> Option<(Dot, OriginalWrite)> {
-        self.shipped.lifetime_showing(lifetime, member, time)
+        self.shipped.ttl_record_showing(lifetime, member, time)
     }
 
     fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
@@ -334,12 +334,12 @@ impl Store for SimStore {
         self.shipped.reset_beside(key, value)
     }
 
-    fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
-        self.shipped.hides_members(lifetime, time)
+    fn hides_elements(&self, lifetime: &[u8], time: Millis) -> bool {
+        self.shipped.hides_elements(lifetime, time)
     }
 
-    fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        self.shipped.lifetime_replaced_by(key)
+    fn ttl_record_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        self.shipped.ttl_record_replaced_by(key)
     }
 
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {

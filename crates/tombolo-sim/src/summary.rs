@@ -39,9 +39,9 @@ impl Summary {
                 ],
             ),
             applied,
-            is_whole: t.is_whole(),
+            is_whole: t.is_consistent(),
             is_catching_up: t.is_catching_up(),
-            is_finishing: t.contacts().any(|(peer, _)| t.is_finishing(peer)),
+            is_finishing: t.attached_peers().any(|(peer, _)| t.is_finishing(peer)),
             up,
         })
     }

@@ -79,8 +79,8 @@ impl Outbox for Gathered {
             value: op.entry.value.map(Box::from),
             expires: op.entry.expires,
             dot: op.entry.dot,
-            stamp: op.entry.stamp,
-            mark: op.entry.mark,
+            stamp: op.entry.timestamp,
+            mark: op.entry.meta,
             replaces: op.replaces.to_vec(),
             cause: Cause::Client,
             asker: None,
@@ -199,7 +199,7 @@ impl SimTables {
             outbox: &mut outbox,
             now,
             pressure: self.pressure.get(),
-            room: usize::MAX,
+            memory_limit: usize::MAX,
             has_stalled: false,
         });
         assert!(outbox.ops.is_empty(), "every op is sent before the lock is released");
@@ -248,7 +248,7 @@ impl SimTables {
     pub fn adopt(&self, id: TableId, declaration: &TableConfig, epochs: &ConfigHistory) {
         self.write(id, |writer| {
             writer.table.adopt(declaration, epochs.clone());
-            writer.keyspace.adopt(TableRules::of(declaration));
+            writer.keyspace.set_rules(TableRules::of(declaration));
         });
         self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
     }
@@ -290,7 +290,7 @@ impl TableHost for SimTables {
     type Store = SimStore;
 
     fn create(&mut self, new: NewTable<'_>) {
-        let NewTable { id, declaration, epochs, .. } = new;
+        let NewTable { id, config: declaration, history: epochs, .. } = new;
         let (store, reader) = SimStore::open(self.walks_shipped);
         reader.set_tracks_usage(declaration.evict != Evict::NoEviction);
         let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
@@ -317,9 +317,9 @@ impl TableHost for SimTables {
         self.write(id, |writer| writer.evictable() as u64).map_or(0, |(bytes, _)| bytes)
     }
 
-    fn take_stirred(&mut self) -> Vec<TableId> {
+    fn take_dirty(&mut self) -> Vec<TableId> {
         let tables = self.tables.get_mut().iter_mut();
-        tables.filter_map(|(id, hosted)| hosted.table.take_stirred().then_some(*id)).collect()
+        tables.filter_map(|(id, hosted)| hosted.table.take_dirty().then_some(*id)).collect()
     }
 
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut SimTable) -> R) -> R {

@@ -204,7 +204,7 @@ impl World {
         let right = self.steady().plus(self.config.max_drift / 2);
         // A node's time may be wrong if the node knows no other member, or if all clocks are wrong.
         let free =
-            node.members().awaited().is_empty() || self.clocks.iter().all(|clock| clock.wrong != 0);
+            node.nodes().awaited().is_empty() || self.clocks.iter().all(|clock| clock.wrong != 0);
         // Otherwise the node follows correct clocks, and is never further ahead than `right`.
         self.oracle.latest = self.oracle.latest.max(if free { time.max(right) } else { right });
         time
@@ -252,13 +252,13 @@ impl World {
             for id in me.node.tables().ids() {
                 let mut text = format!("holds at {now:?}, {id:?}:");
                 me.look(id, |t| {
-                    let ahead = t.origins().removed_ahead();
+                    let ahead = t.origins().pending_removals();
                     text += &format!(" seen {:?} removed ahead {ahead:?}", t.seen());
                     // The store's order is the same in every run of a seed, so the trace is
                     // reproducible.
                     t.store().each(&mut |key, entry| {
                         let dot = entry.dot;
-                        let details = (entry.expires, entry.mark);
+                        let details = (entry.expires, entry.meta);
                         let kind = if entry.value.is_some() { "value" } else { "tombstone" };
                         text += &format!("\n    {key:?} {kind} {dot:?} {details:?}");
                     });

@@ -107,7 +107,7 @@ impl World {
     pub(crate) fn retract(&mut self, process: usize, table: TableId, key: &[u8]) -> bool {
         self.as_client(process, table, None, |writer| {
             let mut transaction = writer.begin();
-            transaction.spare(|_| false);
+            transaction.protect(|_| false);
             transaction.delete_stored(key).expect("the write is small");
             let _ = writer.commit(transaction.finish(), Order::Table);
         })

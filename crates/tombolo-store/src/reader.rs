@@ -31,10 +31,10 @@ use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{ChunkPage, Cursor, Entry, EntryRef, Millis, VisibleOwners};
+use tombolo_core::{ChunkPage, WalkCursor, Entry, EntryRef, Millis, VisibleOwners};
 use tombolo_data as data;
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{Due, Objects, PLACES, Sampled, TransactionError, Usage};
+use tombolo_data::{DueCollection, BagFormat, SAMPLE_SLOTS, SampledKey, TransactionError, UsageLevel};
 
 /// Number of keys of a range read whose records are prefetched together.
 const PREFETCH_KEYS: usize = 8;
@@ -43,9 +43,9 @@ const PREFETCH_KEYS: usize = 8;
 /// early. This bounds the duration of the call.
 const MAX_SKIPPED: usize = 4_096;
 
-/// Eviction divides a table into [`PLACES`] equal buckets for sampling. This is the number of map
+/// Eviction divides a table into [`SAMPLE_SLOTS`] equal buckets for sampling. This is the number of map
 /// positions in each bucket.
-const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
+const POSITIONS_PER_BUCKET: u64 = POSITIONS / SAMPLE_SLOTS;
 
 /// The read handle of a table. Reads do not take the table's lock. A read of a key waits while the
 /// writer is editing that key, and a read of a large collection briefly takes that collection's own
@@ -252,8 +252,8 @@ impl Reader {
         now: Millis,
         mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
-        let next = self.scan_from(&Cursor::at(cursor), parts, false, now, &mut visit);
-        next.map_or(0, |next| next.place)
+        let next = self.scan_from(&WalkCursor::at(cursor), parts, false, now, &mut visit);
+        next.map_or(0, |next| next.position)
     }
 
     /// Continues a scan of all visible records until `visit` breaks. Unlike [`Reader::scan_while`],
@@ -261,10 +261,10 @@ impl Reader {
     /// end.
     pub fn resume(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         now: Millis,
         mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         self.scan_from(from, RecordFilter::All, true, now, &mut visit)
     }
 
@@ -272,12 +272,12 @@ impl Reader {
     /// its own compiled copy of the walk and its sort.
     fn scan_from(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         parts: RecordFilter,
         stops_within: bool,
         now: Millis,
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> Option<Cursor> {
+    ) -> Option<WalkCursor> {
         let context = self.records.settings.context(|| now);
         let mut enough = false;
         let mut skipped = 0;
@@ -422,7 +422,7 @@ impl Reader {
     }
 
     /// Returns and forgets the uses since the last call, for at most 8,192 keys. Each number is the
-    /// hash of a key, whose lowest bits are replaced by a [`Usage`] that counts the uses.
+    /// hash of a key, whose lowest bits are replaced by a [`UsageLevel`] that counts the uses.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }
@@ -431,7 +431,7 @@ impl Reader {
     /// from [`Reader::take_uses`] of a table with the same seed, so that the hashes agree.
     pub fn add_uses(&self, uses: &[u64]) {
         for used in uses {
-            let more = Usage::from_bits(*used as u8);
+            let more = UsageLevel::from_bits(*used as u8);
             self.change_usage(*used, |usage| usage.plus(more, next_random()));
         }
     }
@@ -439,7 +439,7 @@ impl Reader {
     /// Applies `change` to the LFU counters of the key with this `hash`, whose lowest bits are
     /// ignored. The key's string and its collection each have a counter. Returns the higher of the
     /// old counters, or `None` if the key does not exist.
-    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
+    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(UsageLevel) -> UsageLevel) -> Option<UsageLevel> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
         let pin = records.map.pin();
@@ -457,8 +457,8 @@ impl Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        visit: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         let context = self.records.settings.context(|| now).without_resolver();
         let mut end = buckets.end * POSITIONS_PER_BUCKET;
@@ -472,9 +472,9 @@ impl Reader {
                 let string = context.with_visible(key, entry.string(), |shown| {
                     let (shown, string) = shown.zip(entry.string())?;
                     let usage = string.change_usage(age);
-                    let written = shown.stamp.millis();
+                    let written = shown.timestamp.millis();
                     let bytes = string.size();
-                    Some(Sampled { key, usage, written, expires: shown.expires, bytes })
+                    Some(SampledKey { key, usage, written, expires: shown.expires, bytes })
                 });
                 let shared = entry.collection().and_then(Record::try_share);
                 let collection = shared
@@ -495,7 +495,7 @@ impl Reader {
     /// The slow path of [`data::Records::key`], for a `key` that has the form of a collection's
     /// record. Such a record is stored in the entry of its collection, and not under `key`.
     #[cold]
-    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
         let collection = data::Records::collection(self, key, now);
         self.read(key, || now, |string| visit(string, collection.as_deref()));
     }
@@ -508,7 +508,7 @@ impl data::Records for Reader {
     }
 
     #[inline]
-    fn key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+    fn key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
         if PartKey::parse(key).is_some() {
             return self.read_reserved_key(key, now, visit);
         }
@@ -524,7 +524,7 @@ impl data::Records for Reader {
         self.records.settings.function()?;
         let siblings = self.siblings(key, now);
         let differ = siblings.windows(2).any(|two| two[0].entry().value != two[1].entry().value);
-        let is_open = differ && !siblings.iter().all(|kept| kept.entry().mark.outcome);
+        let is_open = differ && !siblings.iter().all(|kept| kept.entry().meta.is_resolution);
         is_open.then(|| siblings.iter().map(|kept| kept.entry().to_entry()).collect())
     }
 
@@ -555,7 +555,7 @@ impl data::Records for Reader {
         self.records.settings.owners()
     }
 
-    fn objects(&self) -> Option<Objects> {
+    fn objects(&self) -> Option<BagFormat> {
         self.records.settings.objects()
     }
 
@@ -591,7 +591,7 @@ impl data::Records for Reader {
         self.note_use_of_key(found.key());
     }
 
-    fn usage(&self, key: &[u8]) -> Option<Usage> {
+    fn usage(&self, key: &[u8]) -> Option<UsageLevel> {
         self.change_usage(self.records.map.hash(key), |usage| usage)
     }
 
@@ -622,7 +622,7 @@ impl data::Records for Reader {
         self.cursor_of(key)
     }
 
-    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+    fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
         self.collections().due(after, now, limit)
     }
 
@@ -630,8 +630,8 @@ impl data::Records for Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        visit: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         self.sample(buckets, now, age, visit)
     }

@@ -36,8 +36,8 @@ fn outlive(table: &mut Table<BTreeStore>, count: u64) {
         let dot = Dot { origin, seq: 1 };
         let stamp = Timestamp((NOW.0 << 16) + number);
         let mark = WriteMeta::default();
-        let entry = EntryRef { dot, stamp, mark, expires: None, value: Some(b"value") };
-        table.take_in(
+        let entry = EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(b"value") };
+        table.apply_op(
             origin,
             &OpRef { key: b"key", entry, replaces: &replaces, after: &[], request: None },
         );
@@ -64,15 +64,15 @@ fn sync(
     let begun = Instant::now();
     let mut asked = 0;
     let mut answered = 0;
-    let (mut session, mut body) = requester.ask(other, SyncGoal::Merge, Vec::new(), NOW);
+    let (mut session, mut body) = requester.request_sync(other, SyncGoal::Merge, Vec::new(), NOW);
     let begin = loop {
         asked += bytes(&body);
         let SyncBody::Request(ask) = body else { panic!("a question") };
-        match responder.answer(one, session, ask) {
+        match responder.begin_response(one, session, ask) {
             SyncBody::Begin(begin) => break begin,
             SyncBody::NeedOrigins { parts } => {
                 answered += bytes(&SyncBody::NeedOrigins { parts: parts.clone() });
-                (session, body) = requester.ask(other, SyncGoal::Merge, parts, NOW);
+                (session, body) = requester.request_sync(other, SyncGoal::Merge, parts, NOW);
             }
             _ => panic!("an answer"),
         }
@@ -114,13 +114,13 @@ fn main() {
     let before = resident();
     let mut old = table(other);
     outlive(&mut old, count);
-    while old.upkeep(NOW, NOW, SweepScope::All) {}
+    while old.gc(NOW, NOW, SweepScope::All) {}
     let memory = resident().saturating_sub(before);
     let mut fresh = table(one);
     for (table, peer) in [(&mut old, one), (&mut fresh, other)] {
         table.attach(peer);
         table.set_nodes(BTreeSet::from([peer]));
-        while table.upkeep(NOW, NOW, SweepScope::All) {}
+        while table.gc(NOW, NOW, SweepScope::All) {}
     }
     println!("{count} incarnations in `seen`");
     println!("memory of one table       {:>10} bytes", memory);
@@ -128,7 +128,7 @@ fn main() {
         println!("{what:<26}{asked:>10} bytes asked, {answered:>10} answered, {millis:>8.2} ms");
     };
     tell("a fresh node's first sync", sync(&mut fresh, &mut old));
-    while fresh.upkeep(NOW, NOW, SweepScope::All) {}
+    while fresh.gc(NOW, NOW, SweepScope::All) {}
     tell("a sync of two equal nodes", sync(&mut fresh, &mut old));
     old.write(NOW, b"key", Change::Put { value: b"new", expires: None, owner: None });
     tell("after one more write", sync(&mut fresh, &mut old));

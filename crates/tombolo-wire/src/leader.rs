@@ -20,8 +20,8 @@ use crate::read::{DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, Done, Following, Incarnation, NodeId, Refused, Remembered, Reply, Request,
-    RequestId, RequestRef, Route, Standing, TOLD_BYTES,
+    AtomicMessage, ExecutedReply, Following, Incarnation, NodeId, Refused, ExecutedRequest, Reply, Request,
+    RequestId, RequestRef, Route, LeaderPriority, MAX_REMEMBERED_PAYLOAD,
 };
 
 // Tags of the variants of `AtomicMessage`.
@@ -45,8 +45,8 @@ const REFUSED: u8 = 4;
 /// flag.
 const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequestCodec::MIN_BYTES + 1;
 
-const LEADER_PRIORITIES: Tags<Standing> =
-    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
+const LEADER_PRIORITIES: Tags<LeaderPriority> =
+    &[(1, LeaderPriority::Preferred), (2, LeaderPriority::Ordinary), (3, LeaderPriority::Leaving)];
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
@@ -67,7 +67,7 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
             out.push(PROBE);
             write::varint(out, *serial);
         }
-        AtomicMessage::Echo { serial, serves } => {
+        AtomicMessage::ProbeReply { serial, serves } => {
             out.push(ECHO);
             write::varint(out, *serial);
             write::flag(out, *serves);
@@ -115,7 +115,7 @@ fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<Atomic
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
         ECHO => {
             let serial = reader.varint("route")?;
-            Ok(AtomicMessage::Echo { serial, serves: reader.flag("serves")? })
+            Ok(AtomicMessage::ProbeReply { serial, serves: reader.flag("serves")? })
         }
         // Name the frame more precisely, so that an error mentions the request and not the entire
         // group of messages.
@@ -144,11 +144,11 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
     write_id(out, request.id);
     write::varint(out, request.floor);
     write::varint(out, request.attempt.into());
-    write::flag(out, request.is_recall);
+    write::flag(out, request.is_lookup_only);
     write::varint(out, request.after);
     write::bytes(out, &request.call);
     write_option(out, request.copies, write::u32);
-    write::u32(out, request.patience);
+    write::u32(out, request.ack_timeout);
 }
 
 fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
@@ -160,12 +160,12 @@ fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, is_recall, after, call, copies, patience })
+    Ok(Request { id, floor, attempt, is_lookup_only: is_recall, after, call, copies, ack_timeout: patience })
 }
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
-        Reply::Done(Done { dot, read, told, lost, by, missing }) => {
+        Reply::Executed(ExecutedReply { dot, read, payload: told, is_payload_lost: lost, by, missing }) => {
             out.push(DONE);
             write_option(out, *dot, write_dot);
             write_option(out, *read, write_dot);
@@ -175,18 +175,18 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
             write_names(out, missing);
         }
         Reply::Refused(refused) => out.extend([REFUSED, refused.number() as u8]),
-        Reply::Again => out.push(AGAIN),
+        Reply::Retry => out.push(AGAIN),
         Reply::Uncertain => out.push(UNCERTAIN),
     }
 }
 
 fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
     match reader.u8("answer")? {
-        DONE => Ok(Reply::Done(Done {
+        DONE => Ok(Reply::Executed(ExecutedReply {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
             read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
-            told: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
-            lost: reader.flag("lost")?,
+            payload: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
+            is_payload_lost: reader.flag("lost")?,
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
         })),
@@ -195,7 +195,7 @@ fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
             let refused = Refused::ALL.get(usize::from(number)).cloned();
             refused.map(Reply::Refused).ok_or_else(|| reader.unknown("refusal", number))
         }
-        AGAIN => Ok(Reply::Again),
+        AGAIN => Ok(Reply::Retry),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),
     }
@@ -205,22 +205,22 @@ fn read_names(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<String>> {
     reader.list("names", 1, |reader| read_name(reader, "name"))
 }
 
-pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[Remembered]) {
+pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[ExecutedRequest]) {
     write::list(out, requests, |out, known| {
         write_dot(out, known.dot);
-        let Remembered { id, floor, lost, .. } = *known;
-        write_executed_request(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
+        let ExecutedRequest { id, floor, is_payload_lost: lost, .. } = *known;
+        write_executed_request(out, &RequestRef { id, floor, payload: known.payload.as_deref(), is_payload_lost: lost });
         write::flag(out, known.old);
     });
 }
 
-pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Remembered>> {
+pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<ExecutedRequest>> {
     reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
         let dot = read_dot(reader, "dot")?;
-        let RequestRef { id, floor, told, lost } = read_executed_request(reader)?;
+        let RequestRef { id, floor, payload: told, is_payload_lost: lost } = read_executed_request(reader)?;
         let told = told.map(Arc::from);
         let old = reader.flag("old")?;
-        Ok(Remembered { id, floor, dot, told, lost, old })
+        Ok(ExecutedRequest { id, floor, dot, payload: told, is_payload_lost: lost, old })
     })
 }
 
@@ -238,7 +238,7 @@ fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
 
 fn write_route(out: &mut Vec<u8>, route: &Route) {
     write_node_id(out, &route.leader);
-    write::tag(out, LEADER_PRIORITIES, &route.standing);
+    write::tag(out, LEADER_PRIORITIES, &route.priority);
     write::varint(out, route.term);
     write_path(out, &route.path);
     write::u32(out, route.cost);
@@ -250,7 +250,7 @@ fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
     let standing = reader.tag("standing", LEADER_PRIORITIES)?;
     let term = reader.varint("term")?;
     let path = read_path(reader)?;
-    Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
+    Ok(Route { leader, priority: standing, term, path, cost: reader.u32("cost")? })
 }
 
 fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
@@ -277,10 +277,10 @@ impl ExecutedRequestCodec {
 
 /// Appends the request that an op has executed, with its reply payload.
 pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
-    let length = match request.told {
+    let length = match request.payload {
         // The two largest lengths can be reserved, because the size limit of a payload is far below
         // them.
-        _ if request.lost => ExecutedRequestCodec::LOST,
+        _ if request.is_payload_lost => ExecutedRequestCodec::LOST,
         None => ExecutedRequestCodec::NO_PAYLOAD,
         Some(told) => told.len() as u16,
     };
@@ -288,7 +288,7 @@ pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>
     out.extend_from_slice(&request.id.number.to_le_bytes());
     out.extend_from_slice(&request.floor.to_le_bytes());
     out.extend_from_slice(&length.to_le_bytes());
-    out.extend_from_slice(request.told.unwrap_or_default());
+    out.extend_from_slice(request.payload.unwrap_or_default());
 }
 
 /// Reads the request that an op has executed, with its reply payload.
@@ -302,12 +302,12 @@ pub(crate) fn read_executed_request<'a>(
     let (told, lost) = match length {
         ExecutedRequestCodec::NO_PAYLOAD => (None, false),
         ExecutedRequestCodec::LOST => (None, true),
-        length if usize::from(length) > TOLD_BYTES => {
+        length if usize::from(length) > MAX_REMEMBERED_PAYLOAD => {
             let length = length.into();
-            let limit = TOLD_BYTES;
+            let limit = MAX_REMEMBERED_PAYLOAD;
             return Err(reader.error("told", DecodeProblem::Length { length, limit }));
         }
         length => (Some(reader.take("told", length.into())?), false),
     };
-    Ok(RequestRef { id, floor, told, lost })
+    Ok(RequestRef { id, floor, payload: told, is_payload_lost: lost })
 }

@@ -272,8 +272,8 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
         Message::Membership(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
-        Message::ClockRequest { asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
-        Message::ClockReply { asked, wall } => framed(out, CLOCK, |out| {
+        Message::ClockRequest { sent_at: asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
+        Message::ClockReply { sent_at: asked, wall } => framed(out, CLOCK, |out| {
             write::u64(out, asked.0);
             write::u64(out, wall.0);
         }),

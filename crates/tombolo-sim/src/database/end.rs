@@ -72,7 +72,7 @@ impl World {
             let is_mine = |it: &[u8]| it == me.to_be_bytes() || it == (!me).to_be_bytes();
             waits |= subject.key == key
                 && match subject.aspect {
-                    Aspect::Ttl => entry.original().stamp.millis() <= noticed,
+                    Aspect::Ttl => entry.original().timestamp.millis() <= noticed,
                     Aspect::Increments(..) => {
                         entry.value.is_some_and(|it| subject.is_removal(it))
                             && !record.windows(8).any(is_mine)
@@ -140,7 +140,7 @@ impl World {
                     !is_due && (lives_on || is_stranded || self.clients.history.may_hide(&key));
                 // The rest of its members may have been lost with their process (rule 15).
                 let awaits_members = subject.aspect == Aspect::RangeTombstone
-                    && !t.origins().covers_all(&t.store().reach_of(record));
+                    && !t.origins().covers_all(&t.store().tombstone_range(record));
                 let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
                 if may_stay || !is_due && awaits() || streams.contains_key(&key) {
                     return;

@@ -23,7 +23,7 @@ impl World {
         };
         let key = self.clients.workload.key_in(&target.key);
         let awaits_all =
-            self.procs[process].node.members().awaited().len() + 1 == self.config.nodes;
+            self.procs[process].node.nodes().awaited().len() + 1 == self.config.nodes;
         if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
             self.clients.history.give_up(&key);
         }
@@ -39,7 +39,7 @@ impl World {
     pub(super) fn half_folded(&self, process: usize) -> BTreeSet<String> {
         let table = self.database();
         let me = &self.procs[process];
-        if self.clients.has_settled || me.look(table, |t| t.is_whole()) != Some(false) {
+        if self.clients.has_settled || me.look(table, |t| t.is_consistent()) != Some(false) {
             return BTreeSet::new();
         }
         let has = |dot: &Dot| me.has(table, *dot);

@@ -324,8 +324,8 @@ impl World {
     pub(super) fn check_losers(&self, process: usize, dots: &[Dot]) -> Checked {
         let is_noted = |op: &Op| {
             let noted = self.procs[process].look(self.database(), |t| {
-                let mut lost = t.ledger().iter().flat_map(|conflict| &conflict.lost);
-                t.ledger().dropped() > 0 || lost.any(|entry| op.replaces.contains(&entry.dot))
+                let mut lost = t.conflict_log().iter().flat_map(|conflict| &conflict.lost);
+                t.conflict_log().dropped() > 0 || lost.any(|entry| op.replaces.contains(&entry.dot))
             });
             noted == Some(true)
         };

@@ -38,7 +38,7 @@ pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
         outbox: &mut NoPeers,
         now: database.now,
         pressure: database.pressure,
-        room: database.room,
+        memory_limit: database.memory_limit,
         has_stalled: false,
     };
     let put = other.put([(&b"key"[..], Some(&b"value"[..]))].into_iter(), None);

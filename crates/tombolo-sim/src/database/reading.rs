@@ -19,7 +19,7 @@ impl World {
     pub(crate) fn read(&self, process: usize, time: u64, commands: &[Command]) -> Vec<Reply> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let reader = reader.expect("the process has the database");
-        let start = TransactionContext::reading(TableRules::of(&self.config.tables[0]), Millis(time), 0);
+        let start = TransactionContext::read_only(TableRules::of(&self.config.tables[0]), Millis(time), 0);
         replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
     }
 
@@ -85,7 +85,7 @@ impl World {
         for process in self.alive() {
             let me = &self.procs[process];
             let reader = me.node.tables().reader(table).filter(|_| me.writable.contains(&table));
-            let Some(changes) = reader.and_then(|reader| reader.changes()) else { continue };
+            let Some(changes) = reader.and_then(|reader| reader.change_count()) else { continue };
             if self.clients.checked_at.insert(process, changes) != Some(changes) {
                 let time = self.local(process);
                 self.check_shown(process, time.0)?;

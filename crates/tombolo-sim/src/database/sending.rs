@@ -208,7 +208,7 @@ impl World {
     /// of the key.
     fn unawaited(&self, process: usize, mut dots: Vec<Dot>) -> Vec<Dot> {
         let me = &self.procs[process];
-        let members = me.node.members();
+        let members = me.node.nodes();
         let may_write = |other: &Process| {
             let is_its = |dot: &Dot| dot.origin == other.id.incarnation();
             other.alive || self.clients.writes.iter().flatten().any(is_its)
@@ -243,7 +243,7 @@ impl World {
         }
         for step in 0..steps {
             assert!(step < UPKEEP_STEPS, "the upkeep never ends");
-            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
+            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.collect_garbage());
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.sight(Sight::Cleaned));
             packets.iter().for_each(|dots| self.note_folds(process, dots));

@@ -69,7 +69,7 @@ impl World {
             let table = self.database();
             let has_part = |process: &usize| {
                 let me = &self.procs[*process];
-                me.writable.contains(&table) && me.look(table, |t| t.is_whole()) == Some(false)
+                me.writable.contains(&table) && me.look(table, |t| t.is_consistent()) == Some(false)
             };
             if let Some(process) = self.alive().into_iter().find(has_part)
                 && self.rng.chance(5)

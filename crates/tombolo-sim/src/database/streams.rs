@@ -46,7 +46,7 @@ impl World {
         for key in streams.keys.keys() {
             let reader = self.procs[process].node.tables().reader(self.database());
             let reader = reader.expect("the process has the database");
-            let start = TransactionContext::reading(TableRules::of(&self.config.tables[0]), Millis(time), 0);
+            let start = TransactionContext::read_only(TableRules::of(&self.config.tables[0]), Millis(time), 0);
             let stream = Transaction::new(&reader, start).stream(key.as_bytes()).expect("a stream");
             let groups = streams.orphans.entry(key.clone()).or_default();
             for (name, it) in stream.orphans() {
@@ -160,7 +160,7 @@ impl World {
     ) -> Checked {
         let me = &self.procs[process];
         let is_linked = me.look(self.database(), |t| !t.lacks_nodes()) == Some(true);
-        let peers = me.node.members().roster().may_run;
+        let peers = me.node.nodes().roster().may_run;
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
         let site = self.was_zonal().then(|| me.slot % self.config.sites);
         let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {

@@ -29,7 +29,7 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
     let from = world.procs[peer].incarnation;
     let mut apart = Vec::new();
     for view in me.node.table_views() {
-        if view.held.iter().any(|held| held.peer == from) {
+        if view.blocked.iter().any(|held| held.peer == from) {
             let found = me.look(view.id, |t| {
                 (!t.is_attached(from)).then(|| Apart {
                     table: view.id,

@@ -70,14 +70,14 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         if known != walked {
             return Some(format!("live of {origin:?}: {known:?}, but {walked:?}"));
         }
-        if table.origins().sum(origin) != sums.get(&origin).copied().unwrap_or(0) {
+        if table.origins().checksum(origin) != sums.get(&origin).copied().unwrap_or(0) {
             return Some(format!("the sum of {origin:?}"));
         }
     }
     if !live.is_empty() {
         return Some(format!("live dots of unknown origins: {live:?}"));
     }
-    let ahead: Vec<Dot> = Dot::each(&table.origins().removed_ahead()).collect();
+    let ahead: Vec<Dot> = Dot::each(&table.origins().pending_removals()).collect();
     if let Some(dot) = ahead.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
         return Some(format!("{dot:?} is covered and still removed ahead"));
     }
@@ -87,7 +87,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
 fn integrity(view: &View<'_>) -> Checked {
     for (at, (key, entry)) in view.entries.iter().enumerate() {
         let written = view.log.find(entry.dot).filter(|op| {
-            let made = (op.stamp, op.mark, op.expires) == (entry.stamp, entry.mark, entry.expires);
+            let made = (op.stamp, op.mark, op.expires) == (entry.timestamp, entry.meta, entry.expires);
             let same = made && op.key == *key;
             // An expired value becomes a tombstone and keeps its dot (rule 9).
             let expired = entry.value.is_none() && op.expires.is_some();

@@ -61,7 +61,7 @@ pub(super) fn remember(
     let me = &world.procs[process];
     // Record the processes whose reports the node did not wait for. Their older writes may survive
     // the delete (rule 7).
-    let awaited = me.node.members().awaited();
+    let awaited = me.node.nodes().awaited();
     for dot in dropped {
         let unmet = world.by_incarnation.keys().copied();
         log.dropped(dot, unmet.filter(|id| *id != me.incarnation && !awaited.contains(id)));

@@ -47,7 +47,7 @@ pub(super) fn banished(view: &View<'_>, lives: &BTreeMap<Dot, bool>) -> bool {
     let Some(truth) = view.process.truth.get(&view.table).filter(|_| view.log.ever_hid()) else {
         return false;
     };
-    let superseded = view.process.node.members().superseded();
+    let superseded = view.process.node.nodes().superseded();
     let gone = truth.live.iter().filter(|(dot, is_value)| **is_value && !lives.contains_key(dot));
     let mut owners = gone.filter_map(|(dot, _)| view.log.find(*dot)).map(|op| op.owner);
     owners.any(|owner| superseded.contains(&owner))
@@ -62,7 +62,7 @@ pub(super) fn check_end(world: &World) -> Checked {
             if !view.process.node.tables().hides(*table) {
                 continue;
             }
-            let superseded = view.process.node.members().superseded();
+            let superseded = view.process.node.nodes().superseded();
             let left = view.entries.iter().find(|(_, entry)| {
                 entry.value.is_some() && superseded.contains(&entry.as_ref().owner())
             });

@@ -36,9 +36,9 @@ fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
     let mut noted = BTreeSet::new();
     for process in &world.procs {
         let dropped = process.look(table, |t| {
-            let lost = t.ledger().iter().flat_map(|conflict| &conflict.lost);
+            let lost = t.conflict_log().iter().flat_map(|conflict| &conflict.lost);
             noted.extend(lost.map(|entry| entry.dot));
-            t.ledger().dropped()
+            t.conflict_log().dropped()
         });
         // A ledger that evicted entries can no longer prove that it recorded every conflict.
         if dropped.is_some_and(|dropped| dropped > 0) {

@@ -77,7 +77,7 @@ pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item 
     let newer = log.newest_first(&op.key).take_while(|other| other.rank() > op.rank());
     // A newer event that had not seen `op` replaces it only if the last writer won in some epoch
     // between the two.
-    replacers.chain(newer.filter(|other| log.may_beat(op.mark.epoch, other.mark.epoch)))
+    replacers.chain(newer.filter(|other| log.may_beat(op.mark.config_version, other.mark.config_version)))
 }
 
 pub(super) fn is_banished(world: &World, view: &View<'_>, op: &Op) -> bool {

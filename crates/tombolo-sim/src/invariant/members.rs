@@ -13,7 +13,7 @@ pub(super) fn check(world: &World) -> Checked {
     for process in &alive {
         let me = &world.procs[*process];
         let found = known(world, *process);
-        let doubted = me.node.liveness().flapping_members();
+        let doubted = me.node.liveness().flapping_nodes();
         // All links are stable by now, so writers must wait for every peer again.
         if !doubted.is_empty() {
             let text = format!("no writer on n{} waits for {doubted:?}", me.slot);
@@ -41,7 +41,7 @@ pub(super) fn check(world: &World) -> Checked {
 
 /// Returns the members that a node knows and that have not said goodbye, itself included.
 fn known(world: &World, process: usize) -> BTreeSet<NodeId> {
-    let members = world.procs[process].node.members();
-    let others = members.others().filter(|known| !known.member.left);
-    others.chain([members.me()]).map(|known| known.member.id.clone()).collect()
+    let members = world.procs[process].node.nodes();
+    let others = members.others().filter(|known| !known.node.left);
+    others.chain([members.me()]).map(|known| known.node.id.clone()).collect()
 }

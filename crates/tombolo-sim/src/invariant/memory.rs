@@ -15,7 +15,7 @@ pub(super) fn check(world: &World, process: usize) -> Checked {
         }
         let open = |id| {
             me.look(id, |t| {
-                t.asking(*incarnation).is_some()
+                t.sync_activity(*incarnation).is_some()
                     || t.is_responding(*incarnation)
                     || t.is_attached(*incarnation)
             })

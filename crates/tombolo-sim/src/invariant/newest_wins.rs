@@ -20,7 +20,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
             if op.dot == entry.dot || op.rank() < entry.as_ref().rank() {
                 break;
             }
-            if !view.has(op.dot) || !view.log.must_beat(entry.mark.epoch, op.mark.epoch) {
+            if !view.has(op.dot) || !view.log.must_beat(entry.meta.config_version, op.mark.config_version) {
                 continue;
             }
             // A value may have gone with its owner before it met the live one, and with it all that

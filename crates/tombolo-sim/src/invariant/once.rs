@@ -11,8 +11,8 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let now = view.process.node.tables().wall();
     let mut kept =
         view.entries.iter().filter(|(key, it)| *key == op.key && it.as_ref().is_visible(now));
-    let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.mark.outcome);
-    if is_outcome(op) && !keeps_a_write && replaced.all(|op| op.mark.outcome) {
+    let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.meta.is_resolution);
+    if is_outcome(op) && !keeps_a_write && replaced.all(|op| op.mark.is_resolution) {
         let text = format!("{:?} takes the place of outcomes alone: {:?}", op.dot, op.replaces);
         return Err(view.violation(Invariant::OutcomesAreFinal, text));
     }

@@ -18,7 +18,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };
         // Read the removed-ahead set lazily: few processes have dots that were replaced beyond
         // `seen`.
-        let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
+        let removed = || view.process.look(view.table, |t| t.origins().pending_removals());
         if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");
             return Err(view.violation(Invariant::RemovedAhead, text));

@@ -31,7 +31,7 @@ fn table_of(effect: &Effect) -> Option<TableId> {
         Effect::Attach { table, .. }
         | Effect::Writable { table }
         | Effect::Adopt { table, .. }
-        | Effect::Judge { table, .. }
+        | Effect::ResolveConflicts { table, .. }
         | Effect::Override { table, .. }
         | Effect::Evict { table, .. }
         | Effect::Serve { table, .. }
@@ -41,7 +41,7 @@ fn table_of(effect: &Effect) -> Option<TableId> {
         Effect::Dial { .. }
         | Effect::CloseLink { .. }
         | Effect::PathsChanged
-        | Effect::Answered { .. }
+        | Effect::Replied { .. }
         | Effect::Notice(_) => None,
     }
 }

@@ -70,10 +70,10 @@ fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
                 return;
             }
             let mut removals = Vec::new();
-            for key in t.store().clear_markers() {
+            for key in t.store().range_tombstones() {
                 let mut gone = Vec::new();
                 t.store().entries(key, &mut |entry| gone.push(entry.dot));
-                let awaits_members = !t.origins().covers_all(&t.store().reach_of(key));
+                let awaits_members = !t.origins().covers_all(&t.store().tombstone_range(key));
                 if awaits_members && gone.iter().copied().all(is_dropped) {
                     removals.push(Replacement { key, gone, new: Vec::new() });
                 }

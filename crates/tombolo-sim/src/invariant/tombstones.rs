@@ -20,7 +20,7 @@ pub(super) fn check(world: &World) -> Checked {
         let me = &world.procs[*process];
         for table in me.node.tables().ids() {
             let lives = |dot: &Dot| world.procs[world.by_incarnation[&dot.origin]].alive;
-            let ahead = me.look(table, |t| t.origins().removed_ahead()).unwrap_or_default();
+            let ahead = me.look(table, |t| t.origins().pending_removals()).unwrap_or_default();
             if let Some(dot) = Dot::each(&ahead).find(lives) {
                 let text = format!("{dot:?} of a live origin is still removed ahead");
                 return Err(left(me.slot, text));

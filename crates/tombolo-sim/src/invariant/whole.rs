@@ -16,7 +16,7 @@ const WHOLE: Invariant = Invariant::WholeTransactions;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
-    let state = view.process.look(view.table, |t| (t.is_whole(), t.is_catching_up()));
+    let state = view.process.look(view.table, |t| (t.is_consistent(), t.is_catching_up()));
     match state {
         Some((_, true)) if world.config.calm && !view.process.truth[&view.table].has_waited_out => {
             return Err(view.violation(WHOLE, "is catching up without a fault".to_string()));
@@ -50,7 +50,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let me = &mut world.procs[process];
     let waits: Option<Vec<_>> = me.look(table, |t| {
-        let responses = t.contacts().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
+        let responses = t.attached_peers().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
         let ops = t.waiting_ops().map(|(peer, dot)| (peer, Some(dot)));
         ops.chain(responses.map(|peer| (peer, None))).collect()
     });
@@ -94,7 +94,7 @@ fn followed<'a>(
     };
     let had = op.leader_had.iter().flat_map(VersionVector::iter);
     let lacked = had.filter(move |(origin, _)| !may_lack(origin)).flat_map(|(origin, last)| {
-        (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq })
+        (view.seen.seq_of(origin) + 1..=last).map(move |seq| Dot { origin, seq })
     });
     lacked.filter(|dot| view.log.find(*dot).is_some_and(|op| op.leader_had.is_some()))
 }
@@ -113,7 +113,7 @@ pub(crate) fn check_lost(
     let peers = peers.map(|peer| &world.procs[peer]);
     // The link to a process that has ended may still seem to be up.
     let mut origins = peers.filter(|peer| peer.alive && !world.is_superseded(peer.incarnation));
-    let Some(origin) = origins.find(|peer| missing.reach(peer.incarnation) > 0) else {
+    let Some(origin) = origins.find(|peer| missing.seq_of(peer.incarnation) > 0) else {
         return Ok(());
     };
     let slots = vec![world.procs[process].slot, origin.slot];

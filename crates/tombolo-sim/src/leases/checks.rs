@@ -90,7 +90,7 @@ impl World {
         // A record can arrive long before its grant, and be freed. The sync that first brings the
         // grant may then bring that record later, like a record that the process never had.
         let is_catching_up =
-            || self.procs[process].look(self.lease_table(), |t| t.is_whole()) == Some(false);
+            || self.procs[process].look(self.lease_table(), |t| t.is_consistent()) == Some(false);
         let is_due = |dot: &&Dot| !(copy.freed_before_grant.contains(dot) && is_catching_up());
         let mut gone = copy.had.difference(&copy.stored.records).filter(is_due);
         let lost = gone.find(|dot| !lease.missed.contains(dot) && self.is_current(**dot))?;

@@ -202,7 +202,7 @@ impl World {
         }
         for step in 0..steps {
             assert!(step < 10_000, "the garbage collection of leases never ends");
-            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
+            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.collect_garbage());
             if !done.is_some_and(|(upkeep, _)| upkeep.has_more) {
                 return;
             }

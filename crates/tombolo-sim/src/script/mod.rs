@@ -393,7 +393,7 @@ fn come(world: &mut World, words: &[&str]) -> Checked {
     let peer = world.procs[peer].incarnation;
     // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {
-        let step = world.procs[process].look(table, |t| format!("{:?}", t.checkpoint(peer)));
+        let step = world.procs[process].look(table, |t| format!("{:?}", t.sync_stage(peer)));
         if step.is_some_and(|step| step.to_lowercase() == words[3]) {
             return Ok(());
         }

@@ -84,7 +84,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "released" if world.procs[process].node.is_released() => "released".to_string(),
         "released" => "a peer that needs it".to_string(),
         "links" => world.network.peers(process).len().to_string(),
-        "members" => world.procs[process].node.members().others().count().to_string(),
+        "members" => world.procs[process].node.nodes().others().count().to_string(),
         "other-side" => {
             let node = &world.procs[process].node;
             let linked = node.liveness().linked();
@@ -93,7 +93,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "tombstones" => of_table(world, process, |t| t.tombstones()).to_string(),
         "records" => of_table(world, process, |t| t.len()).to_string(),
         "alarms" => of_table(world, process, |t| t.alarms()).to_string(),
-        "ledger" => of_table(world, process, |t| t.ledger().len()).to_string(),
+        "ledger" => of_table(world, process, |t| t.conflict_log().len()).to_string(),
         "gave-up" => {
             let overruns = of_table(world, process, |t| t.overruns());
             let exceeded = Budget::ALL.into_iter().find(|budget| overruns.of(*budget) > 0);
@@ -146,7 +146,7 @@ fn of_view(world: &World, process: usize, words: &[&str]) -> String {
         word => {
             let peer = running(world, words[2].parse().expect("a node"));
             let peer = world.procs[peer].incarnation;
-            let held = view.held.iter().any(|held| held.peer == peer);
+            let held = view.blocked.iter().any(|held| held.peer == peer);
             // Return the expected word if the test holds, so that the caller's single comparison
             // passes.
             let as_said = held == (word == "held");
@@ -158,7 +158,7 @@ fn of_view(world: &World, process: usize, words: &[&str]) -> String {
 fn outcomes(world: &World, key: &str, expected: usize) -> Checked {
     let log = world.oracle.logs.get(&TableId::of(&World::table_name(0)));
     let of_key = log.into_iter().flat_map(|log| log.newest_first(key.as_bytes()));
-    let found = of_key.filter(|op| op.mark.outcome).count();
+    let found = of_key.filter(|op| op.mark.is_resolution).count();
     if found == expected {
         return Ok(());
     }

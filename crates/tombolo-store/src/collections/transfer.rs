@@ -196,7 +196,7 @@ pub(super) fn parts_of(
 
 /// Packs `rows`, which must be in page order, into full leaves with placeholder versions.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
-    let NewRows { key, of, origin, mark, elements: elements } = rows;
+    let NewRows { key, of, origin, mark, elements } = rows;
     let finish = |builder: PageBuilder| {
         let (anchor, elements) = builder.into_bytes();
         let pages = PageBytes { anchor, of, ttl_records: &[], elements: &elements };

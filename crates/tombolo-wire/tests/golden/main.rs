@@ -27,7 +27,7 @@ use tombolo_wire::{
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
-const ORIGINAL: OriginalWrite = OriginalWrite { stamp: Timestamp(0x63), origin: Incarnation(0x64) };
+const ORIGINAL: OriginalWrite = OriginalWrite { timestamp: Timestamp(0x63), origin: Incarnation(0x64) };
 
 /// Parses hexadecimal digits. Spaces are ignored.
 fn hex(text: &str) -> Vec<u8> {
@@ -76,15 +76,15 @@ fn remembered() -> ExecutedRequest {
         id,
         floor: 3,
         dot: Dot { origin: SENDER, seq: 9 },
-        told: None,
-        lost: true,
+        payload: None,
+        is_payload_lost: true,
         old: true,
     }
 }
 
 fn declare(declaration: TableConfig, past: Vec<PastConfig>) -> Message {
     let epochs = ConfigHistory::from_past(past, true).unwrap();
-    Message::Declare { name: "users".to_owned(), declaration, epochs }
+    Message::Declare { name: "users".to_owned(), config: declaration, history: epochs }
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn declare_with_everything() {
         encoding: tombolo_core::Encoding::Typed,
     };
     let past = vec![
-        PastConfig { declaration: 0x0807_0605_0403_0201, last_writer_wins: true },
-        PastConfig { declaration: 0x0a, last_writer_wins: false },
+        PastConfig { config: 0x0807_0605_0403_0201, last_writer_wins: true },
+        PastConfig { config: 0x0a, last_writer_wins: false },
     ];
     check(
         declare(declaration, past),
@@ -158,7 +158,7 @@ fn every_kind_and_policy() {
 #[test]
 fn merge_blocked() {
     check(
-        Message::Apart { table: TABLE, members: 0x0102, lowest: "n1".to_owned(), must_hold: true },
+        Message::MergeBlocked { table: TABLE, nodes: 0x0102, lowest: "n1".to_owned(), must_block: true },
         "11000000 0b a100000000000000 02010000 02 6e31 01",
     );
 }
@@ -205,7 +205,7 @@ fn sync_request() {
         seen: vector(),
         rest: None,
         live_beyond: [(OTHER, DotSet::from_iter([301, 1 << 32]))].into_iter().collect(),
-        sums: [(SENDER, 0x0807_0605_0403_0201)].into_iter().collect(),
+        checksums: [(SENDER, 0x0807_0605_0403_0201)].into_iter().collect(),
         reclaimed: Dots::new(),
         purpose: SyncPurpose::Merge,
     };
@@ -235,7 +235,7 @@ fn sync_request_with_every_purpose() {
 
 #[test]
 fn sync_request_with_a_rest() {
-    let rest = OriginDigest { whole: vec![3, 255], sums: (0..256).collect() };
+    let rest = OriginDigest { named_parts: vec![3, 255], checksums: (0..256).collect() };
     let ask = SyncRequest { rest: Some(rest), ..SyncRequest::default() };
     let sums: String = (0..=255).map(|sum| format!("{sum:02x}00000000000000")).collect();
     check(
@@ -271,15 +271,15 @@ fn sync_begin() {
 fn sync_chunk() {
     let value = Entry {
         dot: Dot { origin: SENDER, seq: 6 },
-        stamp: Timestamp(7),
-        mark: WriteMeta { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
+        timestamp: Timestamp(7),
+        meta: WriteMeta { config_version: 0xe1, is_resolution: true, owner: Some(OTHER), original: Some(ORIGINAL) },
         expires: Some(Millis(300)),
         value: Some(Arc::from(&b"v"[..])),
     };
     let tombstone = Entry {
         dot: Dot { origin: OTHER, seq: 8 },
-        stamp: Timestamp(9),
-        mark: WriteMeta::default(),
+        timestamp: Timestamp(9),
+        meta: WriteMeta::default(),
         expires: None,
         value: None,
     };
@@ -314,7 +314,7 @@ fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
-        sync(SyncBody::End(SyncEnd { live, removed_ahead, ..SyncEnd::default() })),
+        sync(SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, ..SyncEnd::default() })),
         "5e000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \
@@ -340,10 +340,10 @@ fn report() {
 
 #[test]
 fn node_list() {
-    check(Message::Members(vec![node()]), &format!("1c000000 07 01 {NODE}"));
+    check(Message::Membership(vec![node()]), &format!("1c000000 07 01 {NODE}"));
     let forgotten = NodeInfo { left: true, forgotten: 5, ..node() };
     let bytes = NODE.replace(" 00 03 01 ", " 03 05 03 01 ");
-    check(Message::Members(vec![forgotten]), &format!("1d000000 07 01 {bytes}"));
+    check(Message::Membership(vec![forgotten]), &format!("1d000000 07 01 {bytes}"));
 }
 
 #[test]
@@ -441,7 +441,7 @@ fn lease_messages() {
     let caught_up = AtomicMessage::CaughtUp { wants_reply: true };
     check(serial(caught_up), "0b000000 0d a100000000000000 09 01");
     let leader = NodeId { name: "a".into(), started: 1 };
-    let route = Route { leader, standing: LeaderPriority::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
+    let route = Route { leader, priority: LeaderPriority::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
     check(
         serial(AtomicMessage::Following(Following { route: Some(route), serial: 5, lease: true })),
         "26000000 0d a100000000000000 02 01 01 61 0100000000000000 02 03 01 5200000000000000 \
@@ -464,11 +464,11 @@ fn atomic_request_and_reply() {
         id,
         floor: 3,
         attempt: 2,
-        is_recall: true,
+        is_lookup_only: true,
         after: 7,
         call: b"argument".as_slice().into(),
         copies: Some(2),
-        patience: 5,
+        ack_timeout: 5,
     };
     check(
         serial(AtomicMessage::Request(request)),
@@ -478,13 +478,13 @@ fn atomic_request_and_reply() {
     let done = ExecutedReply {
         dot: Some(Dot { origin: SENDER, seq: 9 }),
         read: None,
-        told: Some(b"old".as_slice().into()),
-        lost: false,
+        payload: Some(b"old".as_slice().into()),
+        is_payload_lost: false,
         by: ["n1".to_owned()].into(),
         missing: Vec::new(),
     };
     check(
-        serial(AtomicMessage::Reply { id, attempt: 2, reply: Reply::Done(done) }),
+        serial(AtomicMessage::Reply { id, attempt: 2, reply: Reply::Executed(done) }),
         "2b000000 0d a100000000000000 07 5200000000000000 04 02 01 01 5100000000000000 09 00 \
          01 03 6f6c64 00 01 02 6e31 00",
     );

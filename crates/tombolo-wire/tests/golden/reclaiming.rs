@@ -26,7 +26,7 @@ fn sync_steps_with_reclaimed_dots() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([5]) }];
     let end = SyncEnd {
         live,
-        removed_ahead: dots(SENDER, 6),
+        pending_removals: dots(SENDER, 6),
         reclaimed: dots(OTHER, 7),
         ..SyncEnd::default()
     };

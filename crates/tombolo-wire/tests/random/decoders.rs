@@ -97,7 +97,7 @@ fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
 /// Checks what the core relies on in every message.
 fn assert_sense(message: &Message) {
     match message {
-        Message::Declare { declaration: TableConfig { policy, .. }, epochs, .. } => {
+        Message::Declare { config: TableConfig { policy, .. }, history: epochs, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
             assert!(epochs.past().len() <= ConfigHistory::MAX_ALTERATIONS);
         }

@@ -129,7 +129,7 @@ proptest! {
         let name = "t".to_owned();
         let epochs = ConfigHistory::default();
         let mut out = Vec::new();
-        encode_message(&mut out, &Message::Declare { name, declaration, epochs });
+        encode_message(&mut out, &Message::Declare { name, config: declaration, history: epochs });
         prop_assert_eq!(decode_frame(&out[4..]).is_ok(), good);
     }
 

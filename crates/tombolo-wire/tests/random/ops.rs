@@ -18,7 +18,7 @@ fn parse(frame: &[u8]) -> OpsFrame<'_> {
 
 fn record<'a>(seq: u64, key: &'a [u8], value: Option<&'a [u8]>) -> OpRef<'a> {
     let dot = Dot { origin: SENDER, seq };
-    let entry = EntryRef { dot, stamp: Timestamp(seq), mark: WriteMeta::default(), expires: None, value };
+    let entry = EntryRef { dot, timestamp: Timestamp(seq), meta: WriteMeta::default(), expires: None, value };
     OpRef { key, entry, replaces: &[], after: &[], request: None }
 }
 

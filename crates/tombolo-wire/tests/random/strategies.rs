@@ -32,8 +32,8 @@ impl Op {
         let request = self.request.as_ref().map(|known| RequestRef {
             id: known.id,
             floor: known.floor,
-            told: known.told.as_deref(),
-            lost: known.lost,
+            payload: known.payload.as_deref(),
+            is_payload_lost: known.is_payload_lost,
         });
         let key = &self.key;
         let entry = self.entry.as_ref();
@@ -58,8 +58,8 @@ fn remembered() -> impl Strategy<Value = ExecutedRequest> {
         id,
         floor,
         dot,
-        told,
-        lost,
+        payload: told,
+        is_payload_lost: lost,
     })
 }
 
@@ -70,11 +70,11 @@ fn request() -> impl Strategy<Value = Request> {
             id,
             floor,
             attempt,
-            is_recall,
+            is_lookup_only: is_recall,
             after,
             call: call.into(),
             copies,
-            patience,
+            ack_timeout: patience,
         },
     )
 }
@@ -86,8 +86,8 @@ fn reply() -> impl Strategy<Value = Reply> {
             .prop_map(|(dot, read, told, lost, by, missing)| ExecutedReply {
                 dot,
                 read,
-                told,
-                lost,
+                payload: told,
+                is_payload_lost: lost,
                 by: by.into(),
                 missing,
             });
@@ -102,10 +102,10 @@ fn reply() -> impl Strategy<Value = Reply> {
         Just(Refused::Memory),
     ];
     prop_oneof![
-        done.prop_map(Reply::Done),
+        done.prop_map(Reply::Executed),
         refused.prop_map(Reply::Refused),
         Just(Reply::Uncertain),
-        Just(Reply::Again),
+        Just(Reply::Retry),
     ]
 }
 
@@ -118,7 +118,7 @@ fn following() -> impl Strategy<Value = Following> {
     let route = (r"\PC{0,20}", 0..1u64 << 50, 0..3usize, number(), path(), any::<u32>()).prop_map(
         move |(name, started, standing, term, path, cost)| {
             let leader = NodeId { name, started };
-            Route { leader, standing: standings[standing], term, path, cost }
+            Route { leader, priority: standings[standing], term, path, cost }
         },
     );
     (option::of(route), number(), any::<bool>()).prop_map(|(route, serial, lease)| Following {
@@ -178,17 +178,17 @@ pub fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn mark() -> impl Strategy<Value = WriteMeta> {
-    let of = |(stamp, origin)| OriginalWrite { stamp: Timestamp(stamp), origin };
+    let of = |(stamp, origin)| OriginalWrite { timestamp: Timestamp(stamp), origin };
     let original = option::of((any::<u64>(), incarnation()).prop_map(of));
     (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
-        .prop_map(|(epoch, outcome, owner, original)| WriteMeta { epoch, outcome, owner, original })
+        .prop_map(|(epoch, outcome, owner, original)| WriteMeta { config_version: epoch, is_resolution: outcome, owner, original })
 }
 
 pub fn entry() -> impl Strategy<Value = Entry> {
     let value = option::of(bytes().prop_map(Arc::from));
     let expires = option::of(number().prop_map(Millis));
     (dot(), number().prop_map(Timestamp), mark(), expires, value)
-        .prop_map(|(dot, stamp, mark, expires, value)| Entry { dot, stamp, mark, expires, value })
+        .prop_map(|(dot, stamp, mark, expires, value)| Entry { dot, timestamp: stamp, meta: mark, expires, value })
 }
 
 pub fn dump_request() -> impl Strategy<Value = DumpRequest> {
@@ -304,7 +304,7 @@ pub fn sent_ops() -> impl Strategy<Value = SentOps> {
             for record in records {
                 record.entry.dot = Dot { origin: SENDER, seq };
                 if has_usual_stamps {
-                    record.entry.stamp = Timestamp(seq);
+                    record.entry.timestamp = Timestamp(seq);
                 }
                 encoder.add(&record.as_ref());
                 seq += 1;
@@ -335,13 +335,13 @@ fn sync_request() -> impl Strategy<Value = SyncRequest> {
     let sums = btree_map(incarnation(), any::<u64>(), 0..4);
     let whole = vec(any::<u8>(), 0..9);
     let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
-    let rest = option::of(rest.prop_map(|(whole, sums)| OriginDigest { whole, sums }));
+    let rest = option::of(rest.prop_map(|(whole, sums)| OriginDigest { named_parts: whole, checksums: sums }));
     (vector(), rest, dots(), sums, dots(), purpose()).prop_map(
         |(seen, rest, live_beyond, sums, reclaimed, purpose)| SyncRequest {
             seen,
             rest,
             live_beyond,
-            sums,
+            checksums: sums,
             reclaimed,
             purpose,
         },
@@ -363,7 +363,7 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
             for dot in removed {
                 removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
             }
-            SyncBody::End(SyncEnd { live, removed_ahead, reclaimed, ..SyncEnd::default() })
+            SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, reclaimed, ..SyncEnd::default() })
         });
     prop_oneof![
         sync_request().prop_map(SyncBody::Request),
@@ -449,7 +449,7 @@ fn table_config() -> impl Strategy<Value = TableConfig> {
 
 fn config_versions() -> impl Strategy<Value = ConfigHistory> {
     let past = any::<(u64, bool)>()
-        .prop_map(|(declaration, last_writer_wins)| PastConfig { declaration, last_writer_wins });
+        .prop_map(|(declaration, last_writer_wins)| PastConfig { config: declaration, last_writer_wins });
     let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=ConfigHistory::MAX_ALTERATIONS)];
     (past, any::<bool>()).prop_map(|(past, settled)| ConfigHistory::from_past(past, settled).unwrap())
 }
@@ -461,7 +461,7 @@ pub fn message() -> impl Strategy<Value = Message> {
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
         2 => (table_name, table_config(), config_versions()).prop_map(|(name, config, versions)| {
-            Message::Declare { name, declaration: config, epochs: versions }
+            Message::Declare { name, config: config, history: versions }
         }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Attach { table, seq }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Ack { table, seq }),
@@ -478,7 +478,7 @@ pub fn message() -> impl Strategy<Value = Message> {
         }),
         1 => (table(), any::<u32>(), r"\PC{0,30}", any::<bool>()).prop_map(
             |(table, members, lowest, must_hold)| {
-                Message::Apart { table, members, lowest, must_hold }
+                Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold }
             }
         ),
         2 => (table(), atomic_message()).prop_map(|(table, body)| Message::Atomic { table, body }),
@@ -492,7 +492,7 @@ pub fn message() -> impl Strategy<Value = Message> {
             let dropped = |(name, generations)| Dropped { name, generations };
             Message::Dropped(tables.into_iter().map(dropped).collect())
         }),
-        1 => nodes().prop_map(Message::Members),
+        1 => nodes().prop_map(Message::Membership),
     ]
 }
 
