@@ -1,4 +1,13 @@
-//! The command table: the rows of this crate and of the server, found by name without allocation.
+//! The command table, which finds the [`Spec`] of a command by its name.
+//!
+//! The table joins the commands of this crate with those that the server implements itself, such as
+//! `CLIENT` and `CONFIG`. Every request needs a lookup, and clients send names in any case, so the
+//! lookup neither allocates nor converts the name. It reduces the name to a case-insensitive
+//! *digest* of two integers, and finds the digest in an open-addressing hash table. For example,
+//! `GET`, `get` and `Get` have the same digest.
+//!
+//! Only top-level commands are in the hash table. The subcommands of a command directly follow it
+//! in the list of entries, and are searched one by one.
 
 use crate::commands::GROUPS;
 use crate::protocol::{Args, Failure, Reply, quoted};
@@ -6,36 +15,44 @@ use crate::spec::{Run, Spec, WRAPPER_ARG_COUNT, WRAPS};
 
 /// Maximum length of a command name.
 const MAX_NAME_LEN: usize = 20;
+/// Size of the hash table. `slot_of` depends on it, because it keeps 10 bits of the hash.
 const INDEX_SLOTS: usize = 1024;
 const EMPTY_SLOT: u16 = u16::MAX;
 /// The bit in which a letter differs from its capital, in each of eight bytes.
 const CASE_BITS: u64 = 0x2020_2020_2020_2020;
 
-/// Every command, each followed by its subcommands.
+/// The entries of all commands that a node knows.
 pub struct CommandTable {
     specs: Vec<Spec>,
     /// Open-addressing hash table from the names of commands to their numbers.
     index: [Slot; INDEX_SLOTS],
 }
 
-/// Up to 16 bytes of a name; from [`digest_of`].
+/// A case-insensitive summary of a command's name; see [`digest_of`].
 type Digest = [u64; 2];
 
-/// A place in the index of a [`CommandTable`].
+/// One slot of the hash table `CommandTable::index`.
 #[derive(Clone, Copy)]
 struct Slot {
     /// The [digest](digest_of) of the command's name.
     digest: Digest,
     /// The number of the command, or [`EMPTY_SLOT`].
     number: u16,
-    /// The length of the name, if no other string of that length has its digest, case aside. That
-    /// is so for names of up to 16 letters, which then need no further comparison.
+    /// The length of the name, if the digest and the length alone identify it. That is the case for
+    /// names of up to 16 letters, so their lookup needs no comparison of strings.
     unique_length: Option<u8>,
 }
 
 impl CommandTable {
-    /// Builds the table from the rows of this crate and those of the server. The row of a
-    /// subcommand follows that of its command, and inherits its categories.
+    /// Builds the table from the commands of this crate, followed by those of the `server`.
+    ///
+    /// The entry of a subcommand must directly follow its command or that command's other
+    /// subcommands. It inherits the command's ACL categories unless it has its own.
+    ///
+    /// # Panics
+    ///
+    /// If a name occurs twice or has more than 20 bytes, if a subcommand is misplaced, or if there
+    /// are more than 512 entries.
     pub fn new(server: impl IntoIterator<Item = Spec>) -> CommandTable {
         let empty = Slot { digest: [0; 2], number: EMPTY_SLOT, unique_length: None };
         let mut table = CommandTable { specs: Vec::new(), index: [empty; INDEX_SLOTS] };
@@ -82,7 +99,8 @@ impl CommandTable {
         self.specs.push(spec);
     }
 
-    /// Every command, each followed by its subcommands. The position of a row is its number.
+    /// All entries, each command followed by its subcommands. The index of an entry is its
+    /// [`number`](Spec::number).
     pub fn all(&self) -> &[Spec] {
         &self.specs
     }
@@ -103,7 +121,7 @@ impl CommandTable {
         self.specs.get(usize::from(number))
     }
 
-    /// Finds a command by its name in any case, mostly with one probe.
+    /// Finds a top-level command by its name in any case. This usually takes one probe.
     #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&Spec> {
         if name.len() > MAX_NAME_LEN {
@@ -113,7 +131,7 @@ impl CommandTable {
         let mut slot = slot_of(wanted);
         loop {
             let Slot { digest, number, unique_length } = self.index[slot];
-            // An empty slot holds the number of no command.
+            // No command has the number `EMPTY_SLOT`, so an empty slot ends the search here.
             let spec = self.by_number(number)?;
             if digest == wanted && (unique_length == Some(name.len() as u8) || is_named(spec, name))
             {
@@ -123,11 +141,12 @@ impl CommandTable {
         }
     }
 
-    /// Finds the command or subcommand that the words name. `None` if there is no such command.
+    /// Finds the entry for a request, such as `client|list` for `CLIENT LIST`. Returns `None` if
+    /// the command is unknown. Does not check the arity.
     ///
     /// # Errors
     ///
-    /// If there is no such subcommand.
+    /// If the command is known, but its subcommand is not.
     #[inline(always)]
     pub fn resolve(&self, args: Args<'_>) -> Result<Option<&Spec>, Failure> {
         let Some(spec) = self.find(args.at(0)) else { return Ok(None) };
@@ -146,8 +165,8 @@ impl CommandTable {
         })
     }
 
-    /// Returns the command that a client needs the rights to: the one inside TOMBOLO WITH, and any
-    /// other itself.
+    /// Returns the command whose ACL permissions the client needs. That is `SET k v` for
+    /// `TOMBOLO WITH id SET k v`, and the given command in all other cases.
     #[inline]
     pub fn checked_as<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
         if !spec.has(WRAPS) || !spec.accepts_arity(args.len()) {
@@ -175,7 +194,8 @@ impl CommandTable {
         parts.next().map_or(Some(spec), |server_index| self.find_subcommand(spec, server_index))
     }
 
-    /// Replies to the subcommand HELP, whose row is `spec`, in Redis's format.
+    /// Writes the reply to a `HELP` subcommand in Redis's format. `spec` is the entry of that
+    /// subcommand, such as `object|help`.
     pub fn help(&self, spec: &Spec, reply: &mut Reply) {
         let name = spec.name.split('|').next().unwrap_or_default();
         let subcommands = self.find(name.as_bytes()).map_or(&[][..], |it| self.subcommands(it));
@@ -195,8 +215,8 @@ fn is_named(spec: &Spec, name: &[u8]) -> bool {
     spec.name.as_bytes().eq_ignore_ascii_case(name)
 }
 
-/// Returns the first and the last eight bytes of a name, or all bytes of a shorter one. Letters
-/// differ from their capitals in one bit, which is set in every byte.
+/// Returns the first and the last eight bytes of a name, or all bytes of a shorter one. The bit
+/// that distinguishes lower from upper case is set in every byte, so the case makes no difference.
 #[inline(always)]
 fn digest_of(name: &[u8]) -> Digest {
     let ends = match *name {
@@ -211,7 +231,7 @@ fn digest_of(name: &[u8]) -> Digest {
     [ends[0] | CASE_BITS, ends[1] | CASE_BITS]
 }
 
-/// Returns the first and the last `N` bytes of a name that has at least so many.
+/// Returns the first and the last `N` bytes of a name. The name must have at least `N` bytes.
 #[inline(always)]
 fn ends_of<const N: usize>(name: &[u8]) -> [[u8; N]; 2] {
     [&name[..N], &name[name.len() - N..]].map(|end| end.try_into().expect("it has N bytes"))

@@ -1,7 +1,25 @@
-//! The row of a command: every fact about it, and the function that executes it.
+//! The entry of a command in the command table: all facts about it, and the function that runs it.
 //!
-//! Dispatch, rights, routing, COMMAND and HELP are derived from the rows. No other code knows a
-//! command by its name.
+//! Many parts of the server need to know something about a command. ACL needs its keys, the
+//! dispatch needs to know whether the leader must run it, and `COMMAND` and `HELP` describe it.
+//! They all read one [`Spec`], so a new command is described only once. For example:
+//!
+//! ```text
+//! command("getdel", 2, WRITE | FAST | LEADER, ONE, "key",
+//!     "Deletes a key and returns its value.", Data(getdel))
+//!     .reveals_content().removes(),
+//! ```
+//!
+//! `GETDEL` has two arguments, counting its name, and the [first after the name](ONE) is a key. It
+//! writes in constant time. The leader runs it, so that two clients cannot both get the value. A
+//! user needs read permission as well as write permission, and a node that is out of memory still
+//! accepts the command.
+//!
+//! Throughout this crate, the *position* of an argument counts from the command's name, which has
+//! position 0.
+//!
+//! This file has the flags, [`Spec`] with its builders and queries, and then the types of its
+//! fields: keys and permissions, execution and routing, and categories.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,8 +27,6 @@ use std::time::Duration;
 use tombolo_data::Transaction;
 
 use crate::protocol::{Args, Command, Failure, Reply, parse_i64};
-
-// MERGED: The row of a command, its builders, and the answers that follow from it.
 
 /// Flag: the command reads the selected table.
 pub const READ: u16 = 1;
@@ -20,37 +36,45 @@ pub const WRITE: u16 = 1 << 1;
 pub const FAST: u16 = 1 << 2;
 /// Flag: the command is available before authentication.
 pub const NO_AUTH: u16 = 1 << 3;
-/// Flag: the command administers the server rather than accessing data.
+/// Flag: the command administers the server rather than accessing data. It is then in the ACL
+/// categories `@admin` and `@dangerous`.
 pub const ADMIN: u16 = 1 << 4;
-/// Flag: the command must take effect only once in an island, so its route is [`Route::Leader`].
+/// Flag: the leader runs the command, even in an `eventual` table ([`Route::Leader`]).
+///
+/// Set this if the command decides something from the current value. For example, two nodes that
+/// each ran `LPOP` on their own copy could return the same element.
 pub(crate) const LEADER: u16 = 1 << 6;
 /// Flag: the command is available to a RESP2 client that has subscribed to channels.
 pub const WHILE_SUBSCRIBED: u16 = 1 << 7;
 /// Flag: the command is executed immediately even after MULTI, and is not queued.
 pub const NOT_QUEUED: u16 = 1 << 8;
-/// Flag: Redis treats the command as a write in pauses and read-only scripts, although it is none.
+/// Flag: the command writes no key, but Redis treats it as a write during `CLIENT PAUSE WRITE` and
+/// in read-only scripts. `PUBLISH` is an example.
 pub const MAY_REPLICATE: u16 = 1 << 9;
-/// Flag: the command is served before the node knows the users of its cluster. Clients connect with
-/// these commands, and operators see why the node waits.
+/// Flag: the command is available while the node is joining its cluster, and does not know the
+/// cluster's users yet. Clients need such commands to connect, and operators to see why the node is
+/// waiting.
 pub const WHILE_JOINING: u16 = 1 << 10;
 /// Flag: the command deletes every key of the selected table.
 pub const FLUSHES: u16 = 1 << 11;
-/// Flag: the command only removes data, so a node that is full must find the memory to run it.
+/// Flag: the command only removes data. A node at its memory limit must still run it, because that
+/// is how a client frees memory.
 pub const REMOVES: u16 = 1 << 12;
-/// The command reads the time of the selected table, and none of its keys.
+/// Flag: the command reads the clock of the selected table, but none of its keys.
 pub const READS_TIME: u16 = 1 << 13;
-/// Flag: another command begins behind [`WRAPPER_ARG_COUNT`] words, and the rights are those to that one.
+/// Flag: the command wraps another, as in `TOMBOLO WITH id SET k v`. The inner command begins at
+/// position [`WRAPPER_ARG_COUNT`], and ACL permissions are checked for the inner command.
 pub(crate) const WRAPS: u16 = 1 << 14;
 
-/// Number of the words before the command inside TOMBOLO WITH.
+/// Number of arguments before the inner command in `TOMBOLO WITH id command …`.
 pub(crate) const WRAPPER_ARG_COUNT: usize = 3;
 
-/// Description and implementation of a command or subcommand.
+/// The entry of one command or subcommand in the [`CommandTable`](crate::CommandTable).
 #[derive(Clone, Copy)]
 pub struct Spec {
-    /// Name in lower case. For subcommands with the command in front, as in `client|list`.
+    /// Name in lower case. A subcommand has the name of its parent in front, as in `client|list`.
     pub name: &'static str,
-    /// Number of words, including the name. A negative number gives the minimum, as in Redis.
+    /// Number of arguments, including the name. As in Redis, -3 means "at least 3".
     pub arity: i64,
     /// The keys at fixed positions.
     pub keys: Keys,
@@ -62,39 +86,51 @@ pub struct Spec {
     pub summary: &'static str,
     /// The function that executes the command.
     pub run: Run,
-    /// Position in the command table.
+    /// Index of this entry in the command table, which assigns it. It may differ between releases,
+    /// so never send it to another node.
     pub number: u16,
-    /// Number of subcommands, which follow this row in the table.
+    /// Number of subcommands. Their entries directly follow this one in the table.
     pub(crate) subcommands: u16,
-    /// Categories besides those that follow from the flags. By default, that of the group.
+    /// The ACL categories besides those that follow from the flags. `None` means the category of
+    /// the group.
     pub(crate) categories: Option<&'static [Category]>,
     flags: u16,
-    /// Position of the word that says how many keys follow it.
+    /// Position of the argument `numkeys`, which says how many keys follow it.
     numkeys_index: Option<usize>,
-    /// Returns the positions of keys that options name.
+    /// Finds keys whose positions depend on the options, such as those after `STREAMS` in `XREAD`.
     find_keys: Option<fn(Args<'_>) -> Range<usize>>,
-    /// Number of words from one of these keys to the next.
+    /// Returns the distance between two keys in the range that `numkeys_index` or `find_keys`
+    /// gives.
     key_step: fn(Args<'_>) -> usize,
+    /// The options that name a destination key; see [`Spec::stores`].
     store: Option<StoreOptions>,
     channels: Option<Channels>,
     needs: KeyAccess,
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
+    /// Overrides the route that follows from the flags.
     route: Option<fn(Args<'_>) -> Route>,
+    /// Returns the wait queue that the command competes with; see [`Spec::takes_from`].
     wait_queue: Option<fn(Args<'_>) -> &[u8]>,
     pub(crate) split_removal: Option<SplitRemovalFn>,
-    /// Answers a script that calls this command of the server.
+    /// For a command of the server: writes the reply when a script calls it. `None` if scripts must
+    /// not call it.
     pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> CommandResult>,
 }
 
-/// The rights that a command needs on its first key, and on its other keys.
+/// The permissions that a command needs on its keys: either fixed ones for the first key and for
+/// the other keys, or ones that depend on the arguments.
 #[derive(Clone, Copy)]
 enum KeyAccess {
     Always([Access; 2]),
     ByArguments(fn(Args<'_>) -> Access),
 }
 
-/// Makes a row. Its group is that of the list in which it stands.
+/// Creates the entry of a command. The command table sets its group, from the list that the entry
+/// is in.
+///
+/// The permissions on keys follow from `flags`: [`READ`] needs read permission, and [`WRITE`] needs
+/// write permission. The builder methods of [`Spec`] override this and the other defaults.
 pub(crate) const fn command(
     name: &'static str,
     arity: i64,
@@ -132,9 +168,9 @@ pub(crate) const fn command(
     }
 }
 
-/// Builders of rows.
+/// Constructors, and builder methods that override the defaults of an entry.
 impl Spec {
-    /// Makes the row of a command that the server executes itself.
+    /// Creates the entry of a command that the server executes itself, such as `CLIENT LIST`.
     pub const fn server(
         name: &'static str,
         arity: i64,
@@ -146,12 +182,14 @@ impl Spec {
         Spec { group, ..command(name, arity, flags, NONE, usage, summary, Run::Server(0)) }
     }
 
-    /// Makes the row of a command that only has subcommands. Their rows must follow it.
+    /// Creates the entry of a command that only has subcommands, such as `OBJECT`. The entries of
+    /// its subcommands must directly follow it.
     pub const fn container(name: &'static str, group: Group, summary: &'static str) -> Spec {
         Spec { group, ..command(name, -2, 0, NONE, "", summary, Run::Help) }
     }
 
-    /// Makes the row of a subcommand HELP.
+    /// Creates the entry of a `HELP` subcommand, whose reply is generated from the other
+    /// subcommands.
     pub const fn help(name: &'static str, group: Group) -> Spec {
         Spec { group, ..command(name, 2, 0, NONE, "", "This text.", Run::Help) }
     }
@@ -161,102 +199,118 @@ impl Spec {
         Spec { keys, ..self }
     }
 
-    /// Says that the word at `position` is a number of keys, which follow it.
+    /// Declares that the argument at `position` is `numkeys`, and that so many keys follow it. For
+    /// example, `LMPOP 2 a b LEFT` has it at position 1.
     pub(crate) const fn numkeys_at(self, position: usize) -> Spec {
         Spec { numkeys_index: Some(position), ..self }
     }
 
-    /// Says that the positions of the keys follow from the options.
+    /// Declares that the positions of the keys depend on the options. `find` also gets invalid
+    /// arguments, and should return an empty range for them.
     pub(crate) const fn keys_found_by(self, find: fn(Args<'_>) -> Range<usize>) -> Spec {
         Spec { find_keys: Some(find), ..self }
     }
 
-    /// Says that the command [wraps](WRAPS) another.
+    /// Declares that the command [wraps](WRAPS) another command.
     pub(crate) const fn wraps(self) -> Spec {
         Spec { flags: self.flags | WRAPS, ..self }
     }
 
-    /// Says that a value follows each of the keys that were found.
+    /// Declares that a value follows each key that [`Spec::keys_found_by`] finds.
     pub(crate) const fn in_pairs(self) -> Spec {
         self.keys_spaced_by(|_| 2)
     }
 
-    /// Says that the distance between two keys that were found depends on the arguments.
+    /// Declares that the distance between two keys that [`Spec::keys_found_by`] finds depends on
+    /// the arguments.
     pub(crate) const fn keys_spaced_by(self, key_step: fn(Args<'_>) -> usize) -> Spec {
         Spec { key_step, ..self }
     }
 
-    /// Says that the command writes only with an option that names a destination.
+    /// Declares that the command only reads, unless an option names a destination key, as in
+    /// `SORT k STORE d`.
     pub(crate) const fn stores(self, store: StoreOptions) -> Spec {
         Spec { store: Some(store), ..self.needs(Access::READ, Access::WRITE) }
     }
 
-    /// Says which arguments are channels.
+    /// Declares which arguments are pub/sub channels, so that ACL can check them.
     pub const fn channels(self, channels: Channels) -> Spec {
         Spec { channels: Some(channels), ..self }
     }
 
-    /// Sets the rights on the first key and on the others. By default they follow from the flags.
+    /// Sets the permissions that a user needs on the first key, and on all other keys. For example,
+    /// `COPY` needs to read its first key, and to write its second.
     pub const fn needs(self, first: Access, others: Access) -> Spec {
         Spec { needs: KeyAccess::Always([first, others]), ..self }
     }
 
-    /// Says that the command only shows the existence, type or size of its keys.
+    /// Declares that the reply shows at most the existence, type or size of a key, as `HLEN` does.
+    /// Any permission on the key is then enough.
     pub(crate) const fn reveals_no_content(self) -> Spec {
         self.needs(Access::NEITHER, Access::NEITHER)
     }
 
-    /// Says that the command shows the content of the keys that it writes.
+    /// Declares that the reply shows the content of a key that the command writes, as `GETDEL`
+    /// does. A user then needs both read and write permission.
     pub(crate) const fn reveals_content(self) -> Spec {
         self.needs(Access::BOTH, Access::BOTH)
     }
 
-    /// Sets rights on the keys that depend on the arguments.
+    /// Makes the permissions on the keys depend on the arguments. For example, `SET` needs read
+    /// permission only with an option such as `GET`.
     pub(crate) const fn needs_by(self, needs: fn(Args<'_>) -> Access) -> Spec {
         Spec { needs: KeyAccess::ByArguments(needs), ..self }
     }
 
-    /// Sets the rights on all keys, for a command that may access keys that it does not name.
+    /// Declares that the command may access keys that it does not name, as `SORT k BY weight_*`
+    /// does. If `needs_on_all` returns `Some`, the user needs that permission on all keys.
     pub const fn needs_on_all(self, needs_on_all: fn(Args<'_>) -> Option<Access>) -> Spec {
         Spec { needs_on_all: Some(needs_on_all), ..self }
     }
 
-    /// Sets the tables that the command accesses. By default they follow from the flags.
+    /// Sets the tables that the command accesses. The default is the selected table if the command
+    /// has the flag [`READ`] or [`WRITE`], and no table otherwise.
     pub const fn scope(self, scope: fn(Args<'_>) -> Scope) -> Spec {
         Spec { scope: Some(scope), ..self }
     }
 
-    /// Sets a route that depends on the arguments. By default it follows from the flags.
+    /// Makes the route depend on the arguments. For example, `SET k v NX` needs the leader, but
+    /// `SET k v` does not. `route` also gets invalid options, and must not panic on them.
     pub(crate) const fn routed_by(self, route: fn(Args<'_>) -> Route) -> Spec {
         Spec { route: Some(route), ..self }
     }
 
-    /// Says that the command only removes data.
+    /// Declares that the command only removes data ([`REMOVES`]). Implies [`Spec::takes_elements`].
     pub(crate) const fn removes(self) -> Spec {
         Spec { flags: self.flags | REMOVES, ..self.takes_elements() }
     }
 
-    /// Says that the command may take the elements of a list or a sorted set from waiting clients.
+    /// Declares that the command may take elements of a list or sorted set that blocked clients are
+    /// waiting for. The command then lets those clients go first.
     pub(crate) const fn takes_elements(self) -> Spec {
         self.takes_from(|_| &[])
     }
 
-    /// Says that the command may take what the clients of a [line](Wait::line) wait for.
+    /// Like [`Spec::takes_elements`], but competes only with the [wait queue](Wait::queue) whose
+    /// name `wait_queue` returns. An empty name stands for all queues of the key.
     pub(crate) const fn takes_from(self, wait_queue: fn(Args<'_>) -> &[u8]) -> Spec {
         Spec { wait_queue: Some(wait_queue), ..self }
     }
 
-    /// Says that the command only removes data, and how it can do so in portions.
+    /// Like [`Spec::removes`], for a removal that `split_removal` can divide into several
+    /// transactions. See [`ChunkedRemoval`](crate::ChunkedRemoval).
     pub(crate) const fn removes_in_chunks(self, split_removal: SplitRemovalFn) -> Spec {
         Spec { split_removal: Some(split_removal), ..self.removes() }
     }
 
-    /// Lets scripts call a command of the server. They get their reply from `answer`.
+    /// Lets scripts call a command of the server. A script has no connection, so `answer` writes
+    /// the reply in place of the server's own function.
     pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> CommandResult) -> Spec {
         Spec { in_script: Some(answer), ..self }
     }
 
-    /// Lists the command in these categories instead of its group's category.
+    /// Lists the command in these ACL categories instead of the category of its group. The
+    /// categories that follow from the flags still apply.
     pub const fn listed_in(self, categories: &'static [Category]) -> Spec {
         Spec { categories: Some(categories), ..self }
     }
@@ -268,7 +322,7 @@ impl Spec {
         self.name.rsplit_once('|').map_or(self.name, |(_, short)| short)
     }
 
-    /// True if the command takes this number of words, including its name.
+    /// Returns true if the command accepts this number of arguments, including its name.
     #[inline]
     pub fn accepts_arity(&self, arg_count: usize) -> bool {
         let arg_count = arg_count as i64;
@@ -281,20 +335,22 @@ impl Spec {
         self.flags & flags != 0
     }
 
-    /// True if the command mostly takes less time than reading the clock twice.
+    /// Returns true if the command usually takes less time than two readings of the clock. The
+    /// server does not time every call of such a command.
     #[inline]
     pub fn is_short(&self) -> bool {
         self.has(FAST) || self.group == Group::String && self.keys == ONE
     }
 
-    /// True if a pause of writes holds the command, and read-only scripts must not call it.
+    /// Returns true if `CLIENT PAUSE WRITE` delays the command, and read-only scripts must not call
+    /// it.
     #[inline]
     pub fn counts_as_write(&self) -> bool {
         self.has(WRITE | MAY_REPLICATE)
     }
 
-    /// True if the command runs as several transactions when the memory is too short for one. It
-    /// never does in EXEC, in a script or in a strict table.
+    /// Returns true if the command can run as several transactions when there is not enough memory
+    /// for one. It is never divided inside `EXEC`, in a script or in a strict table.
     pub fn is_chunkable(&self) -> bool {
         self.split_removal.is_some() || self.has(FLUSHES)
     }
@@ -304,7 +360,7 @@ impl Spec {
         !matches!(self.run, Run::Script(_) | Run::Help | Run::Server(_)) || self.in_script.is_some()
     }
 
-    /// Returns the place where the command has to run. The number of words must be right.
+    /// Returns where the command has to run. The caller must have checked the arity.
     #[inline]
     pub fn route(&self, args: Args<'_>) -> Route {
         match (self.route, self.store) {
@@ -316,29 +372,30 @@ impl Spec {
         }
     }
 
-    /// Returns the wait of a command that blocks with these arguments, and `None` for any other.
+    /// Returns what the command waits for, or `None` if it never blocks with these arguments.
     ///
     /// # Errors
     ///
-    /// If the timeout or the number of keys is not valid.
+    /// If the timeout, the number of keys or another option is not valid.
     #[inline]
     pub fn wait<'a>(&self, args: Args<'a>) -> Result<Option<Wait<'a>>, Failure> {
         let Run::Blocking(blocking) = &self.run else { return Ok(None) };
         (blocking.parse_wait)(args)
     }
 
-    /// Returns the [line](Wait::line) of the clients that the command competes with, if any.
+    /// Returns the name of the [wait queue](Wait::queue) whose clients the command competes with.
+    /// `None` if the command takes no elements.
     pub(crate) fn wait_queue<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         self.wait_queue.map(|wait_queue| wait_queue(args))
     }
 
-    /// True if the command has keys among its words.
+    /// Returns true if some arguments of the command are keys.
     #[inline]
     pub fn has_keys(&self) -> bool {
         self.fixed_keys() != NONE || self.numkeys_index.is_some() || self.find_keys.is_some()
     }
 
-    /// True if arguments besides those at the fixed positions may name keys.
+    /// Returns Redis's flag `movablekeys`: true if the field `keys` alone does not find all keys.
     pub fn has_movable_keys(&self) -> bool {
         self.numkeys_index.is_some()
             || self.find_keys.is_some()
@@ -348,13 +405,14 @@ impl Spec {
 
     #[inline]
     fn fixed_keys(&self) -> Keys {
-        // COMMAND lists shard channels as keys, but they are none.
+        // As in Redis, `COMMAND` lists shard channels as keys. For all other purposes they are not
+        // keys.
         if self.group == Group::Pubsub { NONE } else { self.keys }
     }
 
-    /// Returns the positions of all keys among the words of a command.
+    /// Returns the positions of all keys among the arguments.
     pub fn key_positions<'a>(&self, args: Args<'a>) -> impl Iterator<Item = usize> + use<'a> {
-        // The count may exceed the number of arguments.
+        // A client may send a `numkeys` that exceeds the number of arguments.
         let counted = self.numkeys_index.and_then(|at| {
             let count = usize::try_from(parse_i64(args.get(at)?)?).ok()?;
             Some(at + 1..args.len().min((at + 1).saturating_add(count)))
@@ -366,13 +424,13 @@ impl Spec {
         self.fixed_keys().positions(args.len()).chain(found).chain(stored)
     }
 
-    /// Returns all keys among the words of a command.
+    /// Returns all keys among the arguments.
     pub fn keys_of<'a>(&self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.key_positions(args).map(move |at| args.at(at))
     }
 
-    /// Returns the positions of the channels in a command of `arg_count` words, and true if they are
-    /// patterns.
+    /// Returns the positions of the channels among `arg_count` arguments, and true if the channels
+    /// are patterns.
     pub(crate) fn channel_positions(&self, arg_count: usize) -> (Range<usize>, bool) {
         match self.channels {
             None => (0..0, false),
@@ -382,7 +440,7 @@ impl Spec {
         }
     }
 
-    /// Returns the rights that the command needs on its first key, and on its other keys.
+    /// Returns the permissions that a user needs on the first key, and on the other keys.
     pub fn access(&self, args: Args<'_>) -> [Access; 2] {
         match self.needs {
             KeyAccess::Always(access) => access,
@@ -390,7 +448,8 @@ impl Spec {
         }
     }
 
-    /// Returns the rights that the command needs on keys that it does not name, if it accesses any.
+    /// Returns the permission that a user needs on all keys, if the command accesses keys that it
+    /// does not name.
     pub(crate) fn access_to_all(&self, args: Args<'_>) -> Option<Access> {
         self.needs_on_all?(args)
     }
@@ -406,8 +465,8 @@ impl Spec {
 
     /// True if the command belongs to a category.
     pub fn is_in(&self, category: Category) -> bool {
-        // For scripts and transactions, READ and WRITE only say what they might do. The commands
-        // inside them are checked one by one.
+        // For `EVAL` and `EXEC`, the flags READ and WRITE only say what the inner commands might
+        // do. Those are checked one by one, so the outer command is not in `@read` or `@write`.
         let is_container_of_commands = matches!(self.group, Group::Scripting | Group::Transactions);
         let is_listed = match self.categories {
             Some(given) => given.contains(&category),
@@ -433,9 +492,12 @@ impl Spec {
     }
 }
 
-// MERGED: The keys, channels and tables that a command names, and the rights that it needs on them.
+// ---- Keys, channels, tables and permissions -----------------------------------------------------
 
-/// Positions of the keys among the words: first, last (negative: counted from the end), and step.
+/// The fixed positions of a command's keys: first, last and step, as `COMMAND` reports them.
+///
+/// A negative last position counts from the end. For example, `Keys(1, -1, 2)` selects `a` and `b`
+/// in `MSET a 1 b 2`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Keys(pub i64, pub i64, pub i64);
 
@@ -453,7 +515,7 @@ pub const PAIRS: Keys = Keys(1, -1, 2);
 pub(crate) const BUT_LAST: Keys = Keys(1, -2, 1);
 
 impl Keys {
-    /// Returns the positions in a command of `arg_count` words.
+    /// Returns the positions of the keys among `arg_count` arguments.
     fn positions(self, arg_count: usize) -> impl Iterator<Item = usize> {
         let Keys(first, last, step) = self;
         let last = if last < 0 { arg_count as i64 + last } else { last };
@@ -462,16 +524,16 @@ impl Keys {
     }
 }
 
-/// Options that name a key for the result. Without one, the command only reads.
+/// The options that name a destination key, such as `STORE` in `SORT k STORE d`.
 #[derive(Clone, Copy)]
 pub(crate) struct StoreOptions {
-    /// Position of the first option.
+    /// The first position at which an option may stand.
     pub(crate) from: usize,
     pub(crate) options: &'static [&'static str],
 }
 
 impl StoreOptions {
-    /// Returns the positions of the words that follow one of the options.
+    /// Returns the position of each argument that follows one of the options.
     pub(crate) fn positions(self, args: Args<'_>) -> impl Iterator<Item = usize> {
         (self.from + 1..args.len()).filter(move |at| {
             self.options.iter().any(|it| args.at(at - 1).eq_ignore_ascii_case(it.as_bytes()))
@@ -497,7 +559,8 @@ pub enum Scope {
     None,
     /// The table that the client has selected.
     Selected,
-    /// The table whose name is the word at this position. Without that word: all tables.
+    /// The table whose name is the argument at this position, or all tables if that argument is
+    /// missing.
     Named(usize),
     /// The table with this database number.
     Database(u8),
@@ -505,7 +568,7 @@ pub enum Scope {
     All,
 }
 
-/// Rights on keys, or the need for them.
+/// Permissions on a key: those that a user has, or those that a command needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// True if the content may be read.
@@ -524,48 +587,53 @@ impl Access {
     /// Neither read nor write access: enough to learn a key's existence, type and size.
     pub const NEITHER: Access = Access { reads: false, writes: false };
 
+    /// Returns true if these permissions cover all that are `needed`.
     pub(crate) fn includes(self, needed: Access) -> bool {
         (self.reads || !needed.reads) && (self.writes || !needed.writes)
     }
 }
 
-// MERGED: The function of a command, and the place where it runs.
+// ---- Execution and routing ----------------------------------------------------------------------
 
-/// Result of a command that has written its reply, or is refused.
+/// Result of a command's function. After `Ok`, the function has written exactly one reply. After
+/// `Err`, the function's writes and any partial reply are discarded.
 pub type CommandResult = Result<(), Failure>;
 
-/// The user that has sent a command, as the commands on leases need it.
+/// The user that has sent a command. A client lease belongs to the user that created it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientUser {
-    /// A number for the user, the same on every node.
+    /// A hash of the user's name, which is the same on every node.
     pub number: u64,
     /// True if the user has all permissions.
     pub is_unrestricted: bool,
 }
 
-/// The way in which a command is executed.
+/// How a command is executed.
 #[derive(Clone, Copy)]
 pub enum Run {
-    /// A function on the data of one table.
+    /// A function on the data of one table. Most commands are of this kind.
     Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> CommandResult),
-    /// The same, with the client's user.
+    /// Like `Data`, for a function that also needs to know the client's user.
     DataWithUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut Reply) -> CommandResult),
-    /// A function that takes an element or reads an entry, for which a client may wait.
+    /// A command that may block, such as `BLPOP` or `XREAD`.
     Blocking(BlockingCommand),
-    /// A script in Lua. The first argument is its text or its name.
+    /// A command that runs a Lua script or function, such as `EVAL`.
     Script(ScriptKind),
-    /// The list of the subcommands.
+    /// `HELP`, which lists the subcommands.
     Help,
-    /// PING. The server answers it for a connection, whose subscriptions change the reply.
+    /// `PING`. For a connection, the server replies itself, because the reply depends on the
+    /// connection's subscriptions.
     Ping,
-    /// SELECT. The server executes it for a connection, and the executor for a script.
+    /// `SELECT`. The server executes it for a connection, and the executor for a script.
     Select,
-    /// A message to a channel. The server sends that of a script once the script has committed.
+    /// `PUBLISH` or `SPUBLISH`. If a script publishes, the message is sent after the script's
+    /// commit.
     Publish {
         /// True for a shard channel.
         is_shard: bool,
     },
-    /// A command of the server: its position among the rows that the server has given.
+    /// A command that the server implements. The number is its index among the entries that the
+    /// server has passed to [`CommandTable::new`](crate::CommandTable::new).
     Server(usize),
 }
 
@@ -580,10 +648,11 @@ pub enum ScriptKind {
     Function,
 }
 
-/// A blocking command.
+/// The functions of a blocking command. None of them blocks: the server waits, and runs the command
+/// again.
 #[derive(Clone, Copy)]
 pub struct BlockingCommand {
-    /// Takes an element and replies with it.
+    /// Makes one attempt. Either writes the reply, or returns [`Executed::WouldBlock`].
     pub(crate) run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Result<Executed, Failure>,
     pub(crate) parse_wait: ParseWait,
     pub(crate) empty_reply: EmptyReplyFn,
@@ -598,38 +667,44 @@ pub enum Executed {
     WouldBlock,
 }
 
-/// Parses the wait of a blocking command. `None` if its arguments ask for none.
+/// Parses what a blocking command waits for. Returns `None` if it does not block with these
+/// arguments, as `XREAD` without `BLOCK`.
 pub(crate) type ParseWait = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 
-/// Writes the reply of a blocking command that finds nothing in EXEC or a script. It does not wait
-/// there.
+/// Writes the reply of a blocking command that finds nothing inside `EXEC` or a script, where no
+/// command blocks.
 pub(crate) type EmptyReplyFn = fn(&mut Reply);
 
-/// Number of members that a portion of a large removal has.
+/// Number of elements that one chunk of a large removal removes.
 pub(crate) const REMOVAL_CHUNK_LEN: usize = 2_048;
 
-/// Divides a removal, given the present state of its key.
+/// Splits a removal into its first chunk and the rest, given the current state of its key.
 pub(crate) type SplitRemovalFn =
     fn(&mut Transaction<'_>, Args<'_>) -> Result<RemovalSplit, Failure>;
 
-/// The command that removes the first portion, and the one that does the rest afterwards. `None` if
-/// the removal is small.
+/// Two commands that together equal one large removal: the first removes one chunk, and the second
+/// the rest. `None` if the removal is small enough for one transaction.
 pub(crate) type RemovalSplit = Option<[Command; 2]>;
 
-/// The wait of a blocking command. Its reply after the timeout is a null array.
+/// What a blocking command waits for. After the timeout, the server replies with a null array.
 pub struct Wait<'a> {
     /// Positions of the keys at which an element may arrive.
     pub keys: Range<usize>,
     /// Time limit. `None` means waiting for ever.
     pub timeout: Option<Duration>,
-    /// Name of the line of the clients that compete for the same elements, and so are served in
-    /// turn. `None` if the command takes nothing away from others.
+    /// Name of the wait queue at each key. Clients in one queue compete for the same elements, and
+    /// are served in order of arrival.
+    ///
+    /// The name is empty for a pop, and is the consumer group for `XREADGROUP`. It is `None` for
+    /// `XREAD`, which takes nothing away from other clients.
     pub queue: Option<&'a [u8]>,
-    /// `Some` if the command also takes the entries that others have left idle.
+    /// `Some` for `XREADGROUP … CLAIM`, which can also succeed because time has passed.
     pub claim: Option<ClaimWait>,
-    /// Returns true if this copy of the table is worth another attempt. It gets `keys`.
+    /// Returns true if the local copy of the table suggests that another attempt can succeed. This
+    /// saves requests to the leader. The last parameter is `keys`.
     pub may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
-    /// Returns the command for all further attempts, if its words refer to the present state.
+    /// Rewrites the command for all further attempts, if an argument refers to the current state.
+    /// For example, the `$` of `XREAD` becomes the stream's current last id.
     pub pin: Option<fn(&mut Transaction<'_>, Args<'_>) -> Command>,
 }
 
@@ -644,16 +719,19 @@ pub struct ClaimWait {
     pub next_idle: fn(&mut Transaction<'_>, Args<'_>) -> Option<u64>,
 }
 
-/// The place where a command has to run, given its arguments.
+/// Where a command has to run, given its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// The command only reads, so it runs on the client's node.
     Read,
-    /// The command writes. The leader orders it if the table is `ordered`.
+    /// The command writes. It runs on the client's node in an `eventual` table, and on the leader
+    /// in any other table.
     Write,
-    /// The command decides something once for all nodes, so the leader runs it in any table.
+    /// The command is an atomic operation, such as `SET … NX`, so the leader runs it in every
+    /// table.
     Leader,
-    /// The command takes a key to another database, which no single transaction can do.
+    /// The command copies or moves a key to another database. A transaction covers only one table,
+    /// so the server does this in several steps.
     Transfer(Transfer),
 }
 
@@ -670,9 +748,9 @@ pub struct Transfer {
     pub moves: bool,
 }
 
-// MERGED: Categories and groups of commands, as the rules of users and COMMAND name them.
+// ---- Categories and groups ----------------------------------------------------------------------
 
-/// Category of commands. The names are Redis's.
+/// An ACL category, such as `@read`. The names are Redis's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are Redis's names")]
 pub enum Category {
@@ -697,7 +775,7 @@ pub enum Category {
     Connection,
     Transaction,
     Scripting,
-    /// The operator's commands of Tombolo. Redis has no such category.
+    /// Tombolo's own commands for operators. Redis has no such category.
     Operate,
 }
 
@@ -734,7 +812,7 @@ impl Category {
         Category::ALL.iter().find(has_name).map(|(category, _)| *category)
     }
 
-    /// The name in rules, without the `@`.
+    /// The name as ACL rules have it, without the `@`.
     pub fn name(self) -> &'static str {
         Category::ALL[self as usize].1
     }
@@ -785,7 +863,8 @@ impl Group {
         }
     }
 
-    /// The category that the commands of the group belong to, unless their rows name others.
+    /// The ACL category of the group's commands, unless an entry overrides it with
+    /// [`Spec::listed_in`].
     fn category(self) -> Option<Category> {
         Some(match self {
             Group::String => Category::String,

@@ -1,4 +1,14 @@
-//! ACL selectors: sets of rights on commands, keys, channels and databases that apply together.
+//! ACL selectors. A selector is a set of permissions on commands, keys, channels and tables that
+//! apply together.
+//!
+//! For example, the user `~a* +get (~b* +set)` has two selectors. It may `GET a1` and `SET b1 x`,
+//! but not `SET a1 x`, because no single selector allows both that command and that key.
+//!
+//! A selector is changed by one rule at a time, and [`Selector::describe`] turns it back into
+//! rules. Users are stored and sent to other nodes in that form.
+//!
+//! Invariant: parsing the output of `describe` gives an equal selector. That is why a pattern must
+//! not contain a space, or end with a parenthesis.
 
 use tombolo_core::glob;
 
@@ -6,8 +16,8 @@ use crate::command_table::CommandTable;
 use crate::protocol::Args;
 use crate::spec::{Access, Category, NO_AUTH, Scope, Spec};
 
-/// Name prefix of Tombolo's internal tables. A user who can write these tables can change the
-/// rights and scripts of other users.
+/// Name prefix of Tombolo's internal tables. Only unrestricted users may access them, because a
+/// user who could write them could change the permissions and scripts of other users.
 pub const INTERNAL_TABLE_PREFIX: &str = "tombolo:";
 
 /// Allowed names: either all, or only those that match a pattern.
@@ -43,19 +53,20 @@ impl<T: PartialEq> Allowed<T> {
     }
 }
 
+/// A glob pattern for keys, with the access that it grants. For example, `%R~app:*` grants reading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
     access: Access,
     pattern: Vec<u8>,
 }
 
-/// A set of rights. A single selector of the user must allow the whole request.
+/// A set of permissions that apply together. One selector of a user must allow the entire request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     commands: CommandRules,
     keys: Allowed<KeyPattern>,
     channels: Allowed<Vec<u8>>,
-    /// Numbers of databases, and patterns for the names of tables.
+    /// The allowed tables, each given by its database number or by a pattern for its name.
     databases: Allowed<Vec<u8>>,
 }
 
@@ -105,7 +116,8 @@ impl Selector {
 
     fn add(&mut self, rule: &[u8], table: &CommandTable) -> Result<(), RuleError> {
         match rule {
-            // A first argument is checked like a pattern.
+            // In `+command|argument`, the argument must not end with a parenthesis, for the same
+            // reason as in `checked_pattern`.
             [b'+', .., b')'] => Err(RuleError::Parenthesis),
             [b'+', command @ ..] => self.commands.add(true, command, table),
             [b'-', command @ ..] => self.commands.add(false, command, table),
@@ -151,11 +163,12 @@ impl Selector {
         self.commands.allow(spec, None)
     }
 
-    /// Tests if the selector allows a request.
+    /// Checks the command, then its table, its keys and its channels. Returns the first reason to
+    /// deny the request.
     pub fn check(&self, request: &Request<'_>) -> Result<(), Denied> {
         let Request { spec, args, .. } = *request;
-        // Commands such as AUTH are always allowed, so that a user without rights can switch to
-        // another user.
+        // Commands such as `AUTH` are always allowed, so that a user without permissions can switch
+        // to another user.
         if !spec.has(NO_AUTH) && !self.commands.allow(spec, args.get(1)) {
             return Err(Denied::Command);
         }
@@ -309,20 +322,21 @@ fn parse_access(text: &[u8]) -> Option<(Access, &[u8])> {
 fn checked_pattern(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
     match pattern {
         _ if has_spaces(pattern) => Err(RuleError::Syntax),
-        // Rules are stored and sent as text, where this would end a selector too early.
+        // Rules are stored and sent as text, where a final parenthesis would end the selector too
+        // early.
         [.., b')'] => Err(RuleError::Parenthesis),
         _ => Ok(pattern.to_vec()),
     }
 }
 
-// MERGED: The question whether a command is allowed, and the reasons to refuse a command or a rule.
+// ---- Requests, and the reasons to deny a request or reject a rule -------------------------------
 
 /// A command whose permissions are to be checked.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// The row of the command.
+    /// The command's entry in the command table.
     pub spec: &'a Spec,
-    /// The words of the command.
+    /// The arguments of the command, beginning with its name.
     pub args: Args<'a>,
     /// Name of the selected table.
     pub table: &'a str,
@@ -330,8 +344,8 @@ pub struct Request<'a> {
     pub database: &'a dyn Fn(u8) -> String,
 }
 
-/// Reason to refuse a command, with the position of the word that the user has no right to. A later
-/// variant means that more of the command was allowed.
+/// Why a request was denied. The variants are in the order of the checks, so a greater variant
+/// means that more of the request was allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     /// The user must not run the command at all.
@@ -340,9 +354,9 @@ pub enum Denied {
     AllKeys,
     /// The command accesses a table that the user must not use.
     Database,
-    /// The key at this position.
+    /// The user lacks a permission on the key at this position.
     Key(usize),
-    /// The channel at this position.
+    /// The user must not use the channel at this position.
     Channel(usize),
 }
 
@@ -365,7 +379,7 @@ impl Denied {
         }
     }
 
-    /// The refusal in the words of Redis.
+    /// The text of the `NOPERM` error, as Redis words it.
     pub fn text(self, user: &str, spec: &Spec) -> String {
         let what = match self {
             Denied::Command => format!("run the '{}' command", spec.name),
@@ -433,7 +447,7 @@ pub fn has_spaces(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
 }
 
-// MERGED: Rules on commands: `+get`, `-config|set`, `+@read`.
+// ---- Rules on commands, such as `+get`, `-config|set` and `+@read` ------------------------------
 
 /// ACL rules on commands, oldest first. The last matching rule decides about a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -449,6 +463,7 @@ struct Rule {
     target: Target,
 }
 
+/// What a rule on commands applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Target {
     Category(Category),
@@ -525,7 +540,8 @@ impl CommandRules {
         // change.
         self.rules.retain(|old| !target.replaces(&old.target));
         self.rules.push(Rule { allows, target });
-        // Rules that only repeat `+@all` would make the user count as restricted.
+        // Drop leading rules that allow what `+@all` allows already. Otherwise `+@all +get` would
+        // count as restricted.
         let repeated = self.rules.iter().take_while(|rule| self.all && rule.allows).count();
         self.rules.drain(..repeated);
         Ok(())
@@ -568,7 +584,9 @@ fn parse_target(allows: bool, text: &str, table: &CommandTable) -> Result<Target
     }
 }
 
-// MERGED: Commands that only Redis has. Rules may name them, so that ACL files of Redis work unchanged.
+// ---- Commands that only Redis has ---------------------------------------------------------------
+//
+// Rules may name these commands, so that the ACL files of Redis work unchanged.
 
 /// The commands and subcommands of Redis 7 that this server lacks, in alphabetical order.
 const REDIS_ONLY_COMMANDS: &[&str] = &[

@@ -1,4 +1,12 @@
-//! A user: passwords and selectors.
+//! An ACL user: credentials, and one or more selectors with permissions.
+//!
+//! Rules change a user one after the other, as in `ACL SETUSER`. A rule about credentials, such as
+//! `on` or `>secret`, is handled here. A rule in parentheses adds a selector, and any other rule
+//! changes the *root* selector. Passwords are kept only as SHA-256 hashes.
+//!
+//! A user leaves this module only as text: [`User::describe`] for storing it, and
+//! [`User::permissions_in`] for the leader that executes the user's scripts. [`User::parse`] reads
+//! both.
 
 use std::fmt::Write;
 
@@ -17,14 +25,14 @@ pub fn hash(password: &[u8]) -> Hash {
     Sha256::digest(password).into()
 }
 
-/// Prefix of the word that holds the id in the record of a user.
+/// Prefix of the user's id, which comes first in the stored text of a user.
 pub const ID: &str = "id=";
 
-/// A user: credentials and rights. The default is a new user, who can do nothing.
+/// A user, with credentials and permissions. The default is a new user, who can do nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// Number that tells this user from a deleted one of the same name. 0 for the default user and
-    /// for the users of an ACL file.
+    /// Distinguishes this user from a deleted one of the same name. 0 for the default user, and for
+    /// the users of an ACL file.
     pub id: u64,
     /// True if clients can authenticate as this user.
     is_on: bool,
@@ -33,7 +41,7 @@ pub struct User {
     /// The flag `skip-sanitize-payload`, which has no effect: RESTORE always checks its payload.
     skips_sanitizing: bool,
     passwords: Vec<Hash>,
-    /// The selector that rules outside of brackets change.
+    /// The selector that rules outside of parentheses change.
     root: Selector,
     others: Vec<Selector>,
 }
@@ -99,7 +107,8 @@ impl User {
         user
     }
 
-    /// Returns this user with the credentials of one user and the rights of another.
+    /// Returns a user with the id of `self`, the flags and passwords of `credentials`, and the
+    /// selectors of `permissions`.
     pub fn with_credentials_and_permissions(&self, credentials: &User, permissions: &User) -> User {
         let User { root, others, .. } = permissions.clone();
         User { id: self.id, root, others, ..credentials.clone() }
@@ -134,7 +143,8 @@ impl User {
             [b'#', digits @ ..] => self.add_password(parse_hash(digits)?),
             [b'<', password @ ..] => return self.remove_password(hash(password)),
             [b'!', digits @ ..] => return self.remove_password(parse_hash(digits)?),
-            // A selector in parentheses grants rights in addition to those of the root selector.
+            // A selector in parentheses grants permissions in addition to those of the root
+            // selector.
             [b'(', rules @ .., b')'] => {
                 let mut selector = Selector::default();
                 let rules = rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty());
@@ -183,7 +193,8 @@ impl User {
 
     /// True if the user can authenticate with the password that has this hash.
     pub fn accepts_hash(&self, given: &Hash) -> bool {
-        // Every hash is compared, so that the time does not tell which one was right.
+        // Compare all hashes in constant time, so that the duration does not reveal which one
+        // matched.
         let compared = self.passwords.iter().map(|known| bool::from(known.ct_eq(given)));
         let is_right = compared.fold(false, |any, same| any | same);
         self.is_on && (self.is_nopass || is_right)
@@ -203,7 +214,8 @@ impl User {
         self.selectors().any(|selector| selector.allows_command(spec))
     }
 
-    /// Tests if the user may execute a command.
+    /// Checks that at least one selector allows the entire request. Otherwise returns the reason
+    /// for the denial.
     pub fn check(&self, request: &Request<'_>) -> Result<(), Denied> {
         let mut closest = Denied::Command;
         for selector in self.selectors() {
@@ -222,13 +234,13 @@ impl User {
         self.selectors().any(|it| it.allows_table(table, database) && it.allows_all_keys(both))
     }
 
-    /// True if the user may listen to a channel, or to all that match a pattern.
+    /// True if the user may subscribe to a channel, or to a pattern if `is_pattern` is set.
     pub fn may_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
-    /// Returns the user's rights in one table, as rules for the node that executes a transaction or
-    /// script. The result is empty for an unrestricted user.
+    /// Returns the user's permissions in one table as rules, for the node that executes a
+    /// transaction or script. The result has no passwords, and is empty for an unrestricted user.
     pub fn permissions_in(&self, table: &str, database: &dyn Fn(u8) -> String) -> Vec<u8> {
         if self.is_unrestricted() {
             return Vec::new();
@@ -266,7 +278,7 @@ impl User {
         &self.others
     }
 
-    /// Summarises the user's rights in one line.
+    /// Summarises the user's permissions in one line.
     pub fn summary(&self) -> String {
         if !self.is_on {
             return "off".to_owned();
@@ -295,19 +307,19 @@ impl User {
         std::iter::once(self.root.describe()).chain(others).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// Returns true if any selector is valid in a table.
+    /// Returns true if any selector allows access to the table.
     pub fn may_use(&self, table: &str, database: &dyn Fn(u8) -> String) -> bool {
         self.selectors().any(|selector| selector.allows_table(table, database))
     }
 }
 
-/// Joins the words of selectors in brackets, which may have been given one by one.
+/// Joins the arguments that form one selector. For example, `(~a` and `+get)` become the rule
+/// `(~a +get)`.
 fn join_selectors(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, RulesError> {
     let mut rules = Vec::new();
     let mut open: Option<Vec<u8>> = None;
     for arg in args {
         let rule = match open.take() {
-            // The rules of a selector stand in parentheses, which may span several words.
             Some(begun) => [&begun[..], arg].join(&b' '),
             None => arg.to_vec(),
         };

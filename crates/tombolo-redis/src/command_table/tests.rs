@@ -6,7 +6,7 @@ use crate::spec::{
     ADMIN, Access, Category, Channels, Group, NO_AUTH, READ, Route, Run, Scope, Spec, Transfer,
 };
 
-/// A table with one row of each kind that a server has.
+/// A table with one entry of each kind that the server adds.
 pub(crate) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
     let command =
         |name, arity, flags, group| Spec::server(name, arity, flags, group, "", "A test.");

@@ -1,4 +1,5 @@
-//! Counts, ranks, numbers of keys and other arguments that several groups have, by Redis's rules.
+//! Parsers for the arguments that several groups of commands have, such as counts, ranks and
+//! `numkeys`. Their rules and error texts are Redis's.
 
 use crate::protocol::{Args, Command, DATABASES, Failure, parse_i64};
 
@@ -15,8 +16,9 @@ pub(super) fn parse_integer(text: &[u8]) -> Result<i64, Failure> {
     parse_i64(text).ok_or(Failure::NotInteger)
 }
 
-/// The ranks from `start` to `stop` of `len` items. Negative ones count from the end, and `stop` is
-/// included.
+/// Converts the `start` and `stop` of a command such as `LRANGE` to a range of indexes among `len`
+/// elements. Negative numbers count from the end, and `stop` is included. For example, 1 and -1
+/// give `1..3` for three elements.
 pub(super) fn ranks(start: i64, stop: i64, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_start = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
@@ -25,13 +27,14 @@ pub(super) fn ranks(start: i64, stop: i64, len: usize) -> std::ops::Range<usize>
     if start > stop { 0..0 } else { start as usize..stop as usize + 1 }
 }
 
-/// Makes a command that takes a key and two ranks.
+/// Builds the command `name key start stop`.
 pub(super) fn with_ranks(name: &str, key: &[u8], start: i64, stop: i64) -> Command {
     let ranks = [start, stop].map(|rank| rank.to_string());
     [name.as_bytes(), key, ranks[0].as_bytes(), ranks[1].as_bytes()].into_iter().collect()
 }
 
-/// Parses a number of keys and the keys. Returns the index of the next word, too.
+/// Parses `numkeys key [key ...]` from position `first` on. Returns the keys, and the position of
+/// the next argument, which must exist.
 pub(super) fn parse_keys(args: Args<'_>, first: usize) -> Result<(Vec<&[u8]>, usize), Failure> {
     let count = parse_i64(args.at(first)).and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
@@ -43,7 +46,8 @@ pub(super) fn parse_keys(args: Args<'_>, first: usize) -> Result<(Vec<&[u8]>, us
     Ok((args.from(first + 1).take(count).collect(), rest))
 }
 
-/// Parses the option COUNT, which may be given once.
+/// Parses the optional `COUNT count` at position `from`, which ends `LMPOP` and `ZMPOP`. The
+/// default is 1.
 pub(super) fn parse_pop_count(args: Args<'_>, from: usize) -> Result<usize, Failure> {
     let Some(arg) = args.get(from) else { return Ok(1) };
     let is_option = arg.eq_ignore_ascii_case(b"count") && args.len() == from + 2;
@@ -53,7 +57,7 @@ pub(super) fn parse_pop_count(args: Args<'_>, from: usize) -> Result<usize, Fail
     count.ok_or_else(|| Failure::other("ERR count should be greater than 0"))
 }
 
-/// Parses the number of keys and the limit of SINTERCARD and ZINTERCARD.
+/// Parses the arguments of `SINTERCARD` and `ZINTERCARD`. Returns the number of keys and the limit.
 pub(super) fn parse_intercard(args: Args<'_>) -> Result<(usize, usize), Failure> {
     let keys = parse_i64(args.at(1)).and_then(|keys| usize::try_from(keys).ok());
     let keys = keys.filter(|keys| *keys > 0);
@@ -83,14 +87,14 @@ pub(crate) fn parse_database(arg: &[u8]) -> Result<u8, Failure> {
     number.ok_or_else(|| Failure::other("ERR DB index is out of range"))
 }
 
-/// A word in lower case, for matching it against the names of options without an allocation.
+/// An argument in lower case, for matching it against the names of options without an allocation.
 pub(super) struct Keyword {
     bytes: [u8; 16],
     len: usize,
 }
 
 impl Keyword {
-    /// Converts `arg`. One that is too long for the name of an option becomes empty.
+    /// Converts `arg`. An argument of more than 16 bytes cannot be an option, and becomes empty.
     #[inline]
     pub(super) fn of(arg: &[u8]) -> Keyword {
         let mut bytes = [0; 16];

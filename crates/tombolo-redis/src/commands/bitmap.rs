@@ -1,4 +1,10 @@
-//! Commands on strings as arrays of bits.
+//! The bitmap commands, which treat a string as an array of bits.
+//!
+//! Bit 0 is the highest bit of the first byte, so `SETBIT k 9 1` on a missing key stores the bytes
+//! `00 40`. A write beyond the end pads the string with zeros.
+//!
+//! A bitmap is replicated as one string, so two concurrent changes of different bits cannot be
+//! merged. That is why the leader runs `SETBIT` and `BITFIELD`.
 
 use std::ops::Range;
 
@@ -34,7 +40,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         "Reads integers of any width.", Data(bitfield_ro)),
 ];
 
-// MERGED: Strings as arrays of bits: SETBIT, GETBIT, BITCOUNT, BITPOS and BITOP.
+// ---- SETBIT, GETBIT, BITCOUNT, BITPOS and BITOP -------------------------------------------------
 
 /// Maximum number of bits in a Redis string.
 const MAX_BITS: i64 = 1 << 32;
@@ -67,7 +73,8 @@ fn set_bit(value: &mut [u8], index: usize, bit: bool) {
     }
 }
 
-/// Returns the length of a string, if that decides an announcement: growth counts as a change.
+/// Returns the length of a string, or 0 if the transaction creates no notifications. Redis also
+/// notifies of a write that changes no bit, if the string has grown.
 fn length_if_announcing(txn: &mut Transaction<'_>, key: &[u8]) -> usize {
     let length = |text: Option<Text<'_>>| text.map_or(0, |text| text.bytes().len());
     if txn.is_announcing() { txn.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
@@ -127,7 +134,7 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
 }
 
 fn bitcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // Wrong arguments are an error whatever the key holds.
+    // Check the arguments first, so that wrong ones are an error even if the key is missing.
     bitcount_range(0, args)?;
     let used = |length| bitcount_range(length, args).map_or(0, |bits| bits.len() / 8);
     let count =
@@ -142,7 +149,7 @@ fn bitcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
 fn bitcount_range(length: usize, args: Args<'_>) -> Result<Range<usize>, Failure> {
     Ok(match args.len() {
         2 => 0..length * 8,
-        // The optional fifth word, BYTE or BIT, gives the unit of the range.
+        // The optional fifth argument, BYTE or BIT, gives the unit of the range.
         4 | 5 => {
             let start = parse_integer(args.at(2))?;
             let end = parse_integer(args.at(3))?;
@@ -165,10 +172,11 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
 fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     parse_integer(args.at(2))?;
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
-    // Wrong arguments are an error whatever the key holds.
+    // Check the arguments first, so that wrong ones are an error even if the key is missing.
     find_bit(&[], wanted, args, drop)?;
     let meter = txn.meter().cloned();
-    // The search mostly ends early, so it is charged afterwards.
+    // The search usually ends early, so charge the meter afterwards, for the bits that it has
+    // passed.
     let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
     reply.integer(txn.string_part(
         args.at(1),
@@ -182,7 +190,8 @@ fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-/// Returns the answer of BITPOS for a string. `passed` gets the number of bits that were searched.
+/// Returns the reply of `BITPOS` for a string, and calls `passed` with the number of bits that it
+/// has searched.
 fn find_bit(
     value: &[u8],
     wanted: bool,
@@ -220,7 +229,8 @@ fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
         let name = String::from_utf8_lossy(&name);
         Err(Failure::Other(format!("ERR BITOP {name} must be called with {sources}.")))
     };
-    // Each source but the first is folded into the result. The first joins at the end.
+    // `fold` combines all sources but the first, and `finish` then combines the first source with
+    // that result. For example, DIFF is `first & !(second | third)`.
     type Fold = fn(u8, u8) -> u8;
     let or: Fold = |one, other| one | other;
     let (fold, finish): (Fold, Fold) = match (name.as_slice(), args.len() - 3) {
@@ -236,7 +246,7 @@ fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
         _ => return Err(Failure::Syntax),
     };
     let mut result = args.get(4).map_or(Ok(None), |key| txn.get(key))?.unwrap_or_default();
-    // The bits that more than one source has.
+    // For ONE: the bits that are set in more than one source.
     let mut several = Vec::new();
     // Read the sources one at a time, because many large values together could fill the memory.
     for (key, operation) in
@@ -265,9 +275,9 @@ fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-// MERGED: BITFIELD: integers of any width within a string.
+// ---- BITFIELD: integers of any width within a string --------------------------------------------
 
-/// Width of an integer, and its sign.
+/// The type of an integer in a `BITFIELD`, such as `u8` or `i16`.
 #[derive(Clone, Copy)]
 struct IntegerType {
     signed: bool,
@@ -428,8 +438,9 @@ fn bitfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
     Ok(())
 }
 
-/// Executes operations on a string that is long enough for them, and writes their replies.
-/// Returns true if one has changed it, or has written to it after it `has_grown`.
+/// Applies the operations to a string that is long enough for them, and writes their replies.
+/// Returns true if subscribers must be notified: a value has changed, or the string `has_grown` and
+/// a write has succeeded.
 fn apply_operations(
     operations: Vec<FieldOperation>,
     value: &mut [u8],
@@ -469,7 +480,8 @@ fn apply_operations(
     has_changed
 }
 
-/// A BITFIELD whose operations are all GET needs no write access. Each of them has three words.
+/// Returns the permission that a `BITFIELD` needs: only read permission if all its operations are
+/// `GET`. Each `GET` takes three arguments.
 fn bitfield_access(args: Args<'_>) -> Access {
     let only_gets = args.from(2).step_by(3).all(|arg| arg.eq_ignore_ascii_case(b"get"));
     if only_gets { Access::READ } else { Access::BOTH }

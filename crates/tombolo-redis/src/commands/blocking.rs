@@ -1,4 +1,10 @@
-//! The keys that blocking pops wait for, and their timeouts.
+//! Helpers for the blocking pops of lists and sorted sets, such as `BLPOP`.
+//!
+//! No function in this crate blocks. If `BLPOP jobs 5` finds no element, it returns
+//! [`Executed::WouldBlock`]. The server then gets a [`Wait`] from the command's entry, which names
+//! the keys to watch and the timeout, and runs the command again when an element may have arrived.
+//! The functions here parse that `Wait` for each layout of arguments. `execute/wait_queues.rs`
+//! decides the order among several blocked clients.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,7 +19,7 @@ use crate::spec::{BlockingCommand, EmptyReplyFn, Executed, ParseWait, Run, Wait}
 /// Result of the function of a blocking command.
 pub(super) type BlockingResult = Result<Executed, Failure>;
 
-/// Makes the function slot of a blocking command.
+/// Builds the last argument of a blocking command's entry, where other commands have `Data(…)`.
 pub(super) const fn blocking(
     run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> BlockingResult,
     parse_wait: ParseWait,
@@ -22,17 +28,18 @@ pub(super) const fn blocking(
     Run::Blocking(BlockingCommand { run, parse_wait, empty_reply })
 }
 
-/// `key [key ...] timeout`
+/// Parses the wait for the arguments `key [key ...] timeout`, as in `BLPOP`.
 pub(super) fn wait_for_all_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(1..args.len() - 1, args.at(args.len() - 1))
 }
 
-/// `source destination ... timeout`. A move does not wait for its destination.
+/// Parses the wait for the arguments `source destination ... timeout`, as in `BLMOVE`. The command
+/// waits only for its source.
 pub(super) fn wait_for_source(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(1..2, args.at(args.len() - 1))
 }
 
-/// `timeout numkeys key [key ...] ...`
+/// Parses the wait for the arguments `timeout numkeys key [key ...] ...`, as in `BLMPOP`.
 pub(super) fn wait_for_counted_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(3..parse_keys(args, 2)?.1, args.at(1))
 }
@@ -61,11 +68,13 @@ fn wait_for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'s
     }))
 }
 
+/// Returns true if one of the keys is a list or a sorted set. Such a key always has an element.
 fn has_elements(txn: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
     keys.any(|key| matches!(txn.type_of(args.at(key)), Some(Some(List | SortedSet))))
 }
 
-/// Counts the elements under `key` for the clients of a line, up to `max`.
+/// Counts the elements of `key` that the clients in the named wait queue could take, up to `max`.
+/// For a stream, these are the entries that the consumer group `queue` has not delivered yet.
 pub(crate) fn count_available(
     txn: &mut Transaction<'_>,
     key: &[u8],

@@ -1,4 +1,8 @@
-//! Cursors and pages of SCAN, and the commands HSCAN, SSCAN and ZSCAN.
+//! What the commands on hashes, sets and sorted sets have in common: scanning with a cursor,
+//! choosing random members, and the limits of Redis's small encodings.
+//!
+//! For example, `HSCAN`, `SSCAN` and `ZSCAN` are all [`scan_collection`]. `SCAN` over the keys
+//! shares its options and its reply format.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -12,7 +16,7 @@ use crate::spec::CommandResult;
 
 /// Default of COUNT, as in Redis.
 const DEFAULT_SCAN_COUNT: usize = 10;
-/// Limit of COUNT. Longer steps would delay other connections, and COUNT is only a hint.
+/// Upper limit of `COUNT`. Larger pages would delay other connections, and `COUNT` is only a hint.
 const MAX_SCAN_COUNT: usize = 4096;
 
 const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
@@ -23,13 +27,14 @@ pub(super) struct ScanOptions<'a> {
     pub(super) cursor: u64,
     pub(super) pattern: Option<&'a [u8]>,
     pub(super) count: usize,
-    /// Type of the keys to return.
+    /// The option `TYPE`: only keys of this type are returned.
     pub(super) wanted: Option<&'a [u8]>,
     with_values: bool,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Parses a scan of the members of a collection with this type, or of the keys.
+    /// Parses the arguments of a scan over a collection of the type `of`, or of `SCAN` if `of` is
+    /// `None`.
     pub(super) fn parse(
         args: Args<'a>,
         of: Option<CollectionType>,
@@ -67,7 +72,7 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// The pattern of a search. Its work is charged to the transaction.
+/// The glob pattern of a scan or of `KEYS`. Matching is charged to the transaction's meter.
 pub(super) struct ScanPattern<'p> {
     matcher: Option<Matcher<'p>>,
     meter: Option<Meter>,
@@ -143,19 +148,20 @@ pub(super) fn begin_page(next: u64, count: usize, reply: &mut Reply) {
     reply.array(count);
 }
 
-// MERGED: Random members: HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
+// ---- Random members: HRANDFIELD, SRANDMEMBER and ZRANDMEMBER ------------------------------------
 
-/// Number and form of the random members that a command asks for.
+/// The options of `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`.
 pub(super) struct RandomOptions {
-    /// Number of members. If negative, members may repeat. `None` asks for a single member instead
-    /// of an array.
+    /// Number of members. If negative, members may repeat. With `None`, the reply is a single
+    /// member instead of an array.
     count: Option<i64>,
     /// True if each member comes with its value or score.
     pub(super) with_values: bool,
 }
 
 impl RandomOptions {
-    /// Parses the words after the key. `more` is the option for values or scores, if there is one.
+    /// Parses the arguments after the key. `more` is the name of the option that adds values or
+    /// scores, such as `withvalues`, if the command has one.
     pub(super) fn parse(args: Args<'_>, more: Option<&str>) -> Result<RandomOptions, Failure> {
         let Some(count) = args.get(2) else {
             return Ok(RandomOptions { count: None, with_values: false });
@@ -178,7 +184,7 @@ impl RandomOptions {
     }
 }
 
-/// Writes random members to the reply, calling `visit` for each.
+/// Chooses random members, and writes the reply. `visit` writes each member.
 pub(super) fn reply_random(
     txn: &mut Transaction<'_>,
     members: &Members,
@@ -214,7 +220,8 @@ pub(super) fn reply_random(
     reply.put_before(start, |reply| reply.array(if flat { 2 * written } else { written }));
 }
 
-/// Returns up to `count` distinct random members. If that is all of them, they are in their order.
+/// Returns up to `count` distinct random members. If `count` covers all members, they are returned
+/// in the collection's order.
 pub(super) fn distinct_random<'m>(
     txn: &mut Transaction<'_>,
     members: &'m Members,
@@ -229,7 +236,8 @@ pub(super) fn distinct_random<'m>(
             .take(count)
             .collect();
     }
-    // Selection sampling (Knuth): each member is chosen with the share that is still wanted.
+    // Selection sampling (Knuth's Algorithm S): choose each member with the probability "members
+    // still needed / members left".
     let mut chosen = Vec::with_capacity(count.min(len));
     for (passed, member) in members.iter().enumerate() {
         if random_below(txn, len - passed) < count - chosen.len() {
@@ -244,8 +252,11 @@ fn random_below(txn: &mut Transaction<'_>, end: usize) -> usize {
     txn.random().checked_rem(end as u64).unwrap_or(0) as usize
 }
 
-// MERGED: The collections that Redis, with its default settings, keeps in a small encoding. Programs rely
-// on the order of their members.
+// ---- Redis's small encodings --------------------------------------------------------------------
+//
+// With its default settings, Redis stores a small collection as an intset or a listpack.
+// Applications rely on the order that these encodings give, so some replies depend on the same
+// limits.
 
 /// Maximum number of members of an intset.
 pub(super) const MAX_INTSET_LEN: usize = 512;

@@ -1,4 +1,7 @@
-//! The commands of connections and channels that scripts can call too.
+//! `PING`, `ECHO`, `SELECT`, `PUBLISH` and `SPUBLISH`.
+//!
+//! Most commands about connections and channels are in the server. These are here because scripts
+//! can call them, so the executor has to know them.
 
 use tombolo_data::Transaction;
 
@@ -37,20 +40,22 @@ pub(super) const PUBSUB_COMMANDS: &[Spec] = &[
 /// Prefix of the channels on which a node tells its clients of cluster events, such as `down n1`.
 pub const EVENT_CHANNEL_PREFIX: &str = "__tombolo__:";
 
-/// Prefix of the topics that nodes use among themselves. No client can use these topics.
+/// Prefix of the pub/sub topics that nodes use among themselves. No client can use these topics.
 pub const INTERNAL_TOPIC_PREFIX: &[u8] = b"\0tombolo:";
 
-/// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
+/// Prefix that turns the name of a shard channel into its pub/sub topic. As in Redis, no pattern
+/// matches a shard channel.
 pub const SHARD_TOPIC_PREFIX: &[u8] = b"\0shard:";
 
-/// Checks the channel of a PUBLISH or SPUBLISH. Programs act on the events of the cluster, for
-/// example by cleaning up after a node that is down, so no client may forge such an event.
+/// Checks the channel of a `PUBLISH` or `SPUBLISH`. Applications act on the events of the cluster,
+/// for example by cleaning up after a node that is down, so no client may forge such an event.
 ///
 /// # Errors
 ///
 /// If only the server may publish on the channel.
 pub fn check_publish(channel: &[u8]) -> CommandResult {
-    // A message on such a topic reaches the subscribers of the shard channel behind the prefix.
+    // A `PUBLISH` to a name with this prefix would reach the subscribers of a shard channel, so
+    // check the name after the prefix.
     let name = channel.strip_prefix(SHARD_TOPIC_PREFIX).unwrap_or(channel);
     if name.starts_with(EVENT_CHANNEL_PREFIX.as_bytes()) || name.starts_with(INTERNAL_TOPIC_PREFIX)
     {

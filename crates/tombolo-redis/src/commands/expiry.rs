@@ -1,4 +1,8 @@
-//! Expiry times as clients send and get them, and the conditions under which they are changed.
+//! Expiry times as clients send and get them, and the conditions `NX`, `XX`, `GT` and `LT`.
+//!
+//! A client can give an expiry in four ways, which [`ExpiryUnit`] names. For example, `EX 10` means
+//! ten seconds from now, and `PXAT 1700000000000` is a Unix time in milliseconds. The commands
+//! convert all of them to an absolute time, using the transaction's clock.
 
 use std::time::SystemTime;
 
@@ -15,7 +19,7 @@ pub(super) fn from_unix_millis(millis: u64) -> SystemTime {
     tombolo_data::time::moment(tombolo_core::Millis(millis))
 }
 
-/// Unit and base of an expiry time.
+/// How a client gives an expiry: in which unit, and whether relative to now or as a Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpiryUnit {
     /// Seconds from now.
@@ -29,7 +33,7 @@ pub(super) enum ExpiryUnit {
 }
 
 impl ExpiryUnit {
-    /// Parses the option name that SET and GETEX use.
+    /// Parses the option `EX`, `PX`, `EXAT` or `PXAT`.
     pub(super) fn from_arg(arg: &[u8]) -> Option<ExpiryUnit> {
         match Keyword::of(arg).as_slice() {
             b"ex" => Some(ExpiryUnit::Seconds),
@@ -54,8 +58,9 @@ impl ExpiryUnit {
             .ok_or_else(|| Failure::ExpireTime(args.name()))
     }
 
-    /// Converts an expiry to this unit and base. `rounding` milliseconds are added before seconds
-    /// are rounded down.
+    /// Converts an expiry to this unit, for a reply such as that of `TTL`. `rounding` milliseconds
+    /// are added before seconds are rounded down: 500 rounds to the nearest second, and 999 rounds
+    /// up.
     pub(super) fn express(self, when: SystemTime, now: SystemTime, rounding: u64) -> i64 {
         let left = millis(when).saturating_sub(millis(now));
         let time = match self {
@@ -116,8 +121,8 @@ impl ExpireConditions {
         Ok(given)
     }
 
-    /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
-    /// late.
+    /// Returns true if the conditions allow replacing the `current` expiry by `when`, in Unix
+    /// milliseconds. No expiry counts as infinitely late.
     pub(super) fn are_met(self, when: i64, current: Option<SystemTime>) -> bool {
         // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
         // `i64`.

@@ -1,4 +1,9 @@
-//! Commands on keys of any type.
+//! The commands on keys of any type, which Redis's manual calls "generic": deleting, renaming,
+//! expiring, scanning, dumping and sorting.
+//!
+//! A transaction covers one table. So `MOVE`, and `COPY` with the option `DB`, have the route
+//! [`Route::Transfer`], and the server executes them as a `DUMP`, a `RESTORE` and perhaps a `DEL`.
+//! Their functions in this file only report the errors of these forms.
 
 use std::cmp::Ordering;
 use std::time::SystemTime;
@@ -112,7 +117,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::help("object|help", Group::Generic),
 ];
 
-// MERGED: DEL, EXISTS, TYPE and OBJECT.
+// ---- DEL, EXISTS, TYPE and OBJECT ---------------------------------------------------------------
 
 fn del(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut deleted = 0;
@@ -151,8 +156,8 @@ fn type_name(value: Value<'_>) -> &'static str {
     }
 }
 
-/// OBJECT ENCODING. Replies with the encoding that Redis would choose with its default settings,
-/// because tools tell by it what a value looks like.
+/// `OBJECT ENCODING`. Tombolo has other encodings than Redis, but tools depend on Redis's names. So
+/// the reply is the encoding that Redis would choose with its default settings.
 fn object_encoding(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let name = txn.value(args.at(2), |value| {
         Some(match value {
@@ -182,7 +187,7 @@ fn object_refcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-// MERGED: RENAME, RENAMENX, COPY and MOVE.
+// ---- RENAME, RENAMENX, COPY and MOVE ------------------------------------------------------------
 
 fn rename(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !txn.rename(args.at(1), args.at(2))? {
@@ -255,7 +260,7 @@ fn copy_scope(args: Args<'_>) -> Scope {
 
 fn copy(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let CopyOptions { database, replaces } = CopyOptions::parse(args)?;
-    // The option DB gets here only in a script, which is limited to one table.
+    // The server executes `COPY … DB` itself, so this option gets here only from a script.
     if database.is_some() {
         return Err(Failure::other(
             "ERR a script can use only one database; call COPY with DB outside of the script",
@@ -275,17 +280,19 @@ fn copy(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 
 fn move_route(args: Args<'_>) -> Route {
     let transfer = |database| Transfer { to: 1, database, replaces: false, moves: true };
-    // The function of the command words the refusal of a bad number, without a write.
+    // If the number is invalid, route the command as a read. `move_key` then replies with the
+    // error.
     parse_database(args.at(2)).map(transfer).map_or(Route::Read, Route::Transfer)
 }
 
-/// MOVE in a script, which is limited to one table.
+/// Always fails. The server executes a valid `MOVE` itself, so this runs only for an invalid
+/// database number, or inside a script.
 fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> CommandResult {
     parse_database(args.at(2))?;
     Err(Failure::NotInside("move"))
 }
 
-// MERGED: Expiry of keys: EXPIRE, TTL, their variants, and PERSIST.
+// ---- EXPIRE, TTL, their variants, and PERSIST ---------------------------------------------------
 
 /// EXPIRE and its variants.
 fn expire(
@@ -335,7 +342,7 @@ fn ttl(
     Ok(())
 }
 
-// MERGED: Commands that search keys: SCAN, KEYS and RANDOMKEY.
+// ---- SCAN, KEYS and RANDOMKEY -------------------------------------------------------------------
 
 fn scan(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let ScanOptions { cursor, pattern, count, wanted, .. } = ScanOptions::parse(args, None)?;
@@ -375,14 +382,16 @@ fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-// MERGED: DUMP and RESTORE: values in the format of Redis's data files, to move them between servers.
+// ---- DUMP and RESTORE ---------------------------------------------------------------------------
 //
-// RESTORE reads nothing back from the collection that it writes. So a long run of it can build the
-// collection's pages without the table's lock. Its option APPEND, which Redis lacks, lets
-// `tombolo import` send a large collection in pieces (`rdb/splitter.rs`).
+// These move a value between servers, in the format of Redis's data files.
+//
+// RESTORE never reads the collection that it writes, so a long run can build the collection's pages
+// without the table's lock. Its option APPEND, which Redis lacks, lets `tombolo import` send a
+// large collection in pieces (`rdb/splitter.rs`).
 
-/// Length of a collection's dump from which on RESTORE skips its short run, in bytes. That run
-/// would probably be undone after some milliseconds.
+/// Size of a collection's dump from which `RESTORE` skips its short run, in bytes. That run would
+/// probably exceed its allowance, and be undone.
 const MIN_LONG_DUMP_BYTES: usize = 32 << 10;
 
 fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -391,8 +400,8 @@ fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-/// Without REPLACE the key must be missing, which only the leader can guarantee. Streams are
-/// written only by the leader.
+/// Without `REPLACE`, the key must be missing, which only the leader can guarantee. The leader also
+/// runs every write to a stream.
 fn restore_route(args: Args<'_>) -> Route {
     let is_stream = || args.get(3).and_then(rdb::type_of_dump) == Some(rdb::Type::Stream);
     if args.has_option(4, "replace") && !is_stream() { Route::Write } else { Route::Leader }
@@ -435,8 +444,8 @@ fn restore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-/// Decodes a dump straight into the transaction, whose meter ends one with too many members. Unless
-/// the command `appends`, the key must be missing.
+/// Decodes a dump directly into the transaction. The meter stops a dump that expands to too many
+/// elements. Unless the command `appends`, the caller has deleted the key.
 fn restore_value(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -444,7 +453,8 @@ fn restore_value(
     appends: bool,
 ) -> CommandResult {
     let now = millis(txn.now());
-    // The collection is opened only once, because reading it again would copy it.
+    // Open the collection once, at its first item, which tells its type. Opening it again for each
+    // item would copy it.
     let meter = txn.meter().cloned();
     let mut unopened = Some(txn);
     let mut open = None;
@@ -483,16 +493,18 @@ fn restore_value(
 
 fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> CommandResult {
     match item {
-        // The head follows the entries of every dump.
+        // No need to maintain the last id here: every dump has a `Head` item after its entries.
         StreamItem::Entry { id, fields } => stream.append(id, fields.iter().copied())?,
         StreamItem::Head { last, max_deleted, added } => {
             stream.set_last_id(last, Some(added), Some(max_deleted))?;
         }
-        // The decoder refuses a dump that repeats a group. One that exists is being appended to.
+        // If the group exists already, an earlier piece of an `APPEND` has created it. The decoder
+        // rejects a dump that repeats a group.
         StreamItem::Group { name, last_delivered, read } => {
             stream.create_group(name, last_delivered, read)?;
         }
-        // This one only stands for the released entries.
+        // This is no real consumer, but the placeholder under which a dump lists the entries that
+        // `XNACK` has released.
         StreamItem::Consumer { name: [], seen: 0, .. } => {}
         StreamItem::Consumer { group, name, seen, active } => {
             stream.group_mut(group)?.set_consumer(Consumer { name, seen, active })?;
@@ -562,8 +574,7 @@ impl RestoreOptions {
     }
 }
 
-// MERGED: SORT and SORT_RO: sorting the elements of a list, set or sorted set, optionally with lookups in
-// other keys.
+// ---- SORT and SORT_RO ---------------------------------------------------------------------------
 
 /// Maximum memory for the values that one request looks up in other keys, in bytes.
 const MAX_SORT_LOOKUP_BYTES: usize = 64 << 20;
@@ -584,7 +595,8 @@ struct SortOptions<'a> {
     store: Option<&'a [u8]>,
 }
 
-/// Values of other keys by which elements are sorted, or that are returned for them.
+/// Looks up other keys for the `BY` and `GET` patterns of one `SORT`, and bounds the memory of the
+/// results.
 struct SortLookups<'t, 'a> {
     txn: &'t mut Transaction<'a>,
     /// Memory that the results take, in bytes.
@@ -601,8 +613,8 @@ impl SortLookups<'_, '_> {
         // A pattern may name the same large value for every element.
         if self.size > MAX_SORT_LOOKUP_BYTES {
             let text = format!(
-                "ERR SORT would read more than {MAX_SORT_LOOKUP_BYTES} bytes from other keys; add a LIMIT, or use \
-                 fewer patterns"
+                "ERR SORT would read more than {MAX_SORT_LOOKUP_BYTES} bytes from other keys; add \
+                 a LIMIT, or use fewer patterns"
             );
             return Err(Failure::Other(text));
         }
@@ -706,7 +718,8 @@ impl<'a> SortOptions<'a> {
             });
             elements = weighed.into_iter().map(|(_, element)| element).collect();
         } else {
-            // Redis sorts a set in any case if a script asks, or if the result is stored.
+            // A set has no order of its own, so sort it by bytes to make the result deterministic.
+            // Redis does so in scripts and for STORE.
             elements.sort_unstable();
         }
         Ok(elements.drain(start..end).collect())

@@ -1,4 +1,14 @@
-//! Commands on sorted sets whose scores are positions.
+//! The geospatial commands. As in Redis, they work on sorted sets whose scores encode positions.
+//!
+//! The map is divided into 2^26 by 2^26 cells. A member's score interleaves the bits of its cell's
+//! row and column, which is a geohash of 52 bits. So all positions within an aligned square of the
+//! map have consecutive scores.
+//!
+//! A search such as `GEOSEARCH … BYRADIUS 5 km` covers its area with at most nine such squares. It
+//! reads one range of scores for each square, and keeps the members that really are inside the
+//! area.
+//!
+//! Clients see even the last digits of scores and distances, so the formulas follow those of Redis.
 
 use std::collections::BTreeSet;
 use std::f64::consts::FRAC_PI_2;
@@ -54,9 +64,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         "Returns the members within a radius of another member.", Data(georadiusbymember_ro)),
 ];
 
-// MERGED: Geospatial commands, on sorted sets whose scores encode positions.
-//
-// A score interleaves the bits of latitude and longitude, 52 in all, exactly as in Redis.
+// ---- Positions: GEOADD, GEOPOS, GEOHASH and GEODIST ---------------------------------------------
 
 /// Number of bits of each coordinate.
 const COORDINATE_BITS: u32 = 26;
@@ -124,8 +132,8 @@ impl Position {
         2.0 * EARTH_RADIUS * a.sqrt().min(1.0).asin()
     }
 
-    /// Returns the ranges of scores, ascending and without their ends, of at most nine squares.
-    /// These cover all positions within `across` metres east or west, and `along` north or south.
+    /// Returns at most nine squares that cover all positions within `across` metres east or west,
+    /// and `along` metres north or south. Each square is a range of scores that excludes its end.
     fn squares_around(self, across: f64, along: f64) -> BTreeSet<(u64, u64)> {
         const CELLS: i64 = 1 << COORDINATE_BITS;
         let latitudes = (along / EARTH_RADIUS).to_degrees().min(180.0);
@@ -265,7 +273,7 @@ fn geodist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-// MERGED: Geospatial searches: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS.
+// ---- Searches: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS --------------------------------
 
 /// Area around the centre, in metres.
 #[derive(Clone, Copy)]
@@ -316,10 +324,11 @@ struct GeoSearch<'a> {
     with_position: bool,
     /// Key for the result, and true if the distances are to be its scores.
     store: Option<(&'a [u8], bool)>,
-    /// The name under which a store is announced.
+    /// The name of the keyspace notification if the result is stored.
     event: &'static str,
 }
 
+/// A member inside the searched area, with its distance from the centre in metres.
 struct GeoMatch<'m> {
     member: Member<'m>,
     distance: f64,

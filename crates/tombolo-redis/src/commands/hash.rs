@@ -1,4 +1,9 @@
-//! Commands on hashes.
+//! The commands on hashes, including the expiry of single fields.
+//!
+//! Each field is a record of its own, so concurrent writes to different fields of one hash all
+//! survive a merge. In an `eventual` table, plain writes such as `HSET` therefore run on the
+//! client's node. Commands that decide from the current value, such as `HSETNX` and `HINCRBY`, need
+//! the leader.
 
 use std::time::SystemTime;
 
@@ -98,7 +103,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         .routed_by(hsetex_route),
 ];
 
-// MERGED: Hashes: fields with a value each.
+// ---- Fields and their values --------------------------------------------------------------------
 
 fn hset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let new = set_fields(txn, args, "hset")?;
@@ -255,7 +260,7 @@ fn hrandfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> C
     Ok(())
 }
 
-// MERGED: Expiry of single fields of a hash, as in Redis 7.4.
+// ---- Expiry of single fields (Redis 7.4) --------------------------------------------------------
 
 /// Replies for a field that does not exist, and for one without an expiry.
 const NO_FIELD: i64 = -2;
@@ -267,13 +272,13 @@ const MAX_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 /// The options that may stand behind the fields, as well as before them.
 const TRAILING_OPTIONS: &str = "nx xx gt lt fnx fxx ex px exat pxat keepttl persist";
 
-/// Parses `FIELDS count field …`, which begins at the word `from` and ends the command.
+/// Parses `FIELDS count field …`, which begins at position `from` and ends the command.
 fn parse_fields(args: Args<'_>, from: usize) -> Result<Vec<&[u8]>, Failure> {
     Ok(split_fields(args, from, 1, |_| false)?.0)
 }
 
-/// Parses the words from `from` on. Returns the options, and the fields. Each field has `size`
-/// words: two if its value follows it.
+/// Parses the arguments from position `from` on. Returns the options, and the arguments of the
+/// `FIELDS` block. Each field takes `size` arguments: 2 if a value follows it, and 1 otherwise.
 fn options_and_fields(
     args: Args<'_>,
     from: usize,
@@ -286,7 +291,8 @@ fn options_and_fields(
     Ok([args.from(from).take(before).chain(args.from(end)).collect(), fields])
 }
 
-/// Returns the fields, and the position behind them. A word there must be one that `may_follow`.
+/// Parses the `FIELDS` block at position `from`. Returns its arguments, and the position after it.
+/// A further argument there must be one for which `may_follow` is true.
 fn split_fields(
     args: Args<'_>,
     from: usize,
@@ -326,7 +332,8 @@ fn parse_time(
         .ok_or_else(|| Failure::ExpireTime(args.name()))
 }
 
-/// Announces that fields have got an expiry, which may have passed, or have lost theirs.
+/// Announces a change of the fields' expiry: `hexpire` for a new time, `hdel` for a time in the
+/// past, and `hpersist` for `None`.
 fn announce_expiry(txn: &mut Transaction<'_>, key: &[u8], when: Option<SystemTime>) {
     let name = when.map_or("hpersist", |when| if when <= txn.now() { "hdel" } else { "hexpire" });
     txn.announce(b'h', name, key);
@@ -412,7 +419,7 @@ fn httl(
     Ok(())
 }
 
-// MERGED: Commands on fields of a hash together with their expiry, as in Redis 8 and Valkey 9.
+// ---- HGETDEL, HGETEX and HSETEX (Redis 8 and Valkey 9) ------------------------------------------
 
 /// Expiry that a command gives to fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -472,7 +479,8 @@ fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
         let is_there = found.is_some();
         let before = expiry_of(found);
         let after = expiry.after(before);
-        // A write that changes nothing would only keep the client waiting for other nodes.
+        // Skip a write that changes nothing, because the client would wait for its acknowledgement
+        // by other nodes.
         if is_there && before != after {
             hash.set_expiry(field, after)?;
         }
@@ -489,7 +497,7 @@ fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 struct HsetexOptions {
     /// Condition on the fields: true if all must exist (FXX), false if none may exist (FNX).
     exist: Option<bool>,
-    /// The same for the key (XX and NX).
+    /// Condition on the key: true if it must exist (XX), false if it must not (NX).
     key_exists: Option<bool>,
     expiry: NewExpiry,
 }

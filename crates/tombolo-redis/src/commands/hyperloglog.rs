@@ -1,7 +1,13 @@
 //! HyperLogLogs: estimates of the number of distinct elements, in strings of at most 12 KB.
 //!
-//! The strings have Redis's encodings, so they can be exchanged with Redis: the sparse one for few
-//! elements, and the dense one from about 1,700 on.
+//! The hash of an element selects one of 16,384 registers. The register keeps the longest run of
+//! zero bits that any of its hashes has had. Long runs are rare, so the registers reveal roughly
+//! how many distinct elements there were.
+//!
+//! The strings have Redis's encodings, so they can be exchanged with Redis. The *sparse* encoding
+//! lists runs of equal registers, and serves for few elements. The *dense* one has six bits for
+//! each register, and takes over at about 1,700 elements. Redis caches the count in the header.
+//! Tombolo never uses that cache, and marks it as invalid when it writes.
 
 use std::cmp::Reverse;
 use std::time::SystemTime;
@@ -31,7 +37,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
 const REGISTER_BITS: usize = 6;
-/// Magic bytes, encoding, three unused bytes, and eight bytes of a cached count.
+/// Length of the header in bytes: `HYLL`, the encoding, three unused bytes, and eight bytes of a
+/// cached count.
 const HEADER: usize = 16;
 /// Position of the cached count.
 const COUNT: usize = 8;
@@ -68,7 +75,7 @@ impl Registers {
         Registers::parse_sparse(value.get(HEADER..).filter(|_| is_sparse)?)
     }
 
-    /// Reads runs of equal registers: zeros in one byte or two, or values up to 32.
+    /// Parses the sparse encoding. Returns `None` unless its runs cover each register exactly once.
     fn parse_sparse(mut codes: &[u8]) -> Option<Registers> {
         let mut registers = Vec::with_capacity(codes.len().min(REGISTERS));
         let mut next = 0;
@@ -101,7 +108,7 @@ impl Registers {
         })
     }
 
-    /// Returns `None` if the string would be too long, or a value too high.
+    /// Returns the sparse encoding, or `None` if it would be too long, or a register exceeds 32.
     fn to_sparse(&self) -> Option<Vec<u8>> {
         let zeros = |value: &mut Vec<u8>, count: u16| match count {
             0 => {}
@@ -124,7 +131,8 @@ impl Registers {
         Some(value).filter(|value| value.len() <= SPARSE_LENGTH)
     }
 
-    /// Raises registers to these values. Returns true if that changed one.
+    /// Raises each register to its value in `others`, if that is higher. Returns true if any
+    /// register has changed.
     fn merge(&mut self, others: impl IntoIterator<Item = Register>) -> bool {
         let sum = |all: &[Register]| all.iter().map(|(_, count)| u32::from(*count)).sum::<u32>();
         let before = sum(&self.0);
@@ -152,7 +160,7 @@ impl Registers {
     }
 }
 
-/// Returns the magic bytes, the encoding and a cached count that is not valid.
+/// Returns a header with this encoding, whose cached count is marked as invalid.
 fn header(encoding: u8) -> Vec<u8> {
     [&b"HYLL"[..], &[encoding], &[0; HEADER - 6], &[STALE]].concat()
 }
@@ -163,7 +171,7 @@ fn as_dense(value: &[u8]) -> Option<&[u8]> {
     is_dense.then(|| &value[HEADER..])
 }
 
-/// Returns the register that an element raises, and the value.
+/// Returns the register that an element's hash selects, and the value that the hash gives it.
 fn register_of(element: &[u8]) -> Register {
     let hash = murmur(element);
     // A sentinel bit above the hash bounds the count of trailing zeros.
@@ -178,7 +186,7 @@ fn read(dense: &[u8], index: u16) -> u8 {
     (u16::from_le_bytes([dense[bit / 8], next]) >> (bit % 8)) as u8 & 0x3f
 }
 
-/// Raises one of the dense registers.
+/// Raises one of the dense registers to `count`, unless it is higher already.
 fn raise(dense: &mut [u8], (index, count): Register) {
     let bit = usize::from(index) * REGISTER_BITS;
     let before = read(dense, index);
@@ -227,8 +235,6 @@ fn tau(mut x: f64) -> f64 {
 fn murmur(text: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     const SEED: u64 = 0xadc8_3b19;
-    // This is MurmurHash64A with Redis's seed. With another hash, values from Redis could not be
-    // merged.
     let mix = |word: u64| {
         let word = word.wrapping_mul(FACTOR);
         (word ^ word >> 47).wrapping_mul(FACTOR)
@@ -284,7 +290,8 @@ fn pfadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
             let changed = registers.merge(added) || is_new;
             if changed {
                 let mut value = registers.to_bytes();
-                // Redis leaves the cached count, so that its strings and these stay equal.
+                // Redis keeps the bytes of the invalid cached count. Do the same, so that both
+                // produce identical strings.
                 let count = COUNT..HEADER - 1;
                 txn.string(key, |old| {
                     old.map(|old| value[count.clone()].copy_from_slice(&old.bytes()[count.clone()]))

@@ -1,4 +1,12 @@
-//! TOMBOLO LEASE and TOMBOLO WITH: records that end with their client.
+//! `TOMBOLO LEASE` and `TOMBOLO WITH`: records that disappear when their client stops renewing a
+//! lease; see rule "Client leases".
+//!
+//! For example, a chat server gets a lease id from `TOMBOLO LEASE GRANT 10000`, and sends
+//! `TOMBOLO WITH id SADD online alice`. It then renews the lease every few seconds. If it crashes,
+//! `alice` leaves the set after ten seconds.
+//!
+//! `TOMBOLO WITH` runs the function of its inner command inside [`Transaction::with_lease`]. Its
+//! keys, route and permissions are those of the inner command.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,10 +27,11 @@ use crate::{
 const TERM_RANGE_MILLIS: [i64; 2] = [100, 365 * 86_400_000];
 
 /// The commands that can write with a lease, or remove what a lease has written.
-const LEASABLE_COMMANDS: &str = "set setex psetex setnx getset mset msetnx append incr incrby decr decrby sadd \
-    srem del unlink";
+const LEASABLE_COMMANDS: &str = "set setex psetex setnx getset mset msetnx append incr incrby \
+    decr decrby sadd srem del unlink";
 
-/// The rows of these commands. The server lists them behind its command TOMBOLO.
+/// The entries of `TOMBOLO LEASE` and `TOMBOLO WITH`. The server adds them to the other subcommands
+/// of `TOMBOLO`.
 #[rustfmt::skip]
 pub const LEASE_COMMANDS: [Spec; 2] = [
     command("tombolo|lease", 4, WRITE | FAST, NONE, "GRANT milliseconds|RENEW id|REVOKE id|TTL id",
@@ -52,7 +61,7 @@ fn lease(
         b"grant" => reply.text(&txn.grant_lease(user, parse_term(args.at(3))?)?.to_string()),
         b"renew" => reply.unsigned(millis(txn.renew_lease(user, id()?)?)),
         b"ttl" => match txn.lease_left(user, id()?) {
-            // As PTTL of a missing key.
+            // `PTTL` also replies -2 for a missing key.
             Err(TransactionError::NoLease) => reply.integer(-2),
             left => reply.unsigned(millis(left?)),
         },
@@ -80,7 +89,7 @@ fn parse_id(arg: &[u8]) -> Result<LeaseId, Failure> {
     })
 }
 
-/// Returns the row and the words of the command inside TOMBOLO WITH.
+/// Returns the entry and the arguments of the command inside `TOMBOLO WITH`.
 fn inner(args: Args<'_>) -> Result<(&'static Spec, Args<'_>), Failure> {
     let args = args.inner(WRAPPER_ARG_COUNT);
     let name =
@@ -97,6 +106,8 @@ fn inner(args: Args<'_>) -> Result<(&'static Spec, Args<'_>), Failure> {
     if spec.accepts_arity(args.len()) { Ok((spec, args)) } else { Err(Failure::Arity(spec.name)) }
 }
 
+/// Returns the positions from the first to the last key of the inner command, counted in the outer
+/// command.
 fn keys(args: Args<'_>) -> Range<usize> {
     let last = inner(args).ok().and_then(|(spec, args)| spec.key_positions(args).last());
     last.map_or(0..0, |last| WRAPPER_ARG_COUNT + 1..WRAPPER_ARG_COUNT + last + 1)

@@ -1,4 +1,13 @@
-//! Commands on lists.
+//! The commands on lists, including the blocking ones.
+//!
+//! Each element is a record of its own. Its *name* encodes its position, and stays the same when
+//! other elements come and go. So a command that works by index or by value, such as `LSET` or
+//! `LREM`, takes two steps. It finds the names in a snapshot of the list, drops the snapshot, and
+//! then changes the elements by name. A write would have to copy the pages that a live snapshot
+//! shares.
+//!
+//! Concurrent pushes merge, so they need no leader in an `eventual` table. Pops do, so that no
+//! element is returned twice.
 
 use tombolo_data::CollectionType::List;
 use tombolo_data::{Bytes, End, Member, Members, Transaction};
@@ -89,7 +98,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         .numkeys_at(2).reveals_content().removes(),
 ];
 
-// MERGED: Lists: elements in the order that their writers chose.
+// ---- Commands on one list -----------------------------------------------------------------------
 
 /// LPUSH and RPUSH.
 fn push(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> CommandResult {
@@ -250,7 +259,7 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     let list = txn.members(key, List)?;
     let kept = ranks(start, stop, list.len());
     let len = list.len();
-    // Deletes what is outside of the range. Elements that stay are not written.
+    // Remove only the elements outside of the range. The others are not written again.
     let gone: Vec<_> =
         list.range(0..kept.start).chain(list.range(kept.end..len)).map(copy_name).collect();
     drop(list);
@@ -263,8 +272,10 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-/// Divides LTRIM. Each rank goes on counting from its own end, so that a trim at one end spares the
-/// elements that are pushed at the other one meanwhile.
+/// Splits a large `LTRIM` into one that removes a chunk, and one that does the rest.
+///
+/// In the second command, each index still counts from the same end as in the original. So a trim
+/// at one end keeps the elements that are pushed at the other end between two chunks.
 fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
@@ -287,11 +298,13 @@ fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit
 
 /// Options of LPOS.
 struct LposOptions {
-    /// Number of the match to begin with. If negative, the search goes from the end.
+    /// The option `RANK`: the number of the first match to return. If negative, the search begins
+    /// at the end.
     first: i64,
-    /// Number of matches to return, 0 for all. `None` asks for a single match instead of an array.
+    /// The option `COUNT`: the number of matches to return, 0 for all. With `None`, the reply is a
+    /// single index instead of an array.
     count: Option<usize>,
-    /// Number of elements to compare.
+    /// The option `MAXLEN`: the maximum number of elements to compare.
     max: usize,
 }
 
@@ -363,7 +376,7 @@ fn lpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-// MERGED: LMOVE, LMPOP and the other list commands on several keys, and their blocking forms.
+// ---- Commands on several lists, and the blocking commands ---------------------------------------
 
 fn parse_end(arg: &[u8]) -> Result<End, Failure> {
     match Keyword::of(arg).as_slice() {
@@ -441,7 +454,8 @@ fn blmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Block
     pop_from_first_list(txn, args, reply, 2)
 }
 
-/// Pops from the first list that has elements. The number of keys is the word `first`.
+/// `LMPOP` and `BLMPOP`: pops from the first list that has elements. `first` is the position of
+/// `numkeys`.
 fn pop_from_first_list(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
@@ -466,14 +480,14 @@ fn pop_from_first_list(
     Ok(Executed::WouldBlock)
 }
 
-/// Pops one element of the first list that has any.
+/// `BLPOP` and `BRPOP`: pops one element from the first list that has any.
 fn pop_one(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
     end: End,
 ) -> BlockingResult {
-    // The last word is the timeout.
+    // The last argument is the timeout.
     for key in args.from(1).take(args.len() - 2) {
         let visit = |element: &[u8]| {
             reply.array(2);

@@ -1,9 +1,29 @@
-//! The commands on data. Each group is a file or a folder, and begins with its rows.
+//! The commands on data, with one file for each group of Redis's manual.
 //!
-//! A command parses its arguments, calls the operations of [`tombolo_data`], and writes its reply.
-//! It [announces](tombolo_data::Transaction::announce) what it has changed, by the class and the
-//! name that Redis has for that. `overwritten` stands before the event of a whole new value.
-//! It may fail at any point: the executor then undoes its writes and removes its reply.
+//! Each group's file begins with `COMMANDS`, its entries for the command table, and continues with
+//! their functions. `sadd` in `set.rs` is a short example. A function parses its arguments, calls
+//! the operations of its [`Transaction`](tombolo_data::Transaction), and writes one reply. It need
+//! not care about locks, replication, or the node that it runs on.
+//!
+//! A function can rely on the following:
+//!
+//! - The arity and the ACL permissions have been checked.
+//! - It may return an error at any point. Its writes and its partial reply are then discarded.
+//!
+//! In return, it must keep these rules:
+//!
+//! - It has no effects outside of its transaction and its reply, because it may be undone and run
+//!   again.
+//! - It takes the time from `txn.now()`, and random numbers from `txn.random()`.
+//! - It [announces](tombolo_data::Transaction::announce) each change, with the class and the name
+//!   of Redis's keyspace notification. If it replaces an entire value, it announces `overwritten`
+//!   first.
+//! - It [charges](tombolo_data::Transaction::charge) any work of its own that a client can make
+//!   arbitrarily large. The transaction already charges its reads and writes.
+//!
+//! Four files are no groups, but helpers: `arguments` parses common arguments, `expiry` parses
+//! times, `blocking` describes what blocking pops wait for, and `collections` has the scans and
+//! random choices that several types share.
 
 mod arguments;
 mod bitmap;
@@ -34,7 +54,8 @@ pub use server::check_flush_mode;
 
 use crate::spec::{Group, Spec};
 
-/// The rows of all groups.
+/// The entries of all commands in this module, by group. The lease commands are not here, because
+/// the server adds them to its command `TOMBOLO`.
 pub(crate) const GROUPS: &[(Group, &[Spec])] = &[
     (Group::String, string::COMMANDS),
     (Group::Generic, generic::COMMANDS),

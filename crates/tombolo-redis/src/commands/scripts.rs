@@ -1,4 +1,5 @@
-//! The commands that run scripts. The executor runs them, because scripts call other commands.
+//! The entries of `EVAL`, `EVALSHA`, `FCALL` and their read-only forms. They have no functions
+//! here: scripts call other commands, so the executor runs them.
 
 use crate::spec::ScriptKind::{Function, Sha1, Text};
 use crate::{
@@ -29,7 +30,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         .numkeys_at(2),
 ];
 
-/// A script that says that it only reads needs no round trip to the leader.
+/// A script whose first line has the flag `no-writes` runs on the client's node. Any other script
+/// needs the leader.
 fn route(args: Args<'_>) -> Route {
     if lua::only_reads(args.at(1)) { Route::Read } else { Route::Leader }
 }

@@ -1,4 +1,5 @@
-//! Commands on the selected table as a whole, TIME and MEMORY.
+//! The commands of the group "server" that need only a transaction: `DBSIZE`, `FLUSHDB`, `TIME` and
+//! `MEMORY USAGE`. The crate `tombolo-server` has the others.
 
 use tombolo_data::{Transaction, Value};
 
@@ -44,17 +45,18 @@ fn flushdb(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-/// Checks the words of FLUSHDB or FLUSHALL.
+/// Checks the arguments of `FLUSHDB` or `FLUSHALL`.
 ///
 /// # Errors
 ///
-/// If there is another argument than ASYNC or SYNC.
+/// If there is any argument other than one `ASYNC` or `SYNC`.
 pub fn check_flush_mode(args: Args<'_>) -> CommandResult {
     let has_mode = args.has_option(1, "async") || args.has_option(1, "sync");
     if args.len() > 1 + usize::from(has_mode) { Err(Failure::Syntax) } else { Ok(()) }
 }
 
-/// TIME. Replies with the time of the transaction, by which keys expire. It has whole milliseconds.
+/// `TIME`. Replies with the transaction's time, which is the clock that keys expire by. Its
+/// resolution is one millisecond.
 fn time(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let now = millis(txn.now());
     reply.array(2);

@@ -1,4 +1,11 @@
-//! Sets: members without values.
+//! The commands on sets.
+//!
+//! Each member is a record of its own, so concurrent `SADD` and `SREM` merge, and need no leader in
+//! an `eventual` table. `SPOP` and `SMOVE` do need the leader, so that two clients cannot take the
+//! same member.
+//!
+//! The same commands serve a bag, whose keys the transaction shows as sets. The sorted sets reuse
+//! [`Operation`] for their unions, intersections and differences.
 
 use std::collections::BTreeSet;
 
@@ -183,14 +190,16 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Returns up to `max` members of the operation's result.
+    /// Returns the names of up to `max` members of the result. If the meter halts, the result is
+    /// incomplete, and the executor discards it.
     pub(super) fn apply<'s>(
         self,
         txn: &Transaction<'_>,
         sets: &'s [Members],
         max: usize,
     ) -> Vec<Bytes<'s>> {
-        // The names are sorted into a tree, which takes longer than the walk.
+        // Charge extra for each name, because inserting it into a tree takes longer than reading
+        // it.
         let names = |set: &'s Members| {
             set.iter().map(Member::into_name).take_while(|_| txn.charge(16, 0).is_ok())
         };
@@ -211,7 +220,8 @@ impl Operation {
                     .collect()
             }
             Operation::Difference => {
-                // Small sets are gathered into one, so that a name is not looked up in each.
+                // Merge the sets that are smaller than the first into one, so that each name needs
+                // one lookup for all of them.
                 let (small, large): (Vec<_>, Vec<_>) =
                     others.iter().partition(|set| set.len() < first.len());
                 let gathered: BTreeSet<Bytes<'_>> = small.into_iter().flat_map(names).collect();
@@ -242,7 +252,8 @@ fn combine(
 ) -> CommandResult {
     let sets = sets(txn, args.from(1))?;
     let mut members = operation.apply(txn, &sets, usize::MAX);
-    // Redis gathers a union or a difference in a new set, which keeps integers ascending.
+    // Redis builds a union or a difference as a new set. For few integers that is an intset, so the
+    // reply is in ascending order.
     let are_integers =
         members.len() <= MAX_INTSET_LEN && members.iter().all(|it| parse_i64(it).is_some());
     if are_integers && operation != Operation::Intersection {

@@ -1,4 +1,12 @@
-//! Commands on sorted sets.
+//! The commands on sorted sets.
+//!
+//! Each member is a record of its own, and members are ordered by score and then by name. A
+//! member's *rank* is its index in that order. Every kind of range is first converted to a range of
+//! ranks by [`RangeRequest`], so that reading, counting, storing and removing a range share one
+//! implementation.
+//!
+//! In an `eventual` table, a plain `ZADD` runs on the client's node. Commands that decide from the
+//! current scores, such as `ZADD … GT` and `ZPOPMIN`, need the leader.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -151,7 +159,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         Data(|txn, args, reply| scan_collection(txn, args, reply, SortedSet))),
 ];
 
-// MERGED: Sorted sets: members with a score each.
+// ---- Members and their scores -------------------------------------------------------------------
 
 /// Options of ZADD.
 #[derive(Clone, Copy, Default)]
@@ -166,7 +174,7 @@ struct ZaddOptions {
 }
 
 impl ZaddOptions {
-    /// Returns true if the present scores decide what is written.
+    /// Returns true if the current scores decide what is written.
     fn depends_on_scores(self) -> bool {
         self.only_new || self.only_present || self.only_greater || self.only_less || self.increment
     }
@@ -227,7 +235,8 @@ fn parse_score(text: &[u8]) -> Result<f64, Failure> {
     parse_float(text).ok_or(Failure::NotFloat)
 }
 
-/// Returns the rights that ZADD needs. With INCR it shows the score, as ZINCRBY does.
+/// Returns the permissions that `ZADD` needs. With `INCR`, its reply reveals the score, as that of
+/// `ZINCRBY` does.
 fn zadd_needs(args: Args<'_>) -> Access {
     let shows_score = ZaddOptions::parse(args).is_ok_and(|(options, _)| options.increment);
     if shows_score { Access::BOTH } else { Access::WRITE }
@@ -279,20 +288,22 @@ fn zincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     if before != Some(after) {
         txn.announce(b'z', "zincr", args.at(1));
     }
-    // The reply for a new member keeps the sign of a zero, although the set does not.
+    // For a new member, reply with the increment itself. Redis keeps the sign of -0 there, but the
+    // stored score does not.
     reply.double(before.map_or(by, |_| after));
     Ok(())
 }
 
-/// A ZADD that depends on the present scores needs the leader.
+/// A `ZADD` that depends on the current scores needs the leader.
 fn zadd_route(args: Args<'_>) -> Route {
     let has_condition =
         ZaddOptions::parse(args).is_ok_and(|(options, _)| options.depends_on_scores());
     if has_condition { Route::Leader } else { Route::Write }
 }
 
-/// Job queues claim a job by ZREM of one member, which needs the leader. With several members, the
-/// count cannot serve as a claim.
+/// Job queues claim a job with `ZREM` of one member: the worker that gets the reply 1 owns the job.
+/// So that form needs the leader. With several members, the count does not tell who has removed
+/// which.
 fn zrem_route(args: Args<'_>) -> Route {
     if args.len() == 3 { Route::Leader } else { Route::Write }
 }
@@ -310,7 +321,8 @@ fn zrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-/// Stores a sorted set, replacing whatever the key holds. `event` is announced.
+/// Stores a sorted set under `key`, replacing any value. `event` is the name of the keyspace
+/// notification.
 pub(crate) fn store_sorted_set<'a>(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -451,7 +463,7 @@ fn pop_first(
     reply: &mut Reply,
     end: End,
 ) -> BlockingResult {
-    // The last word is the timeout.
+    // The last argument is the timeout.
     for key in args.from(1).take(args.len() - 2) {
         if let [(name, score)] = &pop(txn, key, end, 1)?[..] {
             reply.array(3);
@@ -464,7 +476,8 @@ fn pop_first(
     Ok(Executed::WouldBlock)
 }
 
-/// Pops for ZMPOP and BZMPOP, whose keys begin at the word `first`.
+/// `ZMPOP` and `BZMPOP`: pops from the first sorted set that has members. `first` is the position
+/// of `numkeys`.
 fn pop_several(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
@@ -508,9 +521,9 @@ fn bzmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Block
     pop_several(txn, args, 2, reply)
 }
 
-// MERGED: Ranges of sorted sets: by rank, by score, and by the bytes of members with equal scores.
+// ---- Ranges by rank, by score and by name -------------------------------------------------------
 
-/// Meaning of the two ends of a range.
+/// What the two bounds of a range are: ranks, scores or names (`BYLEX`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RangeBy {
     Rank,
@@ -518,7 +531,7 @@ enum RangeBy {
     Name,
 }
 
-/// An end of a range of scores.
+/// A bound of a range of scores, such as `5`, or `(5` to exclude 5.
 struct ScoreBound {
     score: f64,
     is_inclusive: bool,
@@ -548,7 +561,7 @@ impl ScoreBound {
     }
 }
 
-/// An end of a range of names.
+/// A bound of a range of names: `-`, `+`, `[name` or `(name`.
 enum LexBound<'a> {
     Lowest,
     Greatest,
@@ -609,13 +622,14 @@ fn by_name(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usi
     let first = members.range(0..1).next();
     let last = members.range_back(0..members.len()).next();
     let (Some(first), Some(last)) = (first, last) else { return Ok(0..0) };
-    // In a large sorted set with several scores, Redis's result is arbitrary.
+    // With equal scores, the members are sorted by name, and a binary search works. With several
+    // scores, Redis's result for a large sorted set is arbitrary, so the same search will do.
     if first.score() == last.score() || members.len() > MAX_LISTPACK_LEN {
         let start = min.rank(members, true);
         return Ok(start..max.rank(members, false).max(start));
     }
-    // Redis expects equal scores. If they differ, it returns the first consecutive members within
-    // the bounds.
+    // A small sorted set with several scores: Redis returns the first run of consecutive members
+    // within the bounds.
     if !min.admits(last.name(), true) || !max.admits(first.name(), false) {
         return Ok(0..0);
     }
@@ -638,8 +652,8 @@ impl RangeRequest {
         RangeRequest { by, reverse, with_scores: false, limit: None }
     }
 
-    /// Parses the options from the word `from` on. Those that choose the form of the range are only
-    /// allowed if `any_form` is true.
+    /// Parses the options from position `from` on. `REV`, `BYSCORE` and `BYLEX` are allowed only if
+    /// `any_form` is true.
     fn options(
         mut self,
         args: Args<'_>,
@@ -677,7 +691,8 @@ impl RangeRequest {
         Ok(self)
     }
 
-    /// Returns the sorted set that the word `key` names, and its ranks between the next two words.
+    /// Returns a snapshot of the sorted set whose key is at position `key`, and the ranks between
+    /// the two bounds that follow the key.
     fn find(
         &self,
         txn: &mut Transaction<'_>,
@@ -690,7 +705,8 @@ impl RangeRequest {
         Ok((members, ranks))
     }
 
-    /// Passes what [`RangeRequest::find`] finds under the first argument to `visit`, without a snapshot.
+    /// Like [`RangeRequest::find`] for the key at position 1, but passes the result to `visit`.
+    /// This is faster, because it takes no snapshot.
     fn read(
         &self,
         txn: &mut Transaction<'_>,
@@ -703,15 +719,16 @@ impl RangeRequest {
         read.map_err(|error| self.refusal(args, 1, error))?
     }
 
-    /// Returns the reply to a request whose sorted set could not be read. As in Redis, a wrong
-    /// bound takes precedence over a wrong type.
+    /// Returns the error for a sorted set that could not be read. As in Redis, an invalid bound
+    /// takes precedence over a wrong type.
     fn refusal(&self, args: Args<'_>, key: usize, error: TransactionError) -> Failure {
         let none = Members::none(SortedSet);
         let ranks = self.ranks(&none.borrowed(), args.at(key + 1), args.at(key + 2));
         ranks.err().unwrap_or_else(|| error.into())
     }
 
-    /// The ranks between two ends, counted from the lowest score.
+    /// Returns the ranks between two bounds, after applying `LIMIT`. Ranks count from the lowest
+    /// score, also in a reversed range.
     fn ranks(
         &self,
         members: &MembersRef<'_>,
@@ -748,7 +765,8 @@ fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<
     if reverse { members.range_back(ranks).collect() } else { members.range(ranks).collect() }
 }
 
-/// The commands that imply the form of their range by their name. They list members from `end` on.
+/// `ZREVRANGE`, `ZRANGEBYSCORE` and the other commands whose name implies the kind of range. With
+/// `End::Right`, the highest score comes first.
 fn range_by(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
@@ -833,7 +851,8 @@ fn remove_range(
     Ok(())
 }
 
-/// Divides the removal of a range. The lowest members go first.
+/// Splits a large `ZREMRANGEBY…` into a command that removes the lowest chunk of the range, and one
+/// that removes the rest.
 fn split_range_removal(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
@@ -858,8 +877,9 @@ fn split_range_removal(
     Ok(Some([first, rest]))
 }
 
-// MERGED: Unions, intersections and differences of sorted sets. Plain sets can take part: each of their
-// members has the score 1.
+// ---- Unions, intersections and differences ------------------------------------------------------
+//
+// A plain set can be a source too. Each of its members then has the score 1.
 
 /// Function that combines the scores of a member in several sets.
 #[derive(Clone, Copy)]
@@ -903,7 +923,8 @@ fn set_or_sorted_set(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Members, F
 }
 
 impl CombineRequest {
-    /// Parses the words from the number of keys on, at the index `first`.
+    /// Parses the arguments from `numkeys` on, which is at position `first`, and reads the source
+    /// sets.
     fn parse(
         txn: &mut Transaction<'_>,
         args: Args<'_>,
@@ -960,7 +981,8 @@ impl CombineRequest {
             .map(|name| (name, None))
             .collect();
         let mut sets: Vec<_> = self.sets.iter().zip(&self.weights).collect();
-        // Redis adds the smallest set first, which decides the last digit of a sum.
+        // Redis begins with the smallest set. Use the same order, because it decides the rounding
+        // of a sum.
         if !matches!(operation, Operation::Difference) {
             sets.sort_by_key(|(set, _)| set.len());
         }
@@ -972,7 +994,8 @@ impl CombineRequest {
                 let score = weighted(set, member, *weight);
                 *sum = Some(sum.map_or(score, |sum| self.aggregate.of(sum, score)));
             };
-            // Walk the smaller side: a union has many small sets, and an intersection few names.
+            // Iterate over whichever is smaller, the source or the result. A union may have many
+            // small sources, and an intersection a small result.
             if set.len() < all.len() {
                 set.iter().for_each(|it| {
                     all.get_mut(it.name()).into_iter().for_each(|sum| add(&it, sum))

@@ -1,4 +1,11 @@
-//! Commands on strings.
+//! The commands on strings, including counters.
+//!
+//! A string is one record, so of two concurrent writes only one survives. In an `eventual` table, a
+//! command that ignores the old value, such as a plain `SET`, runs on the client's node. A command
+//! that depends on the old value, such as `SET … NX` or `APPEND`, needs the leader.
+//!
+//! `INCR` and its relatives call [`Transaction::add`] instead of writing a new string. That records
+//! the increment, so the increments on both sides of a partition add up after the merge.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -98,7 +105,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         "Sets several keys if none of them exists.", Data(msetnx)),
 ];
 
-// MERGED: GET and the other commands that read a whole string.
+// ---- GET and the other commands that read an entire string --------------------------------------
 
 fn get(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     Ok(txn.string(args.at(1), |text| reply.bulk_or_null(text.map(Text::bytes)))?)
@@ -168,7 +175,8 @@ fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
         NewExpiry::Never => None,
         NewExpiry::At(kind, time) => Some(kind.parse_positive(time, txn.now(), args)?),
     };
-    // A write that changes nothing would only keep the client waiting for other nodes.
+    // Skip a write that changes nothing, because the client would wait for its acknowledgement by
+    // other nodes.
     if after != before {
         txn.set_expiry(args.at(1), after)?;
     }
@@ -185,7 +193,7 @@ fn getdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     delete_if(txn, args.at(1), true).map(drop)
 }
 
-/// Deletes a key if a condition `is_met`. Returns true if it has deleted one.
+/// Deletes a key if `is_met` is true. Returns true if a key was deleted.
 fn delete_if(txn: &mut Transaction<'_>, key: &[u8], is_met: bool) -> Result<bool, Failure> {
     let is_deleted = is_met && txn.delete_owned(key)?;
     if is_deleted {
@@ -219,7 +227,7 @@ fn delifeq(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-// MERGED: SET and the other commands that replace strings.
+// ---- SET and the other commands that replace a string -------------------------------------------
 
 /// Condition of SET: NX, XX or a comparison.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -247,7 +255,7 @@ impl<'a> SetOptions<'a> {
         SetOptions::parse_from(args, 3, now)
     }
 
-    /// Parses the options from the word `first` on. `now` is called only for an expiry.
+    /// Parses the options from position `first` on. `now` is called only for an expiry.
     #[inline]
     fn parse_from(
         args: Args<'a>,
@@ -297,13 +305,14 @@ impl<'a> SetOptions<'a> {
         is_new.then_some(()).ok_or(Failure::Syntax)
     }
 
-    /// True if the outcome depends on the present record.
+    /// Returns true if the result or the reply depends on the key's current value or expiry.
     fn reads_old_value(self) -> bool {
         self.condition != Condition::Always || self.get || self.keep_ttl
     }
 }
 
-/// A SET that depends on the present value needs the leader: another node could write in between.
+/// A `SET` that depends on the current value needs the leader. Otherwise another node could write
+/// between the check and the write.
 fn set_route(args: Args<'_>) -> Route {
     // Any time will do, because only the conditions matter.
     let is_conditional = args.len() > 3
@@ -336,7 +345,8 @@ fn set(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-/// Sets the key if the condition holds, and returns true then. Writes the reply of the option GET.
+/// Sets the key if its condition is met, and returns whether it did. With the option `GET`, also
+/// writes the old value as the reply.
 #[inline]
 fn set_if(
     txn: &mut Transaction<'_>,
@@ -440,7 +450,7 @@ fn msetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-/// Sets the keys among these words, each to the word behind it.
+/// Sets the keys of the `key value` pairs at `positions`.
 fn put_pairs(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
@@ -450,13 +460,14 @@ fn put_pairs(
     for index in positions.clone().step_by(2) {
         let key = args.at(index);
         put(txn, key, args.at(index + 1), options)?;
-        // Redis has the other order for SET.
+        // Redis notifies of `expire` before `set` here, but after it for `SET`.
         if options.expires.is_some() {
             txn.announce(b'g', "expire", key);
         }
         txn.announce(b'$', "set", key);
     }
-    // Unlike SET, Redis stores these values although their time is over.
+    // For an expiry in the past, Redis's `MSETEX` stores the values and lets them expire, whereas
+    // its `SET` deletes the key.
     if options.expires.is_some_and(|deadline| deadline <= txn.now()) {
         let keys: BTreeSet<_> = positions.step_by(2).map(|index| args.at(index)).collect();
         keys.into_iter().for_each(|key| txn.announce(b'x', "expired", key));
@@ -500,7 +511,7 @@ fn msetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-// MERGED: The conditions under which SET and DELEX change a key, and the digests that they compare.
+// ---- Comparisons for SET and DELEX, and DIGEST --------------------------------------------------
 
 /// Number of the hexadecimal digits of a digest.
 const DIGEST_DIGITS: usize = 16;
@@ -520,7 +531,7 @@ impl Comparison {
         Some(Comparison { wants_equal: index % 2 == 0, is_of_digests: index >= 2 })
     }
 
-    /// Returns true if `value` compares with `other` as is wanted.
+    /// Returns true if the key's `value` passes the comparison with the client's argument `other`.
     fn is_met(self, value: &[u8], other: &[u8]) -> Result<bool, Failure> {
         if !self.is_of_digests {
             return Ok((value == other) == self.wants_equal);
@@ -544,7 +555,7 @@ fn digest(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-// MERGED: INCR and the other commands on strings that are numbers.
+// ---- INCR and the other commands on numbers -----------------------------------------------------
 
 #[inline]
 fn add(txn: &mut Transaction<'_>, key: &[u8], by: i64, reply: &mut Reply) -> CommandResult {
@@ -572,7 +583,7 @@ fn decrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 fn incrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // As in Redis, a key of another type is the first error.
+    // As in Redis, a wrong type takes precedence over an invalid increment.
     txn.string(args.at(1), |_| ())?;
     let by = LongDouble::parse(args.at(2)).ok_or(Failure::NotFloat)?;
     let sum = txn.add_float(args.at(1), by).map_err(|error| match error {
@@ -584,7 +595,7 @@ fn incrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-// MERGED: INCREX: an increment within bounds, together with a change of the expiry.
+// ---- INCREX: an increment within bounds, together with a change of the expiry -------------------
 
 /// Options of INCREX. Each may be given once.
 #[derive(Default)]
@@ -593,11 +604,12 @@ struct IncrexOptions<'a> {
     is_float: bool,
     lowest: Option<&'a [u8]>,
     highest: Option<&'a [u8]>,
-    /// True if a sum beyond a bound becomes that bound. Otherwise nothing is written then.
+    /// The option `SATURATE`: a sum beyond a bound becomes that bound. Without it, such a sum is
+    /// not written.
     saturates: bool,
-    /// The new expiry, with `None` inside for PERSIST.
+    /// The new expiry: `None` if none was given, and `Some(None)` for `PERSIST`.
     expiry: Option<Option<(ExpiryUnit, &'a [u8])>>,
-    /// True if an expiry that the key has stays.
+    /// The option `ENX`: set the expiry only if the key has none.
     keeps_expiry: bool,
 }
 
@@ -635,7 +647,8 @@ impl<'a> IncrexOptions<'a> {
         }
     }
 
-    /// Parses the increment and the two bounds. `refusal` says what a bad one is not.
+    /// Parses the increment, the lower bound and the upper bound. `refusal` completes the error "…
+    /// is not …".
     fn numbers<N: PartialOrd + Copy>(
         &self,
         parse: impl Fn(&[u8]) -> Option<N>,
@@ -655,7 +668,8 @@ impl<'a> IncrexOptions<'a> {
         Ok(numbers)
     }
 
-    /// Returns the number that the key gets for `sum`. `None` if it stays as it is.
+    /// Applies the bounds to `sum`. Returns the key's new value, or `None` if the key must stay
+    /// unchanged.
     fn limit<N: PartialOrd>(&self, sum: N, [_, lowest, highest]: [N; 3]) -> Option<N> {
         match sum {
             sum if sum < lowest => self.saturates.then_some(lowest),
@@ -685,7 +699,8 @@ fn increx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-/// Writes the new number and the increment that was applied. Returns true if the key is written.
+/// Adds an integer, and replies with the new value and the increment that was applied. Returns true
+/// if the key was written.
 fn add_integer(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -744,7 +759,7 @@ fn add_float(
     Ok(after.is_some())
 }
 
-// MERGED: GETRANGE, SETRANGE and APPEND: parts of strings.
+// ---- GETRANGE, SETRANGE and APPEND --------------------------------------------------------------
 
 fn getrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let start = parse_integer(args.at(2))?;
@@ -797,7 +812,7 @@ fn append(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-// MERGED: LCS: the longest common subsequence of two values.
+// ---- LCS: the longest common subsequence of two strings -----------------------------------------
 
 /// Limit of the product of both lengths. The comparison then takes some hundredths of a second.
 const MAX_LCS_CELLS: usize = 16 << 20;
@@ -840,7 +855,8 @@ fn lcs(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandR
 
     let one = &txn.get(args.at(1))?.unwrap_or_default()[..];
     let other = &txn.get(args.at(2))?.unwrap_or_default()[..];
-    // Time and memory grow with the product of the lengths, and the comparison never yields.
+    // Time and memory grow with the product of the lengths, and the comparison cannot be
+    // interrupted.
     if one.len().saturating_mul(other.len()) > MAX_LCS_CELLS {
         return Err(Failure::Other(format!(
             "ERR the values are too long to compare: the product of their lengths must not exceed \
@@ -886,7 +902,7 @@ fn write_indexes(common: &CommonSubsequence, options: &LcsOptions, reply: &mut R
 
 /// Longest common subsequence of two strings.
 struct CommonSubsequence {
-    /// Pairs of equal parts, the last first.
+    /// The matching ranges of the first and the second string, the last match first.
     matches: Vec<(Range<usize>, Range<usize>)>,
 }
 

@@ -1,6 +1,26 @@
-//! Calls: commands that are executed together in one transaction, mostly by the leader.
+//! Calls: commands that are encoded together, and executed in one transaction, usually by the
+//! leader.
 //!
-//! A call is a [`CallHeader`], followed by the commands as a client sends them.
+//! Suppose that a client sends `INCR a` and `INCR b` to follower B, in an `ordered` table. Only the
+//! leader, node A, may execute them:
+//!
+//! 1. B builds a [`Call`]: a [`CallHeader`] with the client's state, followed by the commands in
+//!    RESP, as the client has sent them.
+//! 2. A passes the call to [`serve`], which executes both commands in one transaction.
+//! 3. B parses the result as a [`CallResponse`]. The replies are already in the client's protocol
+//!    version, so B only copies them to the connection.
+//!
+//! A call consists of *steps*. A step is a single command, or all commands of one `EXEC`. A step is
+//! atomic: if it cannot finish, it is undone, and the call stops before it. The response then has
+//! fewer replies than the call had commands, and B sends the remaining commands again.
+//!
+//! A response is laid out as follows. The replies come first, so that they need not be copied.
+//!
+//! ```text
+//! replies (RESP) | Trailer (postcard) | length of the trailer (u64, little-endian)
+//! ```
+//!
+//! The end of this file has [`ChunkedRemoval`], which divides one large removal into several calls.
 
 use serde::{Deserialize, Serialize};
 use tombolo_data::Transaction;
@@ -12,11 +32,11 @@ use crate::command_table::CommandTable;
 use crate::protocol::{Args, Commands, Failure, Reply, UpcomingKeys, each_command, parse_i64};
 use crate::spec::{CommandResult, Executed, Run, WRITE};
 
-/// Name of the procedure that executes calls: [`serve`].
+/// The name under which each node registers [`serve`], so that other nodes can request it.
 pub const PROCEDURE: &str = "redis";
 
-/// Size of the replies after which a pipeline stops, in bytes. A client that does not read its
-/// replies holds this memory.
+/// Total size of the replies after which a call stops, in bytes. It bounds the memory that a client
+/// can occupy by sending a long pipeline without reading the replies.
 pub const MAX_PIPELINE_REPLY_BYTES: usize = 256 * 1024;
 
 /// A call that is being encoded.
@@ -28,7 +48,7 @@ impl Call {
         Call::with_capacity(header, 0)
     }
 
-    /// Does [`Call::new`], and reserves memory for commands of so many `bytes`.
+    /// Like [`Call::new`], but reserves memory for `bytes` bytes of commands.
     pub fn with_capacity(header: &CallHeader<'_>, bytes: usize) -> Call {
         Call(Reply::after(header.encode(Vec::with_capacity(256 + bytes))))
     }
@@ -38,7 +58,7 @@ impl Call {
         self.0.strings(args.from(0));
     }
 
-    /// Adds whole commands that are encoded already.
+    /// Adds commands that are already encoded in RESP. The last one must be complete.
     pub fn push_raw(&mut self, commands: &[u8]) {
         self.0.raw(commands);
     }
@@ -60,14 +80,18 @@ impl Call {
     }
 }
 
-/// Executes the commands of a [`Call`], and returns the encoded [`CallResponse`](crate::Answer).
+/// Executes the commands of a [`Call`], and returns the encoded [`CallResponse`].
 ///
-/// A command that fails has no effect, and its reply is the error. An EXEC fails as a whole if its
-/// writes exceed the memory, its replies their limit, or its work the allowance of its meter.
+/// A command that fails has no effect, and its reply is the error. As in Redis, the other commands
+/// of its `EXEC` still run. An `EXEC` fails entirely only if its writes exceed the memory, its
+/// replies their size limit, or its work the allowance of the meter.
 ///
-/// The call stops after a blocking command that finds nothing, once it has [`MAX_PIPELINE_REPLY_BYTES`],
-/// and before a command or EXEC that needs a call of its own. The other commands have not run. If
-/// none has, the answer is the failure of the first.
+/// The call stops early in three cases, and its remaining commands are not executed:
+///
+/// - A blocking command has found no element.
+/// - The replies exceed [`MAX_PIPELINE_REPLY_BYTES`].
+/// - The next step was undone, for example because it needs a long run. If that is the first step,
+///   the response is its failure.
 pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &[u8]) -> Vec<u8> {
     let Some((header, commands)) = CallHeader::decode(call) else {
         let text = "ERR the leader could not decode the request, and did not execute it; run the \
@@ -96,7 +120,8 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &
     }
 }
 
-/// An error if the call stops. It has the failure of the step that was undone, if one was.
+/// `Ok` if the call continues with its next step. `Err(None)` if the call stops after this step,
+/// and `Err(Some(failure))` if it stops because this step was undone.
 type StepResult = Result<(), Option<Failure>>;
 
 /// A call that is being executed.
@@ -105,11 +130,13 @@ struct CallExecution<'e> {
     reply: Reply,
     /// The length of each reply so far.
     lengths: Vec<usize>,
-    /// True if a command of the present step may write.
+    /// True if a command of the current step has the flag `WRITE`.
     may_write: bool,
 }
 
 impl CallExecution<'_> {
+    /// Runs all steps of the call: each range of `header.execs` as one step, and the commands
+    /// between them singly.
     fn run_all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
         let part = |start, end: usize| commands.get(start..end.min(commands.len())).unwrap_or(&[]);
         let mut done = 0;
@@ -127,7 +154,8 @@ impl CallExecution<'_> {
         })
     }
 
-    /// Runs a command or an EXEC, and undoes it if it fails.
+    /// Runs one step, which is a command or an `EXEC`. If the step fails, removes its writes,
+    /// replies and side effects.
     fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -142,8 +170,10 @@ impl CallExecution<'_> {
         self.may_write = false;
         let done = transaction.attempt(|txn| {
             let executed = run(self, txn);
-            // An unresolved key fails only its own step. A leader does not ask the table's
-            // function, and leaves the whole call to the client's node.
+            // A step must not write if it has read a key with an unresolved conflict. If this
+            // transaction may call the conflict function, check that now, so that only this step
+            // fails. A leader that executes a forwarded call never calls the function, and leaves
+            // the entire call to the client's node.
             match txn.asks().then(|| txn.check_decided()) {
                 Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
@@ -161,11 +191,12 @@ impl CallExecution<'_> {
         }
     }
 
+    /// Executes the commands of one `EXEC`. Their replies together must stay within the size limit.
     fn exec(&mut self, txn: &mut Transaction<'_>, commands: &[u8]) -> Result<Executed, Failure> {
         let limit = self.executor.header.max_reply;
         let start = self.reply.len();
         each_command(commands, |args| {
-            // The first reply was limited already, and may be one value that is larger.
+            // The first reply has passed its own limit, which allows a single value of any size.
             let is_first = self.reply.len() == start;
             self.command(txn, args)?;
             let fits = is_first || self.reply.len() - start <= limit;
@@ -174,7 +205,8 @@ impl CallExecution<'_> {
         Ok(Executed::Replied)
     }
 
-    /// Executes one command, and writes its reply or its error. Fails if no further one may run.
+    /// Executes one command, and writes its reply or its error reply. Returns `Err` only for a
+    /// failure that must undo the entire step.
     fn command(&mut self, txn: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
         let CallExecution { executor, reply, lengths, may_write } = self;
         let is_exec = executor.is_exec;
@@ -202,24 +234,26 @@ impl CallExecution<'_> {
     }
 }
 
-// MERGED: The answer to a call: the replies as the client gets them, followed by a trailer and its length.
+// ---- The response to a call ---------------------------------------------------------------------
 
+/// The part of a response that follows the replies, and says how the call has ended.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Trailer {
-    /// The length of each reply. It is 0 for a blocking command that found nothing.
+    /// At least the first step has run, or the call was empty. Has the length of each reply, which
+    /// is 0 for a blocking command that found no element.
     Executed(Vec<usize>, SideEffects),
-    /// A script has to run in the database with this number.
+    /// A script must run again in the database with this number.
     OtherDatabase(u8),
-    /// The call has used up a fixed allowance of work.
+    /// The call has used up the work allowance of a short run.
     NeedsLongRun,
     /// The call has failed with this error.
     Failed(String),
-    /// The call has to wait for other clients.
+    /// The call must let other clients go first.
     WaitersAhead,
 }
 
 impl Trailer {
-    /// Completes an answer that begins with `replies`.
+    /// Returns the complete response: `replies`, this trailer, and the trailer's length.
     pub(super) fn append_to(&self, replies: Vec<u8>) -> Vec<u8> {
         let start = replies.len();
         let mut response = postcard::to_extend(self, replies).expect("a vector takes any bytes");
@@ -228,17 +262,18 @@ impl Trailer {
     }
 }
 
-/// The answer to a [`Call`](crate::Call).
+/// The decoded response to a [`Call`].
 #[derive(Debug)]
 pub struct CallResponse<'a> {
     /// The results of the commands that were executed, in their order.
     pub replies: CommandOutcomes<'a>,
-    /// The other effects of these commands.
+    /// What the client's node must still count, log or send for these commands.
     pub side_effects: SideEffects,
 }
 
 impl<'a> CallResponse<'a> {
-    /// Returns true if the call has failed as a whole, and has done nothing.
+    /// Returns true if the encoded response says that the entire call has failed without any
+    /// effect.
     pub fn has_failed(bytes: &[u8]) -> bool {
         let is_bare = bytes
             .split_last_chunk()
@@ -246,11 +281,12 @@ impl<'a> CallResponse<'a> {
         is_bare && CallResponse::parse(bytes).is_err()
     }
 
-    /// Reads what [`serve`](crate::serve) has returned.
+    /// Decodes the bytes that [`serve`] has returned.
     ///
     /// # Errors
     ///
-    /// If the call has failed as a whole, and has written nothing. Also if the answer is damaged.
+    /// The failure of the call, if none of its commands took effect. An `UNCERTAIN` error if the
+    /// response is damaged; the commands may then have taken effect or not.
     pub fn parse(bytes: &'a [u8]) -> Result<CallResponse<'a>, Failure> {
         let damaged = || {
             Failure::other(
@@ -278,7 +314,7 @@ impl<'a> CallResponse<'a> {
     }
 }
 
-/// The results of the commands of a call.
+/// An iterator over the results of the commands in a [`CallResponse`].
 #[derive(Debug)]
 pub struct CommandOutcomes<'a> {
     rest: &'a [u8],
@@ -313,20 +349,31 @@ impl<'a> Iterator for CommandOutcomes<'a> {
 
 impl ExactSizeIterator for CommandOutcomes<'_> {}
 
-// MERGED: A removal that runs as several calls, because the memory is too short for one.
+// ---- Removals in chunks -------------------------------------------------------------------------
 
-/// The progress of a removal in portions, on the node of its client.
+/// Runs one large removal as several calls. The client's node keeps this state between the calls.
+///
+/// A transaction needs memory for each element that it removes. So on a node that is nearly full,
+/// `LTRIM jobs 0 9` on a list of millions could fail, although it would free memory. The server
+/// then repeats these steps, each of which removes one chunk:
+///
+/// 1. It sends [`next_call`](Self::next_call) to the node that executes the table's writes.
+/// 2. That node runs [`ChunkedRemoval::serve`].
+/// 3. The server passes the response to [`apply_response`](Self::apply_response).
+///
+/// The removal is not atomic: other clients may see it half done.
 pub struct ChunkedRemoval {
-    /// The encoded command that does the rest. Empty at the end.
+    /// The encoded command that removes the remaining elements. Empty once the removal is complete.
     rest: Vec<u8>,
+    /// Sum of the integer replies of the chunks so far.
     removed: i64,
 }
 
 impl ChunkedRemoval {
-    /// Name of the procedure that removes one portion: [`ChunkedRemoval::serve`].
+    /// The name under which each node registers [`ChunkedRemoval::serve`].
     pub const PROCEDURE: &str = "redis.portion";
 
-    /// Begins a removal whose arguments are valid, and whose rights were checked.
+    /// Begins a removal. The caller has checked its arguments and the client's permissions.
     pub fn new(args: Args<'_>) -> ChunkedRemoval {
         ChunkedRemoval { rest: encode(args), removed: 0 }
     }
@@ -336,15 +383,17 @@ impl ChunkedRemoval {
         Some(&self.rest[..]).filter(|rest| !rest.is_empty())
     }
 
-    /// Removes one portion. The answer has the command for the rest, followed by an [`CallResponse`].
+    /// Removes one chunk. Returns the command for the remaining elements, followed by an encoded
+    /// [`CallResponse`].
     pub fn serve(txn: &mut Transaction<'_>, table: &CommandTable, command: &[u8]) -> Vec<u8> {
-        // As an EXEC, which is not divided again.
+        // The chunk runs as an `EXEC`, because a removal inside `EXEC` is never divided again.
         let mut call = Call::new(&CallHeader::default().for_exec());
         let mut rest = Vec::new();
         let Ok(()) = each_command::<std::convert::Infallible>(command, |args| {
             let spec =
                 table.resolve(args).ok().flatten().filter(|spec| spec.accepts_arity(args.len()));
-            // A command that cannot be divided reports its own error.
+            // If the split fails, for example for a wrong type, run the command itself to get its
+            // error reply.
             match spec.and_then(|spec| spec.split_removal?(txn, args).ok()?) {
                 Some([first, then]) => {
                     call.push(first.args());
@@ -360,11 +409,12 @@ impl ChunkedRemoval {
         response
     }
 
-    /// Takes the answer to a call. After the last one, writes the reply of the whole removal.
+    /// Processes the response for one chunk. After the last chunk, writes the reply of the entire
+    /// removal, such as the total number of removed elements.
     ///
     /// # Errors
     ///
-    /// If this portion has failed. The earlier ones stay removed.
+    /// If this chunk has failed. The elements of earlier chunks stay removed.
     pub fn apply_response(&mut self, response: &[u8], reply: &mut Reply) -> CommandResult {
         let damaged = || {
             Failure::other(

@@ -1,4 +1,27 @@
-//! Execution of one command, which may be a script that executes others.
+//! The [`Executor`], which runs one command, or a script and the commands that it calls.
+//!
+//! For example, `RPUSH jobs a` passes through these functions:
+//!
+//! 1. [`Executor::execute`] if it is the only command of its transaction, or `Executor::run` if it
+//!    is part of a call or a script. Only `run` needs to undo the writes of a failed command; after
+//!    `execute` fails, the caller drops the transaction.
+//! 2. `run_without_rollback` charges the arguments to the meter. Afterwards it checks that neither
+//!    the meter nor the size limit of the reply has cut the command short.
+//! 3. `call_with_client_context`, but only for a write, and only while keyspace notifications are
+//!    enabled or clients are blocked. It lets blocked clients go first, and completes the
+//!    notifications.
+//! 4. `call` runs the function in the command's [`Spec`].
+//!
+//! `EVAL` takes the same way to `script`, and each `redis.call` comes back to step 1 through
+//! `run_for_script`.
+//!
+//! # Short and long runs
+//!
+//! A slow command must not stall the other clients of its thread. So the transaction has a
+//! [`Meter`], which counts work against an allowance. A command first gets a *short run*, with a
+//! fixed allowance of about two milliseconds. If that is not enough, the command fails with
+//! [`Failure::NeedsLongRun`], and the server repeats it as a *long run* on a thread that may block.
+//! The allowance of a long run is proportional to the size of the request and of its keys.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +40,19 @@ use crate::lua::{self, CallKind, Script, ScriptText};
 use crate::protocol::{Args, Failure, Reply, parse_i64};
 use crate::spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE};
 
-/// Maximum number of refusals that one execution notes.
+/// Maximum number of ACL denials that one executor records for `ACL LOG`.
 const MAX_DENIALS: usize = 16;
-/// Number of bytes of a command that count as one more command for MONITOR.
+/// Each further 4 KiB of a command count as one more command against `CallHeader::monitor_limit`.
 const MONITOR_BYTES_PER_COMMAND: usize = 4096;
 
-/// Number of keys of one command that are fetched from memory together.
+/// Maximum number of keys of one command that are prefetched into the CPU cache.
 const MAX_PREFETCHED_KEYS: usize = 256;
 
-/// Units of work for each word of a command.
+/// Units of work that the meter is charged for each argument.
 const WORK_PER_ARG: u64 = 8;
 
-/// Number of items for which a command earns work, beside its words.
+/// Each argument raises the allowance of a long run by one item. Each command raises it by this
+/// many more.
 const BASE_ITEMS_PER_COMMAND: usize = 4;
 
 /// Returns the error of a command whose meter has halted.
@@ -46,43 +70,50 @@ fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
     transaction.prefetch(spec.keys_of(args).take(MAX_PREFETCHED_KEYS));
 }
 
-/// The name of a wait queue for which a key has an element, with true if the key has more elements
-/// than the queue has waiters.
+/// A wait queue that could be served now, because its key has an element for it. Has the name of
+/// the queue, and true if there are more elements than waiting clients.
 type ServableQueue = (Vec<u8>, bool);
 
-/// Executes the commands of one client: those of a batch, or those of a call.
+/// Executes the commands of one client, either those of a local batch or those of a
+/// [`Call`](crate::Call).
 pub struct Executor<'e> {
     host: &'e ExecutorHost<'e>,
     pub(super) header: &'e CallHeader<'e>,
     pub(super) side_effects: SideEffects,
-    /// The state of the notes when the running script began.
+    /// The state of `side_effects` when the running script began.
     script_began: SideEffectsMark,
-    /// The limits of the scripts, from the first one on.
+    /// The time and memory limits, which all scripts of this executor share. The first script
+    /// creates them.
     limits: Option<Box<lua::Limits<'e>>>,
-    /// The client's user; `None` if nothing has to be checked.
+    /// The client's permissions. `None` if the client is unrestricted.
     user: Option<Box<User>>,
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
-    /// True once a command of the present transaction has accessed the table.
+    /// True once a command of the current step has accessed the table. A script can then no longer
+    /// move to another database.
     has_accessed_table: bool,
-    /// The ticket of the first command, until that has run.
+    /// The wait ticket from the header. Only the first write may use it, and takes it from here.
     ticket: Option<WaitTicket>,
-    /// The keys with waiters that the present EXEC or script has met, as they were at that moment.
+    /// For each key with blocked clients, the queues that could be served when the current `EXEC`
+    /// or script first used the key. Elements that it pushes later do not count, so it may pop
+    /// those itself.
     servable: BTreeMap<Vec<u8>, Vec<ServableQueue>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
     /// True while the commands are those of a script.
     is_script: bool,
-    /// Number of further commands that may be noted for MONITOR.
+    /// Number of further commands that may be recorded for `MONITOR`.
     monitor_limit: usize,
-    /// Total size of the messages and the read keys that are noted for scripts, in bytes.
+    /// Total size of the messages and read keys in `side_effects`, in bytes.
     buffered_bytes: usize,
-    /// True once a command has changed more than `has_accessed_table` and the numbers of hits and misses.
+    /// True once a command has changed more of this struct than `has_accessed_table` and the counts
+    /// of hits and misses. While it is false, [`Executor::execute`] skips the full reset between
+    /// commands.
     has_rare_state: bool,
 }
 
 impl<'e> Executor<'e> {
-    /// Creates an executor for commands that all run under the conditions of `header`.
+    /// Creates an executor for the commands of the client that `header` describes.
     #[inline]
     pub fn new(host: &'e ExecutorHost<'e>, header: &'e CallHeader<'e>) -> Executor<'e> {
         let CallHeader { permissions, selected, monitor_limit, .. } = *header;
@@ -107,16 +138,18 @@ impl<'e> Executor<'e> {
         }
     }
 
-    /// Executes one command as the only one of its transaction. The caller has checked the number
-    /// of its arguments, and its ACL permissions. Nothing of an earlier command or attempt carries
-    /// over, so take the [notes](Executor::notes) before the next call.
+    /// Executes one command as the only one of its transaction. The caller has checked the arity
+    /// and the ACL permissions.
+    ///
+    /// Each call resets the [side effects](Executor::side_effects), so take them before the next
+    /// call.
     ///
     /// # Errors
     ///
-    /// If the command fails, or its reply exceeds the limit. `reply` is unchanged then, but the
-    /// transaction may contain writes, so the caller must not commit it. After
-    /// [`Failure::OtherDatabase`], execute the script again in that database, and after
-    /// [`Failure::NeedsLongRun`] with another allowance.
+    /// If the command fails, or its reply exceeds the size limit. `reply` is unchanged then, but
+    /// the transaction may contain writes, so the caller must not commit it. After
+    /// [`Failure::OtherDatabase`], execute the script again in that database. After
+    /// [`Failure::NeedsLongRun`], execute the command again with a proportional allowance.
     #[inline(always)]
     pub fn execute(
         &mut self,
@@ -138,13 +171,14 @@ impl<'e> Executor<'e> {
         })
     }
 
-    /// Returns false if the [notes](Executor::notes) contain only numbers of hits and misses.
+    /// Returns false if the [side effects](Executor::side_effects) contain only the counts of hits
+    /// and misses. This is the common case, in which the caller can skip the other fields.
     #[inline]
     pub fn has_rare_state(&self) -> bool {
         self.has_rare_state
     }
 
-    /// Returns what the latest command has left to the client's node.
+    /// Returns what the client's node must still count, log or send for the latest command.
     #[inline]
     pub fn side_effects(&mut self) -> &mut SideEffects {
         &mut self.side_effects
@@ -155,15 +189,17 @@ impl<'e> Executor<'e> {
         *self = Executor::new(self.host, self.header);
     }
 
-    /// Begins the next command of a pipeline, or the next EXEC.
+    /// Resets the state that lasts for one step of a call, which is a single command or an `EXEC`.
     pub(super) fn begin_step(&mut self) {
         self.has_accessed_table = false;
         self.servable.clear();
     }
 
-    /// Finds the row of a command of a call, and checks that the command may run.
+    /// Finds the entry of a command in a call, and checks its arity. Inside `EXEC`, also checks the
+    /// permissions.
     pub(super) fn resolve_command(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
-        // The client's node has checked the command, but may run a version with more commands.
+        // The client's node has resolved the command already, but may run a release that has more
+        // commands.
         let spec = self
             .host
             .commands
@@ -172,7 +208,8 @@ impl<'e> Executor<'e> {
         if !spec.accepts_arity(args.len()) {
             return Err(Failure::Arity(spec.name));
         }
-        // The rights may have changed since the command was queued. A script's are checked inside.
+        // The permissions may have changed since `MULTI` queued the command. For a script, the
+        // commands that it calls are checked instead.
         if self.is_exec
             && !matches!(spec.run, Run::Script(_))
             && let Err(denied) = self.check(spec, args)
@@ -198,13 +235,16 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.side_effects.messages.len();
-        // Only a long transaction has an overseer.
+        // A removal may borrow memory beyond the limit, from the meter's overseer. Only a long run
+        // has an overseer, so test for that first.
         let borrows = transaction.meter().and_then(Meter::overseer).is_some()
             && self.begin_removal(transaction, spec, args);
         let done = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
-            // Only the reply of a lone command stays borrowed until it is sent. A script frees the
-            // whole buffer of a reply, which may have twice its size.
+            // The reply of a single command may stay in borrowed memory until it is sent. Inside
+            // `EXEC` or a script, the reply counts against the client's own memory. A script counts
+            // it twice, because the buffer that it frees later may have twice the size of the
+            // reply.
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
             overseer.end_removal(copies * (reply.len() - start));
         }
@@ -238,21 +278,24 @@ impl<'e> Executor<'e> {
             }
             true => self.call(transaction, spec, args, reply),
         };
-        // After a halt the command has read too little, whatever it makes of that.
+        // Once the meter has halted, keys look missing and collections end early. So the command's
+        // result is wrong, even if it is `Ok`.
         if let Some(meter) = transaction.meter()
             && let Some(halt) = meter.halt()
         {
             return Err(failure_of(halt, meter));
         }
         let executed = called?;
-        // The command must fail, or the client would lose the elements that it has removed.
+        // A truncated reply must undo the command. Otherwise a pop would remove elements that the
+        // client never gets.
         match reply.has_overflowed() {
             true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
             false => Ok(executed),
         }
     }
 
-    /// Lets a command that only removes data borrow memory. Returns false for any other command.
+    /// Lets a command that only removes data borrow memory beyond the limit, and returns true.
+    /// Returns false for other commands, and for a removal that can run in chunks instead.
     #[cold]
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
         let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
@@ -263,7 +306,8 @@ impl<'e> Executor<'e> {
         borrows
     }
 
-    /// Returns true if a command has more to do than to run.
+    /// Returns true if a command is a write that needs the slower path: it creates keyspace
+    /// notifications, has a wait ticket, or may have to let blocked clients go first.
     #[inline]
     fn needs_client_context(&self, spec: &Spec) -> bool {
         spec.has(WRITE)
@@ -272,7 +316,9 @@ impl<'e> Executor<'e> {
                 || self.host.wait_queues.is_some_and(WaitQueues::has_any))
     }
 
-    /// Runs a write in its turn, and announces it.
+    /// Runs a write if it is the write's turn, and completes its keyspace notifications. If the
+    /// command has a wait ticket, puts the ticket into the wait queues when the command finds no
+    /// element, and removes it otherwise.
     #[inline(never)]
     fn call_with_client_context(
         &mut self,
@@ -287,7 +333,8 @@ impl<'e> Executor<'e> {
         if client.notifications != NotificationMode::Effects {
             txn.begin_announcing();
         }
-        // The commands of a script pass here one by one.
+        // A script needs nothing more, because each command that it calls passes through this
+        // function.
         if let Run::Script(_) = spec.run {
             return self.call(txn, spec, args, reply);
         }
@@ -313,10 +360,14 @@ impl<'e> Executor<'e> {
         executed
     }
 
-    /// Returns true if a write may run, and false if it has to wait in line with its ticket.
+    /// Decides whether a write must let blocked clients go first.
     ///
-    /// A command does not join a line that has an element for everybody. Otherwise the line would
-    /// never end, and would serve one client after the other however long the queue is.
+    /// Returns true if the write may run now, and false if it should join the wait queue with its
+    /// ticket. Returns [`Failure::WaitersAhead`] if it should be retried shortly without joining.
+    ///
+    /// A new command does not join a queue that has more elements than waiting clients. Under
+    /// steady load such a queue would never drain, and would serve only one client at a time,
+    /// however many elements the key has.
     fn has_turn(
         &mut self,
         txn: &mut Transaction<'_>,
@@ -332,12 +383,14 @@ impl<'e> Executor<'e> {
             .filter(|it| yield_policy != YieldPolicy::ToNobody && it.has_any());
         let Some(wait_queues) = wait_queues else { return Ok(true) };
         let queue = spec.wait_queue(args);
-        // These may replace or end the whole key.
+        // Commands such as `DEL` and `SET` may delete or replace the key, and so take all its
+        // elements.
         let takes_all = matches!(spec.group, Group::Generic | Group::String);
-        // An EXEC or a script may take what it has added itself.
+        // Inside `EXEC` or a script, even a push records the key's state in `self.servable`. A
+        // later pop may then take the element that the push has added.
         let may_take_elements = yield_policy == YieldPolicy::ToAll
             && (takes_all || queue.is_some() || self.is_exec || self.is_script);
-        // A push takes nothing from waiting clients, so only a move of its key can hold it up.
+        // A push takes nothing from blocked clients, so it waits only for a `MOVE` of its key.
         if !may_take_elements && !wait_queues.has_moves() {
             return Ok(true);
         }
@@ -358,7 +411,8 @@ impl<'e> Executor<'e> {
                 true => self.servable.entry(key.to_vec()).or_insert_with(find_servable),
                 false => &mut find_servable(),
             };
-            // A command that names no group takes the entries of all groups.
+            // A command with an empty queue name, such as `XTRIM`, competes with the queues of all
+            // consumer groups.
             let takes =
                 |name: &[u8]| takes_all || queue.is_some_and(|it| it.is_empty() || it == name);
             if let Some((queue, has_surplus)) = servable.iter().find(|(name, _)| takes(name)) {
@@ -406,7 +460,7 @@ impl<'e> Executor<'e> {
         Ok(Executed::Replied)
     }
 
-    /// Runs a script, or a command that is not on data.
+    /// Runs a script, or a command that accesses no keys, such as `PING`.
     #[inline(never)]
     fn call_other(
         &mut self,
@@ -433,7 +487,8 @@ impl<'e> Executor<'e> {
         Ok(())
     }
 
-    /// Notes the hits and misses of a reading command, which began with the counts `before`.
+    /// Adds the keyspace hits and misses of a reading command to the side effects. `before` has the
+    /// transaction's counts from before the command.
     #[inline]
     fn count_lookups(
         &mut self,
@@ -453,7 +508,8 @@ impl<'e> Executor<'e> {
         }
     }
 
-    /// Notes the event `keymiss` for each missing key. A read has no writes that could carry it.
+    /// Buffers the notification `keymiss` for each missing key. Other notifications are replicated
+    /// with their writes, but a read has no writes, so these go out as pub/sub messages.
     #[cold]
     fn notify_misses(&mut self, transaction: &mut Transaction<'_>, spec: &Spec, args: Args<'_>) {
         let client = self.header.client;
@@ -477,10 +533,11 @@ impl<'e> Executor<'e> {
         self.side_effects.messages.push(message);
     }
 
-    /// Notes a message. It is sent after the commit, so the reply counts no receivers.
+    /// Buffers the message of a `PUBLISH`. The client's node sends it after the commit, so the
+    /// reply is always 0 receivers.
     fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> CommandResult {
         check_publish(args.at(1))?;
-        // Messages travel to the client's node with the replies, and have the same limit.
+        // Messages return to the client's node with the replies, so they have the same size limit.
         if self.buffered_bytes > self.header.max_reply {
             return Err(Failure::ReplyTooLarge(self.header.max_reply));
         }
@@ -491,10 +548,12 @@ impl<'e> Executor<'e> {
         Ok(())
     }
 
+    /// Checks the client's ACL permissions for a command inside `EXEC` or a script.
     fn check(&self, spec: &Spec, args: Args<'_>) -> Result<(), Denied> {
         let Some(user) = &self.user else { return Ok(()) };
         let (spec, args) = self.host.commands.checked_as(spec, args);
-        // The rights were already narrowed to the transaction's table, so no table name is needed.
+        // `User::permissions_in` has kept only the selectors for the transaction's table, so the
+        // check needs no table name.
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
     }
 
@@ -507,6 +566,8 @@ impl<'e> Executor<'e> {
         }
     }
 
+    /// Runs `EVAL`, `EVALSHA` or `FCALL`. If Lua runs out of memory, the script is undone, and runs
+    /// again with more.
     fn script(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -536,6 +597,7 @@ impl<'e> Executor<'e> {
         done
     }
 
+    /// Runs a script once, and executes the commands that it calls.
     fn run_script(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -546,12 +608,14 @@ impl<'e> Executor<'e> {
     ) -> CommandResult {
         // The SELECT of an earlier script has no effect.
         self.selected = self.header.selected;
-        // A script can catch the errors of its commands, but not those that end its call.
+        // `pcall` lets a script catch the errors of its commands. It must not catch a failure that
+        // ends the call, such as `NeedsLongRun`, so that failure is kept here.
         let mut fatal = None;
         let mut execute = |kind, args: Args<'_>, reply: &mut Reply| {
             let before = transaction.written();
             let (hits, _) = transaction.hits_and_misses();
-            // The time limit bounds the work of a long script.
+            // A long script is bounded by its time limit instead of the meter, so each command gets
+            // a fresh allowance.
             transaction.renew_allowance();
             let done = match kind {
                 CallKind::Permission => self.reply_permission(args, reply),
@@ -573,7 +637,7 @@ impl<'e> Executor<'e> {
         fatal.map_or(ended, Err)
     }
 
-    /// Answers `redis.acl_check_cmd`.
+    /// Writes the reply of `redis.acl_check_cmd`: 1 if the user may run the command, and 0 if not.
     fn reply_permission(&self, args: Args<'_>, reply: &mut Reply) -> CommandResult {
         let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err(Failure::other("ERR Invalid command passed to redis.acl_check_cmd()"));
@@ -605,8 +669,8 @@ impl<'e> Executor<'e> {
                 .push(MonitoredCommand { database: self.selected, args: copied_args });
         }
         if spec.has(READ | WRITE) && self.selected != self.header.table_database {
-            // A script can be restarted in another database only before the first access to this
-            // one.
+            // The script has selected another database than the transaction's. If it has not
+            // accessed any key yet, the server can restart it there.
             let elsewhere = self.selected.filter(|_| !self.has_accessed_table);
             return Err(elsewhere.map_or(Failure::OneDatabase, Failure::OtherDatabase));
         }
@@ -627,7 +691,8 @@ impl<'e> Executor<'e> {
         Ok(())
     }
 
-    /// Finds the row of a command that a script calls. The refusals are in the words of Redis.
+    /// Finds the entry of a command that a script calls, and checks that the script may call it.
+    /// The error texts are those of Redis.
     fn resolve_script_command(
         &mut self,
         args: Args<'_>,
@@ -653,7 +718,8 @@ impl<'e> Executor<'e> {
     }
 }
 
-/// Returns the script that a command runs, and true if it may only read.
+/// Parses the arguments of `EVAL`, `EVALSHA` or `FCALL`. Returns the script, and true if it may
+/// only read.
 fn parse_script<'a>(
     host: &ExecutorHost<'a>,
     header: &CallHeader<'a>,
@@ -689,24 +755,22 @@ fn parse_script<'a>(
     Ok((Script { text, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
 }
 
-// MERGED: The node on which commands are executed.
-
-/// Everything that the executor asks of its own node.
+/// What the executor needs from the node that it runs on.
 #[derive(Clone, Copy)]
 pub struct ExecutorHost<'a> {
     /// The commands that the node knows.
     pub commands: &'a CommandTable,
-    /// Returns true once a long script must end.
+    /// Returns true once a long script must end, for example after `SCRIPT KILL`.
     pub is_killed: &'a dyn Fn() -> bool,
-    /// Returns the text for a [`ScriptSource::REFERENCE`](crate::Source::REFERENCE), if the node has it.
-    /// It is asked only if this thread has not compiled that text.
+    /// Returns the text that a [`ScriptSource::REFERENCE`] names, if this node has it. It is called
+    /// only if the current thread has not compiled that text yet.
     pub text_of: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
-    /// The lines of waiting clients, if the node keeps any.
+    /// The wait queues of blocked clients. With `None`, no command waits for its turn.
     pub wait_queues: Option<&'a WaitQueues>,
 }
 
 impl<'a> ExecutorHost<'a> {
-    /// A node that stores no texts, ends no script, and keeps no lines.
+    /// Creates a host without stored scripts and wait queues, which never kills a script.
     #[inline]
     pub fn new(commands: &'a CommandTable) -> ExecutorHost<'a> {
         ExecutorHost { commands, is_killed: &|| false, text_of: &|_| None, wait_queues: None }

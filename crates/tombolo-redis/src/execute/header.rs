@@ -1,4 +1,12 @@
-//! The conditions under which commands are executed.
+//! The state of a client that its commands depend on.
+//!
+//! The leader executes commands for clients that are connected to other nodes, so it cannot look at
+//! their connections. Each call therefore begins with a [`CallHeader`]. For example, the header
+//! tells the leader that the client speaks RESP3, has selected database 2, and may only use the
+//! keys `app:*`. Local commands get the same header, without the encoding.
+//!
+//! The types in this file are encoded with `postcard`, so the order of their fields and variants is
+//! part of the protocol between nodes.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,31 +22,34 @@ use crate::spec::ClientUser;
 pub struct CallHeader<'a> {
     /// The version in which the client gets its replies.
     pub protocol: Protocol,
-    /// Rights of the client, from [`User::permissions_in`](crate::acl::User::rights_in). They are
-    /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
+    /// The client's ACL permissions, from
+    /// [`User::permissions_in`](crate::acl::User::permissions_in). The executor checks them for the
+    /// commands inside scripts and `EXEC`. Empty if the client is unrestricted.
     #[serde(serialize_with = "copy_bytes")]
     pub permissions: &'a [u8],
-    /// Name of the client's user, for refusals. Empty if there is no restriction.
+    /// Name of the client's user, for error messages. Empty if the client is unrestricted.
     pub user: String,
-    /// True if the keys that scripts read are noted, because the client has a cache.
+    /// True if the client uses `CLIENT TRACKING`, so the keys that its scripts read must be
+    /// recorded.
     pub tracks_reads: bool,
     /// Database number of the transaction's table. `None` if the table was selected by name.
     pub table_database: Option<u8>,
     /// Number of the database that the client has selected, and in which a script begins.
     pub selected: Option<u8>,
-    /// Maximum number of commands of scripts that are noted for MONITOR.
+    /// Maximum number of commands of scripts that are recorded for `MONITOR`. 0 records none.
     pub monitor_limit: usize,
     /// Maximum size of a reply in bytes, unless it is a single value.
     pub max_reply: usize,
-    /// Processor time of a script that works on few keys. Without a limit, no clock is read.
+    /// CPU time limit of a script that works on few keys; a script that works on many gets more.
+    /// With `None`, scripts have no time limit, and the executor reads no clock.
     pub time_limit: Option<Duration>,
-    /// The commands of each EXEC, as ascending ranges of the bytes behind the header. All other
-    /// commands stand alone.
+    /// The commands of each `EXEC`, as ascending byte ranges of the commands that follow the
+    /// header. Each command outside of these ranges is a step of its own.
     pub execs: Vec<Range<usize>>,
-    /// The scripts and libraries that the commands name.
+    /// The stored scripts and libraries that `EVALSHA` and `FCALL` name in this call.
     #[serde(borrow)]
     pub sources: Vec<ScriptSource<'a>>,
-    /// The conduct of the writes towards other clients.
+    /// How the client's writes affect subscribers and blocked clients.
     pub client: ClientContext,
 }
 
@@ -53,7 +64,7 @@ impl<'a> CallHeader<'a> {
         postcard::take_from_bytes(call).ok()
     }
 
-    /// Returns the header for a call whose commands are all those of one EXEC.
+    /// Marks all commands of the call as one `EXEC`.
     #[must_use]
     pub fn for_exec(mut self) -> Self {
         self.execs.push(0..usize::MAX);
@@ -87,24 +98,29 @@ pub struct ScriptSource<'a> {
     /// The SHA1 or the name of the function, as the command has it.
     #[serde(serialize_with = "copy_bytes")]
     pub name: &'a [u8],
-    /// The text of the script, or of the function's library. Or else a [`ScriptSource::REFERENCE`].
+    /// The text of the script or of the function's library, or a
+    /// [reference](ScriptSource::REFERENCE) to that text.
     #[serde(serialize_with = "copy_bytes")]
     pub text: &'a [u8],
-    /// True for a function. A function may have the SHA1 of a script as its name.
+    /// True for a function. The name alone does not tell, because a function may be named like the
+    /// SHA1 of a script.
     pub is_library: bool,
     /// True if the script or function has the flag `no-writes`.
     pub only_reads: bool,
 }
 
 impl ScriptSource<'_> {
-    /// The first byte of a reference to a text, with which no valid text begins. The other bytes
-    /// must never name another text, so they contain its hash.
+    /// The first byte of a `text` that is only a reference. No valid Lua text begins with this
+    /// byte.
     ///
-    /// With a reference, the cost of a call does not depend on the length of the text. If the
-    /// [`ExecutorHost`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
+    /// A reference keeps a call small, however long its script is. Compiled scripts are cached by
+    /// their reference, so the bytes after the first must identify one text for ever, and contain
+    /// its hash. If the [`ExecutorHost`](crate::ExecutorHost) lacks the text, the command fails
+    /// with `NeedsLongRun`, and the long run must bring the full text.
     pub const REFERENCE: u8 = 0;
 
-    /// Returns true if this is the source of the function, or else of the script, with this name.
+    /// Returns true if this is the source of the function (if `is_library`) or the script called
+    /// `name`.
     pub fn is_named(&self, name: &[u8], is_library: bool) -> bool {
         self.is_library == is_library && self.name.eq_ignore_ascii_case(name)
     }
@@ -115,30 +131,32 @@ fn copy_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Er
     serializer.serialize_bytes(bytes)
 }
 
-// MERGED: The conduct of a client's writes towards other clients.
+// ---- The client's effect on other clients -------------------------------------------------------
 
-/// The part of a [`CallHeader`](crate::Header) that concerns subscribers and waiting clients. With the
-/// default, the commands announce nothing and wait for nobody.
+/// The part of a [`CallHeader`] that concerns other clients: subscribers of keyspace notifications,
+/// blocked clients, and the owners of leases. With the default, commands create no notifications
+/// and wait for nobody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientContext {
-    /// The keyspace notifications of the commands.
+    /// Which keyspace notifications the commands create.
     pub notifications: NotificationMode,
-    /// The classes of events that nobody wants, each as the bit of [`ClientContext::bit_of`].
+    /// Bit set of the notification classes that no subscriber wants; see [`ClientContext::bit_of`].
     pub unwanted: u64,
-    /// The clients that go before the commands.
+    /// Which other clients go before this client's writes.
     pub yield_policy: YieldPolicy,
-    /// A number for the transaction's table, the same on every node.
+    /// Identifies the transaction's table in the wait queues; from [`ClientContext::number_of`].
     pub table: u64,
-    /// A number for the client's user, the same on every node.
+    /// Identifies the client's user as the owner of leases; from [`ClientContext::number_of`].
     pub user: u64,
     /// True if that user has all permissions, and so may revoke the leases of other users.
     pub is_unrestricted: bool,
-    /// The ticket with which the first command waits, if it is a blocking one.
+    /// The wait ticket of the first command, if that is a blocking command.
     pub ticket: Option<WaitTicket>,
 }
 
 impl ClientContext {
-    /// Returns the bit of the class of events with this letter. `$` and `d` share theirs.
+    /// Returns the bit in `unwanted` for a notification class, given as its letter in Redis's
+    /// `notify-keyspace-events`. The classes `$` and `d` share one bit.
     pub fn bit_of(class: u8) -> u64 {
         1 << (class % 64)
     }
@@ -151,54 +169,61 @@ impl ClientContext {
         self.unwanted & ClientContext::bit_of(class) == 0
     }
 
+    /// Adds a keyspace notification to the transaction, unless no subscriber wants its class.
     pub(super) fn announce(&self, txn: &mut Transaction<'_>, class: u8, name: &str, key: &[u8]) {
         if self.wants(class) {
             txn.announce(class, name, key);
         }
     }
 
-    /// Returns the number of the table or the user with this name.
+    /// Returns a hash of the name of a table or user, which is the same on every node.
     pub fn number_of(name: &str) -> u64 {
         tombolo_core::TableId::of(name).0
     }
 }
 
-/// The keyspace notifications of some commands.
+/// Which keyspace notifications a client's commands create.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotificationMode {
-    /// None are made, so subscribers are told of the effects.
+    /// The commands create none. If there are subscribers, their notifications are derived from the
+    /// changed records.
     #[default]
     Effects,
-    /// Each command has those of Redis.
+    /// Each command creates the notifications that it creates in Redis.
     Commands,
-    /// RESTORE and DEL are the halves of a MOVE.
+    /// The commands are the `RESTORE` and `DEL` that implement a `MOVE`. They create `move_to` and
+    /// `move_from`.
     Move,
-    /// RESTORE is a COPY from another database.
+    /// The command is the `RESTORE` that implements a `COPY` from another database. It creates
+    /// `copy_to`.
     Copy,
-    /// Subscribers are told nothing, as of a flush.
+    /// Subscribers get no notifications at all, as for `FLUSHDB` in Redis.
     Nothing,
 }
 
-/// The clients that a write lets go first. It fails with
-/// [`Failure::WaitersAhead`](crate::protocol::Failure::WaitersAhead) until they are done.
+/// Which other clients a write lets go first. Until they are done, the write fails with
+/// [`Failure::WaitersAhead`](crate::protocol::Failure::WaitersAhead), and the server retries it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum YieldPolicy {
-    /// The write goes at once.
+    /// The write never waits.
     #[default]
     ToNobody,
-    /// A client that is moving one of its keys to another database.
+    /// The write waits while a `MOVE` has locked one of its keys.
     ToMoves,
-    /// Those, and the clients that have waited longer for the elements that it would take.
+    /// The write waits for a `MOVE`, and for clients that are blocked on the elements that it would
+    /// take.
     ToAll,
 }
 
-/// The identity of a command that waits, or that is moving a key.
+/// Identifies a blocked command in the wait queues, or a `MOVE` that has locked a key. Tickets are
+/// ordered by their rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WaitTicket {
-    /// The place in the line, once a leader has given one. Later ones have higher ranks.
+    /// The position in the order of arrival: a lower rank is served first. `None` until a leader
+    /// has assigned one.
     pub rank: Option<u64>,
-    /// A random number of the client's node.
+    /// A random number that identifies the client's node.
     pub node: u64,
-    /// A random number of the command.
+    /// A random number that identifies the command.
     pub id: u64,
 }

@@ -1,4 +1,19 @@
-//! The one executor of commands, and the calls that carry commands to the leader.
+//! Executes commands, on the client's node or on the leader.
+//!
+//! The function of a command only reads and writes keys. This module does everything around that:
+//! it charges the work, undoes a command that fails, runs scripts, creates keyspace notifications,
+//! and lets blocked clients go first.
+//!
+//! - `executor`: the [`Executor`], through which every command on data passes. Start here.
+//! - `header`: the [`CallHeader`], which is all that the executor knows about the client.
+//! - `call`: commands that are encoded for the leader, and the leader's response.
+//! - `side_effects`: what the client's node must do after the commit, such as sending the messages
+//!   that a script has published.
+//! - `notifications`: keyspace notifications, in the order of Redis.
+//! - `wait_queues`: the order in which blocked clients are served.
+//!
+//! The executor never sees a connection. It gets the client's state in the header, and returns
+//! bytes and side effects, so it works the same when the client is connected to another node.
 
 mod call;
 mod executor;

@@ -1,14 +1,23 @@
-//! The keyspace notifications of a command, in the order of Redis.
+//! Completes the keyspace notifications of a command, so that they match those of Redis.
 //!
-//! A command announces what it has done to each key. The events that follow from a key's coming and
-//! going are added here: `new`, `overwritten`, `type_changed`, and `del` for an emptied key.
+//! A command only announces what it has done. For example, `LPOP jobs` announces `lpop`. If that
+//! was the list's last element, Redis also sends `del`, and a push to a missing key first sends
+//! `new`. To keep such cases out of every command, the executor records the type of each key before
+//! the command, in [`KeysBeforeCommand`]. Afterwards it compares the types, and adds the events
+//! `new`, `overwritten`, `type_changed` and `del` where Redis has them.
+//!
+//! Each event has a class, which is its letter in Redis's setting `notify-keyspace-events`: for
+//! example `g` for generic events, `$` for strings and `n` for new keys. The events are replicated
+//! with the transaction's writes, so subscribers on every node get them.
 
 use tombolo_data::{Announcement, CollectionType, Meter, Transaction};
 
 use super::header::{ClientContext, NotificationMode};
 
-/// Returns the channel and the message of an event. `form` is `K` for the channel of the key, and
-/// `E` for that of the event.
+/// Returns the pub/sub channel and the message of a keyspace notification.
+///
+/// If `form` is `b'K'`, the channel is `__keyspace@0__:key`, and the message is the event.
+/// Otherwise the channel is `__keyevent@0__:event`, and the message is the key.
 pub fn notification<'a>(
     form: u8,
     database: u8,
@@ -23,16 +32,18 @@ pub fn notification<'a>(
     ([space.as_bytes(), digits.format(database).as_bytes(), b"__:", name].concat(), message)
 }
 
-/// The type of a key's value, with `None` inside for a string. `None` if the key is missing.
+/// The type of a key: `None` if it is missing, `Some(None)` for a string, and `Some(Some(_))` for a
+/// collection.
 type KeyType = Option<Option<CollectionType>>;
 
-/// Returns what `key` holds after a command whose last event for that key has the name `event`.
+/// Returns the type of `key` after a command whose last event for that key was `event`.
 ///
-/// A staged transaction would have to apply its writes to a clone of the key to find that out. But
-/// most events prove the answer: after `lpush`, for example, the key is a list.
+/// A lookup is expensive in a staged transaction, which must first apply its writes to a clone of
+/// the key. But most events prove the type: after `lpush`, for example, the key is a list.
 fn type_after(txn: &mut Transaction<'_>, key: &[u8], event: &str) -> KeyType {
     let proven = match event {
-        // The command has stored a string whose time is over.
+        // `MSETEX` has stored a string with an expiry in the past. As in Redis, the string counts
+        // as stored before it expires.
         "expired" => return Some(None),
         "incrby" | "incrbyfloat" => None,
         "hset" | "hincrby" | "hincrbyfloat" => Some(CollectionType::Hash),
@@ -52,13 +63,15 @@ fn type_after(txn: &mut Transaction<'_>, key: &[u8], event: &str) -> KeyType {
 /// One key of a command.
 struct CommandKey<'a> {
     key: &'a [u8],
-    /// What the key holds, according to the events so far.
+    /// The key's type as a subscriber would know it from the events so far.
     state: KeyType,
     /// The index of the key's last event among those of the command.
     last_event: usize,
 }
 
-/// The keys of a command, as they were before it. They are sorted, and none is repeated.
+/// The keys of a command, with their types from before the command.
+///
+/// Invariant: the keys are sorted and distinct, which `find` relies on.
 pub(super) struct KeysBeforeCommand<'a>(Vec<CommandKey<'a>>);
 
 impl<'a> KeysBeforeCommand<'a> {
@@ -78,7 +91,7 @@ impl<'a> KeysBeforeCommand<'a> {
         Some(&mut self.0[index])
     }
 
-    /// Replaces the announcements of the command by those that subscribers get.
+    /// Replaces the events that the command has announced by those that subscribers should get.
     pub(super) fn complete(mut self, txn: &mut Transaction<'_>, client: &ClientContext) {
         let notifications = client.notifications;
         let events = txn.take_announcements();
@@ -97,7 +110,8 @@ impl<'a> KeysBeforeCommand<'a> {
                 ("restore", NotificationMode::Copy) => "copy_to",
                 _ => name,
             };
-            // A value or an expiry that does not last only deletes what was there.
+            // If the key is gone afterwards, as after `EXPIRE k -1` or a `SINTERSTORE` with an
+            // empty result, subscribers get only `del`.
             let is_stored = events[..index].last().is_some_and(|it| it.name == "overwritten");
             let exists_after = after.is_some();
             match name {
@@ -130,7 +144,9 @@ impl<'a> KeysBeforeCommand<'a> {
     }
 }
 
-/// Announces that a whole value has taken the place of what a key held.
+/// Announces that an entire value has replaced the key's old one: `overwritten` and perhaps
+/// `type_changed`. If the key was missing, announces `new` instead, provided that `announces_new`
+/// is set.
 fn announce_replacement(
     txn: &mut Transaction<'_>,
     client: &ClientContext,

@@ -1,34 +1,42 @@
-//! The effects of commands on the client's node, besides their replies.
+//! What the client's node must do for a command, besides sending its reply.
+//!
+//! The executor may run on the leader, and its transaction may still be undone. So it must not send
+//! messages or update statistics itself. For example, a script calls `PUBLISH` and then fails: no
+//! subscriber may get that message. The executor collects such effects in [`SideEffects`], which
+//! return to the client's node with the replies. That node performs them after the commit.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// The part of an execution that the client's node has to count, log or send.
+/// The statistics, log entries and messages that result from executing some commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SideEffects {
     /// Number of keys that reading commands have found.
     pub hits: u64,
     /// Number of keys that reading commands have not found.
     pub misses: u64,
-    /// Commands of scripts and of EXEC that the user has no right to, for ACL LOG.
+    /// The commands inside scripts and `EXEC` that ACL has denied, for `ACL LOG`.
     pub denials: Vec<AclDenial>,
-    /// Commands of scripts, for MONITOR.
+    /// The commands that scripts have called, for `MONITOR`.
     pub monitored: Vec<MonitoredCommand>,
-    /// The commands that scripts have called, by name, each with a number of calls. Nodes of
-    /// different versions number their commands differently.
+    /// How often scripts have called each command, for the statistics. Commands are identified by
+    /// name, because their numbers may differ between releases. A name may occur once for each
+    /// script.
     pub command_counts: Vec<(Cow<'static, str>, u64)>,
-    /// Keys that scripts have read, if the header asks for them.
+    /// The keys that scripts have read, if
+    /// [`CallHeader::tracks_reads`](crate::CallHeader::tracks_reads) is set.
     pub read_keys: Vec<Vec<u8>>,
-    /// Messages of scripts, and of `keymiss`. They are sent last, so that subscribers find the
-    /// writes before them.
+    /// The messages that scripts have published, and `keymiss` notifications. They are sent after
+    /// the commit, so that a subscriber finds the script's writes.
     pub messages: Vec<PendingMessage>,
-    /// The rank with which the first command waits, if it has a ticket and has found nothing.
+    /// The rank that the first command got in its wait queue, if it has a ticket and found no
+    /// element.
     pub rank: Option<u64>,
 }
 
 impl SideEffects {
-    /// Returns true if there is more than the numbers of hits and misses.
+    /// Returns true if there are command counts, denials or messages.
     #[inline]
     pub fn has_more(&self) -> bool {
         !self.command_counts.is_empty() || !self.denials.is_empty() || !self.messages.is_empty()
@@ -41,7 +49,7 @@ impl SideEffects {
         SideEffectsMark { hits: self.hits, misses: self.misses, lengths }
     }
 
-    /// Forgets what was noted since `mark`.
+    /// Discards the effects that were added since `mark`, because their command was undone.
     #[inline]
     pub(super) fn rewind(&mut self, mark: SideEffectsMark) {
         let [denials, monitored, command_counts, read_keys, messages] = mark.lengths;
@@ -54,7 +62,7 @@ impl SideEffects {
         self.messages.truncate(messages);
     }
 
-    /// Counts a call by the script that began at `mark`.
+    /// Counts one call of the command `name` by the script that began at `mark`.
     pub(super) fn count_call(&mut self, name: &'static str, mark: SideEffectsMark) {
         match self.command_counts[mark.lengths[2]..].iter_mut().find(|(known, _)| known == name) {
             Some((_, calls)) => *calls += 1,
@@ -68,10 +76,11 @@ impl SideEffects {
 pub(super) struct SideEffectsMark {
     hits: u64,
     misses: u64,
+    /// The lengths of `denials`, `monitored`, `command_counts`, `read_keys` and `messages`.
     lengths: [usize; 5],
 }
 
-/// A command of a script or of EXEC that the user has no right to.
+/// A command inside a script or `EXEC` that the user lacks the permission for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclDenial {
     /// The name of the reason in ACL LOG.
@@ -87,11 +96,11 @@ pub struct AclDenial {
 pub struct MonitoredCommand {
     /// The database that the script had selected.
     pub database: Option<u8>,
-    /// The words of the command.
+    /// The arguments of the command, beginning with its name.
     pub args: Vec<Vec<u8>>,
 }
 
-/// A message that a script has published.
+/// A pub/sub message that waits for the commit of its transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMessage {
     /// True if the channel is a shard channel.

@@ -1,11 +1,23 @@
-//! The lines in which blocked clients of all nodes wait, as the leader has them.
+//! The leader's wait queues, which serve the blocked clients of all nodes in order of arrival.
 //!
-//! A blocking command that finds nothing gets a rank. From then on, a command that would take an
-//! element which is there has to wait until all of a lower rank have had their turn. Each waiter
-//! still pops by a request of its own, so no element is ever handed to a client that is gone.
+//! Suppose that worker 1 blocks in `BLPOP jobs 0` on node B, and then worker 2 on node C. When a
+//! job is pushed, both nodes see it, and send their pop to the leader. Redis would give the job to
+//! worker 1. Without a queue, whichever request arrives first would win, and a worker on a slow
+//! link could starve.
 //!
-//! The lines decide only the order, and are not replicated. A waiter renews its ticket now and
-//! then, which also brings it to a new leader with the rank that it had.
+//! So when a blocking command finds no element, the leader gives its [`WaitTicket`] a *rank*, and
+//! puts the ticket into a queue at each of the command's keys. While a key has an element, only the
+//! first ticket of the queue may take it; see `Executor::has_turn`. The leader never hands out
+//! elements by itself. Each client still pops with a request of its own, so no element is sent to a
+//! client that has disconnected.
+//!
+//! The queues decide only the order, and are not replicated. The client's node renews its ticket
+//! regularly. After a failover, that renewal puts the ticket into the new leader's queue with its
+//! old rank. If a node fails, its tickets expire, or are dropped as soon as they delay other
+//! clients for too long.
+//!
+//! The same structure has the locks of `MOVE`. A move to another database takes several
+//! transactions, so it locks its key, and other writers of the key wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,85 +29,101 @@ use serde::{Deserialize, Serialize};
 use super::header::WaitTicket;
 use crate::timeouts::{HEAD_OF_QUEUE_TIMEOUT, KEY_LOCK_TTL, TICKET_RENEWAL_INTERVAL, TICKET_TTL};
 
-/// A change of the lines that comes without a command.
+/// A request to the leader that changes the wait queues without running a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the text of a variant names its fields")]
 pub enum WaitQueueUpdate {
-    /// Keeps a ticket in the `queue` of some `keys` of a table, or puts it there again.
+    /// Extends the life of a ticket in the named `queue` of each of `keys`. Inserts the ticket if
+    /// the leader does not have it.
     Renew { table: u64, ticket: WaitTicket, keys: Vec<Vec<u8>>, queue: Vec<u8> },
-    /// Makes the writers of `key` wait for a move, or go on waiting, for [`WaitQueueUpdate::KEY_LOCK_TTL`].
+    /// Locks `key` for a `MOVE`, or renews that lock, for [`WaitQueueUpdate::KEY_LOCK_TTL`].
     LockKey { table: u64, ticket: WaitTicket, key: Vec<u8> },
-    /// Ends the ticket with this id.
+    /// Removes the ticket with this id from its queues, or releases its lock.
     Leave(u64),
 }
 
 impl WaitQueueUpdate {
-    /// Name of the procedure that runs errands: [`WaitQueues::run`].
+    /// The name under which each node registers [`WaitQueues::run`].
     pub const PROCEDURE: &str = "redis.errand";
 
-    /// Time between two renewals of a ticket.
+    /// How often a blocked client's node must send `Renew`.
     pub const RENEWAL_INTERVAL: Duration = TICKET_RENEWAL_INTERVAL;
 
-    /// Time after which a hold ends unless it is renewed.
+    /// Time after which the lock of `LockKey` ends, unless it is renewed.
     pub const KEY_LOCK_TTL: Duration = KEY_LOCK_TTL;
 
-    /// The answer to a hold of a key that another move has.
+    /// The response to `LockKey` if another `MOVE` has locked the key.
     pub const BUSY: &[u8] = b"busy";
 
-    /// Encodes the errand as the argument of its procedure.
+    /// Encodes the update for [`WaitQueues::run`].
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, Vec::new()).expect("a vector takes any bytes")
     }
 }
 
-/// The waiting clients of the tables that a node leads.
+/// The wait queues and key locks of all tables that this node leads.
 #[derive(Default)]
 pub struct WaitQueues {
-    /// True while there is a ticket. Without one, a write takes no lock.
+    /// True while there is any ticket. Otherwise a write need not lock `state`.
     has_any: AtomicBool,
-    /// True while a ticket is that of a move. Without one, a push takes no lock either.
+    /// True while a `MOVE` has locked a key. Otherwise a push need not lock `state`.
     has_moves: AtomicBool,
     state: Mutex<QueueState>,
 }
 
 #[derive(Default)]
 struct QueueState {
+    /// The queues and the lock of each key, by table and key. Keys and tables without any are
+    /// removed.
     tables: BTreeMap<u64, BTreeMap<Vec<u8>, KeyQueues>>,
+    /// All tickets, by id.
     tickets: BTreeMap<u64, TicketEntry>,
+    /// The highest rank so far.
     last_rank: u64,
-    /// Invariant: the number of `tickets` without a line.
+    /// Number of the key locks.
+    ///
+    /// Invariant: `moves` equals the number of `tickets` whose `queue` is `None`.
     moves: usize,
 }
 
-/// The places of one ticket.
+/// A ticket, with the keys at which it waits or which it has locked.
 struct TicketEntry {
     ticket: WaitTicket,
     table: u64,
     keys: Vec<Vec<u8>>,
-    /// The name of its line at each key. `None` for a move.
+    /// The name of the ticket's queue at each key. `None` for the lock of a `MOVE`, which has
+    /// exactly one key.
     queue: Option<Vec<u8>>,
+    /// The time at which the ticket expires unless it is renewed.
     until: SystemTime,
 }
 
+/// The wait queues of one key, by name, and its lock.
 #[derive(Default)]
 struct KeyQueues {
     queues: BTreeMap<Vec<u8>, WaitQueue>,
-    /// The id of the move that holds the key.
+    /// The ticket id of the `MOVE` that has locked the key. The lock may have expired.
+    ///
+    /// Invariant: the id is in `QueueState::tickets`.
     locked_by: Option<u64>,
 }
 
+/// The clients that compete for the same elements of one key, in the order of their ranks.
 #[derive(Default)]
 struct WaitQueue {
     tickets: BTreeSet<WaitTicket>,
-    /// The first ticket, with the first and the last time that another command has waited for it.
+    /// The first ticket of the queue, with the first and the latest time at which it made another
+    /// command wait.
     awaited: Option<(WaitTicket, [SystemTime; 2])>,
 }
 
-/// The lines of a key in which a command is not the first, each with the number of its tickets.
+/// The queues of a key in which a command is not the first, each with its name and its number of
+/// tickets.
 pub(super) type QueuesAhead = Vec<(Vec<u8>, usize)>;
 
 impl WaitQueues {
-    /// Runs an encoded [`WaitQueueUpdate`] at the time `now`, and returns its answer.
+    /// Applies an encoded [`WaitQueueUpdate`]. Returns [`WaitQueueUpdate::BUSY`] if a lock was
+    /// denied, and no bytes otherwise. Ignores an update that cannot be decoded.
     pub fn run(&self, update: &[u8], now: SystemTime) -> Vec<u8> {
         match postcard::from_bytes(update) {
             Ok(WaitQueueUpdate::Renew { table, ticket, keys, queue }) => {
@@ -114,10 +142,11 @@ impl WaitQueues {
         Vec::new()
     }
 
-    /// Ends the tickets whose clients have not been heard of. Call this every few seconds.
+    /// Removes the tickets and locks that were not renewed in time. Call this every few seconds.
     pub fn expire(&self, now: SystemTime) {
         self.change(|state| {
-            // A term that ends too late comes from a clock that was set back since.
+            // A deadline far in the future means that the clock was set back since. Such a ticket
+            // would otherwise stay for too long.
             let is_over = |it: &&TicketEntry| it.until < now || it.until > now + 4 * TICKET_TTL;
             let over: Vec<_> =
                 state.tickets.values().filter(is_over).map(|it| it.ticket.id).collect();
@@ -135,7 +164,8 @@ impl WaitQueues {
         self.has_moves.load(Ordering::Acquire)
     }
 
-    /// Puts a ticket into the `queue` of each key, and returns its rank.
+    /// Puts a ticket into the named `queue` of each key, and returns its rank. A ticket that
+    /// already has a rank keeps it.
     pub(super) fn join(
         &self,
         table: u64,
@@ -145,7 +175,8 @@ impl WaitQueues {
         now: SystemTime,
     ) -> u64 {
         self.change(|state| {
-            // Ranks follow the clock, so that those of the next leader are higher.
+            // A rank is the time in microseconds, so that the next leader continues with higher
+            // ranks without knowing the old ones.
             let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
             let rank = ticket.rank.unwrap_or(micros.max(state.last_rank + 1));
             state.last_rank = state.last_rank.max(rank);
@@ -167,7 +198,8 @@ impl WaitQueues {
         }
     }
 
-    /// Returns the lines of a key in which others are before `ticket`. `None` if a move holds it.
+    /// Returns the queues of a key in which other clients are ahead of `ticket`. A command without
+    /// a rank is behind all tickets. Returns `None` if a `MOVE` has locked the key.
     pub(super) fn ahead(
         &self,
         (table, key): (u64, &[u8]),
@@ -185,8 +217,10 @@ impl WaitQueues {
         (!state.is_locked(found, now)).then(|| ahead.collect())
     }
 
-    /// Notes that a command waits for the first of a line. If that has gone on for too long, ends
-    /// the tickets of the first one's node in this line.
+    /// Records that a command is waiting for the first client of a queue to take its element.
+    ///
+    /// If that client has kept others waiting for [`HEAD_OF_QUEUE_TIMEOUT`], its node is probably
+    /// down. All tickets of that node in this queue are then removed.
     pub(super) fn await_first(&self, (table, key): (u64, &[u8]), queue: &[u8], now: SystemTime) {
         self.change(|state| {
             let queue = state.tables.get_mut(&table)?.get_mut(key)?.queues.get_mut(queue)?;
@@ -207,9 +241,12 @@ impl WaitQueues {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Changes the state under its lock, and then updates the flags that writers read without the
+    /// lock.
     fn change<R>(&self, change: impl FnOnce(&mut QueueState) -> R) -> R {
         let mut state = self.lock();
         let result = change(&mut state);
+        debug_assert!(state.moves <= state.tickets.len());
         self.has_any.store(!state.tickets.is_empty(), Ordering::Release);
         self.has_moves.store(state.moves > 0, Ordering::Release);
         result
@@ -225,7 +262,8 @@ impl QueueState {
         key.locked_by.is_some_and(|id| now < self.tickets[&id].until)
     }
 
-    /// Returns false, and does nothing, if another move holds the key.
+    /// Takes or renews the lock of a key. Returns false, and changes nothing, if another `MOVE` has
+    /// an unexpired lock on the key.
     fn lock_key(&mut self, entry: TicketEntry, now: SystemTime) -> bool {
         let key = self.key(entry.table, &entry.keys[0]);
         let key = key.filter(|key| key.locked_by != Some(entry.ticket.id));

@@ -1,4 +1,7 @@
-//! `math.random`, with a state that belongs to one script. Lua's own shares that of the process.
+//! The small libraries that Redis gives to scripts: `math.random`, `bit`, `struct` and `cmsgpack`.
+//!
+//! Redis has them in C. They are written in Rust here, so that they are memory-safe, and so that
+//! their loops can check the script's limits. They aim at the same results as the originals.
 
 use std::cell::Cell;
 use std::convert::identity;
@@ -12,7 +15,10 @@ use super::errors::misuse;
 use super::limit::check_output;
 use super::value::with_memory_for;
 
-/// The generator of POSIX's `lrand48`, which Redis uses too: a seed gives the same numbers.
+/// The generator behind `math.random`. Lua's own shares its state with the entire process, but this
+/// one is seeded for each script.
+///
+/// It is POSIX's `lrand48`, as in Redis, so the same seed gives the same numbers.
 #[derive(Clone, Default)]
 pub(super) struct Random(Rc<Cell<u64>>);
 
@@ -21,7 +27,7 @@ impl Random {
         self.0.set(seed << 16 | 0x330e);
     }
 
-    /// Returns a number from 0 up to 1, without 1.
+    /// Returns a number that is at least 0 and less than 1.
     fn next(&self) -> f64 {
         let state = self.0.get().wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) % (1 << 48);
         self.0.set(state);
@@ -53,11 +59,12 @@ impl Random {
     }
 }
 
-// MERGED: The library `bit`: operations on the 32 bits of a number.
+// ---- The library `bit`: operations on the 32 bits of a number -----------------------------------
 
 pub(super) fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    // `takes` is the number of arguments, which `operate` folds.
+    // Adds a function that combines its arguments from left to right with `operate`. `takes` is the
+    // minimum and maximum number of arguments that it uses.
     let add = |name: &'static str, takes: RangeInclusive<usize>, operate: fn(u32, u32) -> u32| {
         let function = lua.create_function(move |lua, numbers: Variadic<Value>| {
             let mut result = bits_of(lua, name, &numbers, 0)?;
@@ -120,7 +127,7 @@ fn hexadecimal(bits: u32, digits: i32) -> String {
     text[8 - digits.unsigned_abs().min(8) as usize..].to_owned()
 }
 
-// MERGED: The library `struct`: binary records, described by a format.
+// ---- The library `struct`: binary records, described by a format --------------------------------
 
 /// Greatest size of an integer in bytes.
 const MAX_INTEGER_BYTES: usize = 32;
@@ -142,7 +149,7 @@ enum FormatItem {
     Text,
 }
 
-/// The items of a format, with their sizes.
+/// A parser for a format string such as `>I2s`, which yields its items one by one.
 struct StructFormat<'a> {
     lua: &'a Lua,
     /// Name of the function, for errors.
@@ -387,7 +394,7 @@ fn struct_size(lua: &Lua, format: LuaString) -> mlua::Result<usize> {
     Ok(total)
 }
 
-// MERGED: The library `cmsgpack`: MessagePack.
+// ---- The library `cmsgpack`: MessagePack --------------------------------------------------------
 
 /// Maximum nesting depth of tables. Deeper tables are packed as nil.
 const MAX_MSGPACK_DEPTH: usize = 16;

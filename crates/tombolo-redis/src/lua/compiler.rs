@@ -1,4 +1,9 @@
-//! Compiling scripts within their time limit, and keeping the results.
+//! Compiles scripts and libraries, caches the results, and parses their first line (`#!lua …`).
+//!
+//! Compiling is part of a script's cost, and a hostile text can make it very slow. So the compiler
+//! gets the text in small chunks, and the script's limits are checked between them. Each Lua engine
+//! keeps the compiled functions in a [`FunctionCache`], so a script is usually compiled once for
+//! each thread.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -14,16 +19,16 @@ use crate::protocol;
 /// the square of a text's length.
 const COMPILE_CHUNK_BYTES: usize = 256;
 
-/// Total size of the texts whose functions are kept, in bytes.
+/// Maximum total size of the cached texts, in bytes. When the cache is full, it is emptied.
 const MAX_CACHE_BYTES: usize = 1 << 20;
 
-/// Memory of a kept function beside its text, in bytes.
+/// Estimated memory of a cached function besides its text, in bytes.
 const CACHE_ENTRY_OVERHEAD: usize = 512;
 
-/// A function, or the message of the compiler.
+/// A compiled function, or the compiler's error message.
 type Compiled = Result<Function, String>;
 
-/// Returns the text that a reference names.
+/// Returns the text that a `ScriptSource::REFERENCE` names, if this node has it.
 type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
 /// The text of a script or a library.
@@ -31,7 +36,7 @@ type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 pub(crate) struct ScriptText<'a> {
     /// The text, or a reference to it.
     pub(crate) source: &'a [u8],
-    /// `Some` for a reference.
+    /// `Some` if `source` is a reference. The function resolves it.
     pub(crate) text_of: Option<TextOf<'a>>,
     pub(crate) is_library: bool,
 }
@@ -69,7 +74,8 @@ pub(super) fn compile(
         lua.create_string(piece)
     })?;
     let name = lua.create_string(name)?;
-    // The parser holds objects that the collector cannot see (CVE-2025-49844).
+    // Stop the garbage collector, because Lua's parser uses objects that the collector cannot see
+    // (CVE-2025-49844).
     lua.gc_stop();
     let loaded = load.call::<(Option<Function>, Value)>((read, name));
     lua.gc_restart();
@@ -79,17 +85,19 @@ pub(super) fn compile(
     limit::spend(0).map(|()| compiled)
 }
 
-/// The functions of the scripts and libraries that an engine has run. Every user can run the same.
+/// The compiled scripts and libraries of one engine. All users share the cache, because the same
+/// text compiles to the same function.
 #[derive(Default)]
 pub(super) struct FunctionCache(RefCell<CacheEntries>);
 
 #[derive(Default)]
 struct CacheEntries {
-    /// By the source, for each [`kind`] of text.
+    /// The functions by their text or reference, with one map for each [`kind`].
     functions: [HashMap<Box<[u8]>, Function>; 4],
     bytes: usize,
 }
 
+/// Returns a number from 0 to 3 that tells scripts from libraries, and texts from references.
 fn kind(text: ScriptText<'_>) -> usize {
     2 * usize::from(text.is_library) + usize::from(text.text_of.is_some())
 }
@@ -99,7 +107,7 @@ impl FunctionCache {
         self.0.borrow().functions[kind(text)].get(text.source).cloned()
     }
 
-    /// Keeps the function of a text with `length` bytes, unless that is too long.
+    /// Caches the function of a text that has `length` bytes, unless the text is too long.
     pub(super) fn insert(&self, text: ScriptText<'_>, length: usize, function: &Function) {
         let kept = &mut *self.0.borrow_mut();
         let size = length + CACHE_ENTRY_OVERHEAD;
@@ -114,12 +122,12 @@ impl FunctionCache {
     }
 }
 
-// MERGED: The first line of a script or a library, which can have options.
+// ---- The first line of a script or library ------------------------------------------------------
 
 pub(super) const WRONG_NAME: &str = "Library names can only contain letters, numbers, or \
                                      underscores(_) and must be at least one character long";
 
-/// True if the first line of a script says that it only reads.
+/// Returns true if the first line of a script has the flag `no-writes`.
 pub fn only_reads(source: &[u8]) -> bool {
     ScriptHeader::parse(source).is_ok_and(|header| header.only_reads)
 }
@@ -157,7 +165,6 @@ impl<'a> ScriptHeader<'a> {
                 }
             }
         }
-        // The body keeps the end of the first line, so that errors name the right line.
         Ok(ScriptHeader { only_reads, body: &source[end..] })
     }
 }

@@ -1,9 +1,17 @@
-//! Conflict functions: functions of a library that decide the concurrent values of a key.
+//! Runs conflict functions: Lua functions that compute one value from the siblings of a key; see
+//! rule "Siblings".
 //!
-//! Every node runs them for itself, so they must give the same result everywhere. They run in an
-//! environment without data, clocks and addresses (`pure.lua`), with fresh variables for each call.
-//! Their budget is counted: a slow node must not decide otherwise. A clock ends only what no count
-//! can see, and that leaves the key unresolved.
+//! For example, two sides of a partition have set `score` to 5 and to 7, and the function returns
+//! the greater value. Every node runs the function for itself, so the nodes converge only if all
+//! get the same result. Three things protect that:
+//!
+//! - The environment (`pure.lua`) has no data, clock, random numbers or memory addresses, and the
+//!   library's variables are fresh for each call.
+//! - The budget counts work instead of time, so a slow node decides as a fast one does.
+//! - The function is called twice, and both results must be equal.
+//!
+//! A generous time limit remains, for work that the count cannot see. If a function fails or
+//! exceeds a limit, the conflict stays unresolved.
 
 use std::time::Duration;
 
@@ -14,31 +22,35 @@ use super::engine::{Purpose, with_engine};
 use super::errors::failure_text;
 use super::limit::Limits;
 
-/// Units of work of a call, and for each byte of its input. A unit is about one instruction.
+/// The work that a call may do: a base amount, and an amount for each byte of its input. A unit is
+/// about one Lua instruction.
 const WORK_BUDGET: [u64; 2] = [1_000_000, 200];
 
-/// Bytes that a call may allocate, and for each byte of its input. No garbage is collected
-/// meanwhile.
+/// The bytes that a call may allocate: a base amount, and an amount for each byte of its input. No
+/// garbage is collected during the call.
 const MEMORY_BUDGET: [usize; 2] = [32 << 20, 32];
 
-/// Nanoseconds of processor time of a call, and for each byte of its input. That is far more than
-/// [`WORK_BUDGET`] takes, unless single instructions are slow, as `tonumber` is for megabytes of digits.
+/// The CPU time of a call in nanoseconds: a base amount, and an amount for each byte of its input.
+/// This is far more than [`WORK_BUDGET`] takes, unless single instructions are slow, as `tonumber`
+/// is for megabytes of digits.
 const TIME_BUDGET: [u64; 2] = [1_000_000_000, 10_000];
 
-/// Most bytes of a key and its values.
+/// Maximum total size of a key and its values, in bytes.
 const MAX_INPUT_BYTES: usize = 4 << 20;
 
-/// Most characters of a function's error that are passed on.
+/// Maximum number of characters of a function's error that are reported.
 const MAX_ERROR_CHARS: usize = 500;
 
-/// Calls the `function` of a library with a key and its concurrent values, the newest last. Returns
-/// the value that replaces them, or `None` if the key is to be deleted.
+/// Calls the `function` of a `library` with a key and its concurrent values, the newest last.
+/// Returns the value that replaces them, or `None` if the key is to be deleted.
 ///
-/// The function gets the arguments that FCALL would give it. It is called twice.
+/// As with `FCALL`, the function gets a table of keys and a table of arguments, which are the
+/// values. It is called twice, to detect a result that is not deterministic.
 ///
 /// # Errors
 ///
-/// The reason why it has not decided, as a predicate such as "has failed: …".
+/// Why the conflict was not resolved, as a text that continues "the function …", such as "failed:
+/// …".
 pub fn resolve_conflict(
     library: &[u8],
     function: &str,

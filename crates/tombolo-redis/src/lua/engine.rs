@@ -1,7 +1,17 @@
-//! The Lua state of a thread, with the environment of scripts.
+//! The Lua state of a thread, and the steps that run a script in it.
 //!
-//! The environment is read-only, and all other state but the variables of libraries is reset before
-//! each run. So successive scripts can share one state.
+//! Creating a Lua state takes longer than most scripts run, so each thread keeps an [`Engine`] and
+//! reuses it. [`run`] takes these steps:
+//!
+//! 1. [`with_engine`] takes the thread's engine, resets it, and sets its memory limit.
+//! 2. [`Engine::compile`] finds the script's function in the cache, or compiles it.
+//! 3. `prelude.lua` calls the function. Each `redis.call` arrives at [`RunState::call`], which
+//!    passes the command to the executor's callback, and converts the reply for Lua.
+//! 4. [`ReplyWriter`] converts the script's result to a reply.
+//!
+//! Invariant: a script cannot affect a later script through the engine. The global environment is
+//! read-only, and all other state is reset before each run. The only exception is the variables of
+//! a function library, which live on between calls, as in Redis.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -35,10 +45,11 @@ const MAX_RETAINED_GARBAGE: usize = 128 << 10;
 /// Size up to which the buffers for a script's commands are kept, in bytes.
 const MAX_REUSED_BUFFER: usize = 64 << 10;
 
-/// Most Lua instructions between two checks of the limits.
+/// Maximum number of Lua instructions between two checks of the limits.
 const MAX_HOOK_INTERVAL: usize = 200;
 
-/// Number of bytes that the instructions between two checks may copy, if each copies all memory.
+/// Maximum number of bytes that the instructions between two checks may copy. One instruction can
+/// copy all of the script's memory, so a script with more memory is checked more often.
 const MAX_COPIED_BETWEEN_CHECKS: usize = 4 << 30;
 
 /// Maximum length of a line that a script writes into the log, in bytes.
@@ -48,7 +59,8 @@ const PRELUDE: &str = include_str!("prelude.lua");
 
 const PURE: &str = include_str!("pure.lua");
 
-/// The code that an engine runs. A thread has an engine for each purpose.
+/// What an engine is used for. Conflict functions need a more restricted environment than the
+/// scripts of clients, so a thread has one engine for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Clients,
@@ -58,8 +70,8 @@ pub(super) enum Purpose {
 /// A script with its keys and arguments.
 pub(crate) struct Script<'a> {
     pub(crate) text: ScriptText<'a>,
-    /// The command. Its second word names the function of a library, and those from the fourth on
-    /// are the keys and the arguments.
+    /// The entire command, such as `FCALL name numkeys key… arg…`. Position 1 names the function of
+    /// a library, and the keys begin at position 3.
     pub(crate) args: Args<'a>,
     /// Number of the keys.
     pub(crate) keys: usize,
@@ -67,16 +79,16 @@ pub(crate) struct Script<'a> {
     pub(crate) seed: u64,
 }
 
-/// Executes a command of a script, and writes its reply.
+/// The executor's callback, which executes a command of a script and writes its reply.
 pub(crate) type Execute<'e> = dyn FnMut(CallKind, Args<'_>, &mut Reply) + 'e;
 
 scoped_thread_local!(static mut EXECUTE: for<'a> &'a mut Execute<'a>);
 
-/// Purpose for which a script names a command.
+/// Why a script passes a command to the executor.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Run,
-    /// Asks for a permission: the reply is 1 if the user may run the command, otherwise 0.
+    /// `redis.acl_check_cmd`: the reply is 1 if the user may run the command, and 0 otherwise.
     Permission,
 }
 
@@ -89,8 +101,8 @@ pub fn sha1_of(source: &[u8]) -> String {
     String::from_utf8(digits.as_flattened().to_vec()).expect("digits are ASCII")
 }
 
-/// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of what the
-/// engine is given, in bytes.
+/// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of the
+/// script's text and arguments in bytes, for which the engine gets extra memory.
 pub(super) fn with_engine<R>(
     purpose: Purpose,
     limits: &Limits<'_>,
@@ -115,7 +127,7 @@ pub(super) fn with_engine<R>(
 /// Outcome of a script.
 pub(super) enum ScriptOutcome {
     Replied,
-    /// The text is not valid Lua, or not there.
+    /// The text is not valid Lua, or this node lacks it.
     Invalid(Failure),
     /// The script raised an error. Contains the error's text and line.
     Failed(String, i64),
@@ -127,23 +139,24 @@ thread_local! {
     static IDLE_ENGINES: [Cell<Option<Box<Engine>>>; 2] = const { [const { Cell::new(None) }; 2] };
 }
 
-/// The state of the running script that the functions of the server share.
+/// The state of the running script, which the Rust functions behind `redis.*` share.
 #[derive(Default)]
 struct RunState {
     /// Protocol version in which the script receives replies.
     protocol: Cell<Protocol>,
-    /// Lua's memory at the beginning, in bytes.
+    /// Lua's memory usage when the script began, in bytes.
     before: Cell<usize>,
-    /// Size of the largest input so far, in bytes.
+    /// Size of the largest input so far, in bytes. The inputs are the script's arguments and the
+    /// replies of its commands.
     input: Cell<usize>,
     /// Number of instructions between two checks of the limits.
     step: Cell<usize>,
-    /// The buffers of the last command, for the next one.
+    /// The buffers of the previous `redis.call`, which the next one reuses.
     buffers: Cell<(Command, Reply)>,
 }
 
 impl RunState {
-    /// Gives Lua its memory, with room for an input of `input` bytes.
+    /// Sets Lua's memory limit for the current run, including memory for an input of `input` bytes.
     fn grant_memory(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
         self.input.set(input);
         let grant = limit::grant(input)?;
@@ -162,7 +175,9 @@ impl RunState {
         })
     }
 
-    /// Executes a command for a script, and returns its reply. An error is raised if `raises`.
+    /// Executes a command for a script, and returns its reply as a Lua value. An error reply
+    /// becomes a Lua error if `raises` is true (`redis.call`), and a table otherwise
+    /// (`redis.pcall`).
     fn call(
         &self,
         lua: &Lua,
@@ -174,7 +189,8 @@ impl RunState {
         command.clear();
         reply.truncate(0);
         reply.protocol = self.protocol.get();
-        // An error reply instead of a Lua error, because `redis.pcall` must return it.
+        // Invalid arguments give an error reply instead of a Lua error, because `redis.pcall` must
+        // return it.
         match gather(values, &mut command)? {
             Ok(()) => EXECUTE.with(|execute| execute(kind, command.args(), &mut reply)),
             Err(refusal) => reply.error(refusal),
@@ -305,7 +321,8 @@ impl Engine {
         let compiled = compile(&self.lua, &self.load, body, text.file().as_bytes())?;
         let what = if text.is_library { "function" } else { "script (new function)" };
         if let Ok(function) = &compiled {
-            // A library gets another environment when it is loaded.
+            // This is the environment of scripts. The prelude gives a library another one while it
+            // loads.
             function.set_environment(self.environment.clone())?;
             self.compiled.insert(text, body.len(), function);
         }
@@ -333,7 +350,9 @@ impl Engine {
                 false => self.run.call((body, keys, arguments)),
                 true => {
                     let name = lua.create_string(script.args.at(1))?;
-                    // A text alone does not tell if its library was loaded again since.
+                    // Keep a library's variables between calls only if it came by reference. A
+                    // reference has the library's version, whereas a text does not tell whether the
+                    // library was loaded again.
                     let stays = script.text.text_of.is_some();
                     self.run_function.call((body, name, keys, arguments, stays))
                 }
@@ -348,8 +367,8 @@ impl Engine {
         Ok(ScriptOutcome::Replied)
     }
 
-    /// Runs a library anew, and calls a conflict function of it within a budget of work and memory.
-    /// Returns true and its result, or false and its failure.
+    /// Loads a library afresh, and calls one of its functions as a conflict function, within a
+    /// budget of work and memory. Returns true and the result, or false and the error.
     pub(super) fn run_pure(
         &self,
         library: ScriptText<'_>,
@@ -360,7 +379,8 @@ impl Engine {
     ) -> mlua::Result<(bool, Value)> {
         let lua = &self.lua;
         let body = self.compile(library)?.map_err(Error::runtime)?;
-        // The moments of the collector and of the hook must not depend on earlier calls.
+        // Every node must reach the limits at the same point. So neither the garbage collector nor
+        // the instruction count may depend on earlier calls.
         lua.gc_stop();
         lua.set_memory_limit(lua.used_memory() + memory)?;
         self.state.watch_every(lua, limit::WORK_PER_CHECK as usize)?;
@@ -384,7 +404,7 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     let clock = |_: &Lua, ()| Ok(limit::processor_time().as_secs_f64());
     host.raw_set("clock", lua.create_function(clock)?)?;
     let caught = |_: &Lua, failure: Value| {
-        // The text of a table could run code of the script.
+        // Do not convert a table to text: its `__tostring` could run code of the script.
         if !failure.is_table() {
             limit::note_failure(&text(&failure));
         }
@@ -437,14 +457,16 @@ fn add_commands(lua: &Lua, host: &Table, state: &Rc<RunState>) -> mlua::Result<(
     host.raw_set("set_protocol", lua.create_function(set_protocol)?)?;
     let run = Rc::clone(state);
     let kibibytes = move |lua: &Lua, ()| {
-        // Without the garbage of earlier scripts.
+        // Garbage of earlier scripts may have been collected since, so lower the baseline if
+        // necessary.
         run.before.set(run.before.get().min(lua.used_memory()));
         Ok((lua.used_memory() - run.before.get()) as f64 / 1024.0)
     };
     host.raw_set("kibibytes", lua.create_function(kibibytes)?)
 }
 
-/// Appends the arguments of `redis.call` to a command. The inner error is the reply to wrong ones.
+/// Appends the arguments of `redis.call` to `command`. The inner error is the reply for invalid
+/// arguments.
 fn gather(values: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), &'static str>> {
     if values.is_empty() {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
@@ -481,9 +503,9 @@ fn log(level: i64, line: &str) {
     }
 }
 
-// MERGED: Compiling and running a script.
+// ---- Entry points -------------------------------------------------------------------------------
 
-/// Memory that Lua takes for a key or an argument beside its bytes.
+/// Estimated memory that Lua needs for a key or an argument besides its bytes.
 const ARG_OVERHEAD: usize = 32;
 
 /// Compiles a script without running it.

@@ -1,4 +1,8 @@
-//! Errors of scripts: their texts, and the lines that raised them.
+//! The error texts of scripts, and the lines that raised them.
+//!
+//! Redis reports a failed script with its location, as in
+//! `ERR … script: <sha1>, on @user_script:3.` The functions here extract the text and the line from
+//! Lua's error values.
 
 use mlua::{Error, Lua, LuaString, Value};
 
@@ -14,8 +18,8 @@ pub(super) fn failure_text(result: &Value) -> (String, i64) {
         let text: LuaString = table.raw_get(1).ok()?;
         Some((text.to_string_lossy(), table.raw_get(2).unwrap_or_default()))
     });
-    // An undescribed error comes from Lua itself, which had no memory or stack left to call the
-    // handler.
+    // The prelude's error handler returns a table with the text and the line. Any other value comes
+    // from Lua itself, which had no memory or stack left to call the handler.
     described.unwrap_or_else(|| (format!("ERR {}", text(result)), 0))
 }
 
@@ -58,7 +62,8 @@ pub(super) fn text_of(error: &Error) -> String {
     }
 }
 
-/// An error in a library function, with the line that called it.
+/// Returns the error for a wrong call of a library function, prefixed with the line that made the
+/// call.
 pub(super) fn misuse(lua: &Lua, text: impl std::fmt::Display) -> Error {
     let (file, line) = current_location(lua);
     Error::runtime(format!("{}:{line}: {text}", file.trim_start_matches('@')))

@@ -1,4 +1,12 @@
-//! The library `cjson`.
+//! The Lua library `cjson`, which encodes and decodes JSON as the one in Redis does.
+//!
+//! Lua has only tables, so the encoder must choose between an array and an object. A table whose
+//! keys are positive integers, such as `{7, 8}`, becomes an array. Any other table becomes an
+//! object, and so does an empty one. Decoding uses `serde_json`, and builds the Lua values while it
+//! parses.
+//!
+//! Both directions check the script's limits as they go, because a small table can refer to one
+//! large string many times.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -30,7 +38,8 @@ struct Settings {
     sparse_safe: usize,
     /// True if decoded arrays are marked, so that an empty one is encoded as an array again.
     marks_arrays: bool,
-    /// True if the fields of objects are encoded in the order of their names.
+    /// True if the fields of objects are encoded in the order of their names. Conflict functions
+    /// need that, because Lua's own order may differ between nodes.
     sorts: bool,
 }
 
@@ -310,7 +319,7 @@ struct ValueBuilder<'l> {
     lua: &'l Lua,
     /// Number of further nesting levels that are allowed.
     depth: usize,
-    /// The metatable of arrays.
+    /// The metatable that marks a decoded table as an array, if `Settings::marks_arrays` is set.
     mark: Option<&'l Table>,
 }
 

@@ -1,4 +1,9 @@
-//! Libraries of functions, as FUNCTION LOAD takes them.
+//! Validates a library of functions for `FUNCTION LOAD`.
+//!
+//! A library is Lua code that begins with a line such as `#!lua name=mylib`, and calls
+//! `redis.register_function` for each of its functions. [`Library::load`] runs that code once, and
+//! returns the names and flags of the functions. It stores nothing: the server stores the source,
+//! and each engine loads it again when a function is called.
 
 use mlua::{Error, LuaString, Table, Value};
 use tombolo_data::Meter;
@@ -9,7 +14,7 @@ use super::errors::failure_text;
 use super::limit::{self, Limits, TIME_IS_OVER};
 use crate::timeouts::LIBRARY_LOAD_TIMEOUT;
 
-/// Error of a library that takes longer.
+/// The error of a library that exceeds [`LIBRARY_LOAD_TIMEOUT`].
 const TIMEOUT_ERROR: &str = "ERR FUNCTION LOAD timeout";
 
 /// Maximum number of functions in a library.
@@ -69,7 +74,7 @@ impl Library {
     pub(crate) fn needs_name_server(source: &[u8]) -> bool {
         let Ok(LibraryHeader { body, .. }) = LibraryHeader::parse(source) else { return false };
         let without_name = [b"#!lua name=trial\nlocal server;", body].concat();
-        // A time limit that is missed on a busy machine says nothing about the library.
+        // A timeout on a busy machine says nothing about the library, so only other errors count.
         Library::load(&without_name, None).is_err_and(|error| error != TIMEOUT_ERROR)
     }
 }
@@ -95,7 +100,8 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
     functions.collect::<mlua::Result<_>>().map(Ok)
 }
 
-/// Reads what a library has registered. Its code has run since, so nothing of it is trusted.
+/// Reads the description of a registered function. The library may have changed that table after
+/// registering it, so everything is checked again.
 fn described(function: &Table) -> mlua::Result<Function> {
     let text = |name: &str| match function.raw_get::<Option<LuaString>>(name)? {
         Some(text) if text.as_bytes().len() > MAX_TEXT_LEN => {

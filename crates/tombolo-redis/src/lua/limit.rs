@@ -1,7 +1,23 @@
-//! Limits of scripts: their time, their memory, their stack, and the size of texts.
+//! The limits of scripts: time, memory, stack, and the size of the strings that Rust builds for
+//! them.
 //!
-//! A script first runs *short*: within milliseconds and a little memory, on the thread that has its
-//! request. If that is not enough, it is undone and runs again, long.
+//! Lua calls a hook every few hundred instructions at most, and each Rust library function calls
+//! [`spend`] in its loops. Both check the [`Limits`] of the thread's running script. Once a limit
+//! is exceeded, every further check fails too, so `pcall` cannot keep a script alive.
+//!
+//! # Time
+//!
+//! A script first gets a *short run* of a few milliseconds, on the thread that serves its client.
+//! If that is not enough, the script is undone, and the server repeats it as a *long run* on a
+//! thread that may block. A long run is limited by CPU time. Its limit grows with the number of
+//! keys that it reads and of records that it writes. So a loop over 100,000 keys gets more time,
+//! but an endless loop over one key does not.
+//!
+//! # Memory
+//!
+//! A node must reserve the memory that Lua may use, but most scripts need little. So a script
+//! begins with the first of the [`MEMORY_GRANTS`]. If Lua runs out of memory,
+//! [`Limits::with_growing_memory`] runs the script again with the next grant.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -23,17 +39,20 @@ const MAX_OUTPUT_BYTES: usize = 64 << 20;
 /// calls that recurse through the server consume it.
 const MAX_STACK_BYTES: usize = 1 << 20;
 
-/// The memory of Lua for the successive runs of a script, in bytes, beside its largest input.
+/// The memory that Lua gets in the first, second and third attempt of a script, in bytes. Memory
+/// for the script's largest input is added.
 const MEMORY_GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 
-/// Number of items, which are the keys that a script finds and the records that it writes, for
-/// which its time limit doubles.
+/// A script gains its time limit once more for each so many *items*. An item is a distinct key that
+/// the script has found, or a record that it has written.
 const ITEMS_PER_TIME_LIMIT: usize = 40_000;
 
-/// Number of items beyond which a script gains no more time.
+/// Number of items beyond which a script gains no more time. The limit is then 7.5 times its base
+/// value.
 const MAX_COUNTED_ITEMS: usize = ITEMS_PER_TIME_LIMIT * 13 / 2;
 
-/// Number of commands before a script's keys are counted. Most scripts end sooner.
+/// Number of commands after which a script's keys begin to be counted. Most scripts end sooner, and
+/// so save that work.
 const UNCOUNTED_COMMANDS: usize = 1_000;
 
 /// Units of work, as a [`Meter`] counts them, after which the limits are checked.
@@ -47,16 +66,16 @@ scoped_thread_local!(static RUNNING: for<'a> &'a Limits<'a>);
 /// Reason why a script must end. No script can catch it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum StopReason {
-    /// The meter has halted, or a command has ended the script.
+    /// The meter has halted, or a command has failed in a way that ends the call.
     Halted,
     TimeOver,
     Killed,
     Stack,
-    /// A conflict function has done all the work that it may.
+    /// A conflict function has used up its budget of work.
     Spent,
-    /// A conflict function has taken far more time than its work explains.
+    /// A conflict function has used up its CPU time, although it had work left.
     Overdue,
-    /// Lua has used up its memory, and another run gets more.
+    /// Lua has run out of memory, and another attempt can get more.
     Outgrown,
 }
 
@@ -79,28 +98,29 @@ pub struct Limits<'a> {
     meter: Option<Meter>,
     time: Option<Duration>,
     is_killed: &'a dyn Fn() -> bool,
-    /// The next reading of the clocks.
+    /// The earliest time at which the next time check is due. For a short run, this is its
+    /// deadline.
     next_clock_check: Cell<Option<Instant>>,
-    /// Processor time of the thread at the first reading.
+    /// The thread's CPU time at its first reading, from which the used time counts.
     first_reading: Cell<Option<Duration>>,
-    /// True once the time of a run that was undone has been given back.
+    /// True once the time of an undone attempt has been given back, which happens at most once.
     has_refunded: Cell<bool>,
-    /// True once the call has got the time for compiling.
+    /// True once the call has got [`SHORT_SCRIPT_COMPILE_TIME`], which happens at most once.
     has_compiled: Cell<bool>,
     progress: RefCell<Progress>,
-    /// Index in [`MEMORY_GRANTS`] for the present run.
+    /// The index in [`MEMORY_GRANTS`] for the current attempt.
     run: Cell<usize>,
     /// Units of work since the last check.
     unchecked: Cell<u64>,
     /// Address of the top of the stack at the start of the run.
     stack_base: Cell<usize>,
     stop: Cell<Option<StopReason>>,
-    /// Units of work that are left, for a conflict function.
+    /// For a conflict function, the units of work that are left. `None` for other scripts.
     work: Cell<Option<u64>>,
 }
 
-/// The items that scripts have worked on. A loop that is endless by mistake mostly repeats a few
-/// keys, and so gains no time.
+/// The items that scripts have worked on, for which they gain time. A loop that is endless by
+/// mistake usually repeats a few keys, and so gains none.
 #[derive(Default)]
 struct Progress {
     commands: usize,
@@ -110,8 +130,11 @@ struct Progress {
 }
 
 impl<'a> Limits<'a> {
-    /// `time` is processor time, so that a busy machine ends no script. `None` reads no clock.
-    /// `is_killed` is asked every few milliseconds, from the first ones of a long script on.
+    /// Creates the limits for the scripts of one call.
+    ///
+    /// `time` is CPU time, so a busy machine does not make a script time out. With `None`, there is
+    /// no time limit, and no clock is read. If there is a time limit, a long run calls `is_killed`
+    /// every few milliseconds, and ends when it returns true.
     pub fn new(
         meter: Option<Meter>,
         time: Option<Duration>,
@@ -134,7 +157,7 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// The limits of a conflict function, which has one run.
+    /// Creates the limits of a conflict function, which gets only one attempt.
     pub(super) fn for_conflict(time: Duration) -> Limits<'static> {
         Limits {
             run: Cell::new(MEMORY_GRANTS.len() - 1),
@@ -142,12 +165,13 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// The meter, if it allows only short work.
+    /// Returns the meter if this is a short run.
     fn short(&self) -> Option<&Meter> {
         self.meter.as_ref().filter(|meter| !meter.is_proportional())
     }
 
-    /// Notes a command that has found `key`, or none, and has written `written` further records.
+    /// Records a command's progress: the `key` that it has found, if any, and the number of records
+    /// that it has `written`.
     pub(crate) fn note_command(&self, key: Option<&[u8]>, written: usize) {
         let progress = &mut *self.progress.borrow_mut();
         progress.commands += 1;
@@ -167,7 +191,8 @@ impl<'a> Limits<'a> {
         self.stop.set(Some(StopReason::Halted));
     }
 
-    /// The reason why the script was ended from outside. The error that it raises may be another.
+    /// Returns the reason if the script was killed or has timed out. The script itself may have
+    /// raised another error since.
     pub(super) fn ended_for(&self) -> Option<&'static str> {
         self.stop
             .get()
@@ -175,7 +200,8 @@ impl<'a> Limits<'a> {
             .map(StopReason::text)
     }
 
-    /// Calls `run` until a run has had enough memory, or there is no more.
+    /// Calls `run` again with more memory for as long as Lua runs out of it and a larger grant
+    /// exists. `run` must undo the effects of its previous attempt.
     pub(crate) fn with_growing_memory<R>(&self, mut run: impl FnMut() -> R) -> R {
         self.run.set(0);
         loop {
@@ -184,7 +210,8 @@ impl<'a> Limits<'a> {
             if self.stop.get() != Some(StopReason::Outgrown) {
                 return result;
             }
-            // A script that outgrows its memory late gets all of it, and its time back, once.
+            // If the script has already used over an eighth of its time, repeating it twice could
+            // make it time out. So go straight to the largest grant, and give the time back once.
             let is_late = self.first_reading.get().is_some()
                 && self.time.is_some_and(|limit| self.used_time() > limit / 8);
             if is_late && !self.has_refunded.replace(true) {
@@ -194,19 +221,22 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// Calls `run` while these are the limits of this thread's script.
+    /// Calls `run` with `self` as the limits of this thread's script. The free functions of this
+    /// module work only inside such a call.
     pub(super) fn apply<R>(&self, run: impl FnOnce() -> R) -> R {
         self.stack_base.set(stack_top());
         RUNNING.set(self, run)
     }
 
-    /// Returns the bytes that Lua may take in this run, beside the room for an input of `input`.
+    /// Returns the bytes that Lua may allocate in this attempt, including memory for an input of
+    /// `input` bytes.
     fn grant(&self, input: usize) -> mlua::Result<usize> {
         let free_memory = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::room);
-        // A script that took all the room would be the first to be ended for another client.
+        // Take at most half of the free memory. A script that took all of it would be the first to
+        // be ended when another client needs memory.
         let own = MEMORY_GRANTS[self.run.get()]
             .min(free_memory.map_or(usize::MAX, |free_memory| free_memory / 2));
-        // Lua collects garbage only when its memory has doubled.
+        // Allow twice the input, because Lua collects garbage only when its memory has doubled.
         let grant = own.max(MEMORY_GRANTS[0]) + 2 * input;
         if self.short().is_some() { self.check(0, input) } else { self.check(0, grant) }?;
         Ok(grant)
@@ -218,6 +248,7 @@ impl<'a> Limits<'a> {
         self.stop.get().map_or(Ok(()), |stop| Err(Error::runtime(stop.text())))
     }
 
+    /// Charges `units` of work and `bytes` of memory, and returns the first limit that is exceeded.
     fn exceeded_limit(&self, units: u64, bytes: usize) -> Option<StopReason> {
         if self.stack_base.get().abs_diff(stack_top()) > MAX_STACK_BYTES {
             return Some(StopReason::Stack);
@@ -247,11 +278,14 @@ impl<'a> Limits<'a> {
             }
             _ => return None,
         };
-        // Later scripts of the same call end at their first check.
+        // Make the next check due at once, so that later scripts of the same call end at their
+        // first check.
         self.next_clock_check.set(Some(Instant::now()));
         Some(stop)
     }
 
+    /// Returns true if `next_clock_check` has passed, and then schedules the next check. The first
+    /// call only starts the timer.
     fn is_clock_check_due(&self) -> bool {
         let now = Instant::now();
         let is_due = self.next_clock_check.get().is_some_and(|at| at <= now);
@@ -267,7 +301,7 @@ impl<'a> Limits<'a> {
         is_due
     }
 
-    /// Returns the processor time since the first call.
+    /// Returns the CPU time since the first call of this function.
     fn used_time(&self) -> Duration {
         let clock = processor_time();
         let first = self.first_reading.get().unwrap_or(clock);
@@ -275,6 +309,7 @@ impl<'a> Limits<'a> {
         clock - first
     }
 
+    /// Returns the time limit of a long run, which grows with its [`Progress`].
     fn allowed_time(&self) -> Option<Duration> {
         let progress = self.progress.borrow();
         let items = MAX_COUNTED_ITEMS.min(progress.keys.len() + progress.written);
@@ -293,7 +328,7 @@ pub(super) fn grant(input: usize) -> mlua::Result<usize> {
     RUNNING.with(|limits| limits.grant(input))
 }
 
-/// Ends the running function after `units` of further work.
+/// Limits the running conflict function to `units` of further work.
 pub(super) fn allow_work(units: u64) {
     RUNNING.with(|limits| {
         limits.unchecked.set(0);
@@ -301,7 +336,7 @@ pub(super) fn allow_work(units: u64) {
     });
 }
 
-/// Gives the short scripts of a call the time [`SHORT_SCRIPT_COMPILE_TIME`], once.
+/// Extends a short run to [`SHORT_SCRIPT_COMPILE_TIME`] from now, at most once for each call.
 pub(super) fn allow_for_compiling() {
     RUNNING.with(|limits| {
         if limits.time.is_some() && limits.short().is_some() && !limits.has_compiled.replace(true) {
@@ -310,8 +345,8 @@ pub(super) fn allow_for_compiling() {
     });
 }
 
-/// Notes `units` of work that is about to be done. Returns the error that ends the script, if it
-/// must end.
+/// Charges `units` of work that is about to be done. Returns the error that ends the script if it
+/// has exceeded a limit.
 #[inline]
 pub(super) fn spend(units: u64) -> mlua::Result<()> {
     RUNNING.with(|limits| {
@@ -322,7 +357,7 @@ pub(super) fn spend(units: u64) -> mlua::Result<()> {
     })
 }
 
-/// Notes a small step of a function of the server, such as the conversion of one value.
+/// Charges a small step of a Rust library function, such as the conversion of one value.
 #[inline]
 pub(super) fn check() -> mlua::Result<()> {
     spend(4)
@@ -348,8 +383,8 @@ pub(super) fn check_output(length: usize) -> mlua::Result<()> {
     if length > MEMORY_GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
 }
 
-/// Notes an error of the running script. If it says that Lua has no memory left, and another run
-/// can have more, it ends the script.
+/// Inspects the text of an error in the running script. If Lua has run out of memory, and another
+/// attempt can get more, this stops the script, so that it cannot catch the error.
 pub(super) fn note_failure(text: &str) {
     if !text.contains("not enough memory") && !text.contains(NO_MEMORY) {
         return;

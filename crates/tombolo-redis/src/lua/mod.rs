@@ -1,7 +1,21 @@
-//! Scripts in Lua 5.1, with the functions and libraries that Redis gives them.
+//! A sandbox for Lua 5.1, with the functions and libraries that Redis gives to scripts.
 //!
-//! A script is given a function by which it calls commands, so this module knows none of them. It
-//! reads the clock only to enforce a time limit, and for `os.clock`.
+//! It runs three kinds of code: the scripts of `EVAL`, the function libraries of `FCALL`, and
+//! conflict functions. All of them are untrusted. For example, `while true do end` must not stall a
+//! leader, and no script may see what an earlier script has left behind.
+//!
+//! This module knows no commands. The executor passes a callback, through which `redis.call`
+//! executes them. The clock is read only to enforce the time limit, and for `os.clock`.
+//!
+//! | files | contents |
+//! |---|---|
+//! | `engine`, `prelude.lua` | the Lua state and the environment of scripts. Start here |
+//! | `limit` | the limits of time, memory and stack |
+//! | `compiler` | compiling and caching, and the `#!lua` line |
+//! | `library` | loading a library of functions |
+//! | `conflict`, `pure.lua` | conflict functions, in a deterministic environment |
+//! | `value`, `errors` | conversion of replies and errors between Redis and Lua |
+//! | `json`, `builtins`, `patterns` | Lua libraries that are written in Rust |
 
 mod builtins;
 mod compiler;

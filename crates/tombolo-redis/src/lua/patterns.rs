@@ -1,4 +1,13 @@
-//! The functions of the library `string` that take a pattern, with a [bounded matcher](Matcher).
+//! Lua's pattern matching (`string.find`, `match`, `gmatch` and `gsub`), rewritten so that it can
+//! be interrupted.
+//!
+//! The matcher in Lua's own library cannot be interrupted, and recurses without a limit. For
+//! example, the pattern `('a-'):rep(30) .. 'b'` backtracks almost for ever on a long run of `a`.
+//! One such line could stop all scripts of the cluster, or crash each leader in turn.
+//!
+//! The [`Matcher`] here backtracks with an explicit, bounded stack, and checks the script's limits
+//! as it goes. The patterns are those of the Lua 5.1 Reference Manual, section 5.4.1. A test
+//! compares the results with those of Lua's own library.
 
 use std::ops::Range;
 
@@ -43,8 +52,8 @@ impl Search {
         self.matcher.find(&text, starts)
     }
 
-    /// Returns one capture of the match `matched_range`. If the pattern has no captures, the whole match
-    /// counts as the first.
+    /// Returns one capture of the match `matched_range`. If the pattern has no captures, the whole
+    /// match counts as the first.
     fn capture(
         &self,
         lua: &Lua,
@@ -208,11 +217,7 @@ fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(Lu
     Ok((lua.create_string(result)?, count))
 }
 
-// MERGED: Matching of Lua's patterns (Lua 5.1 Reference Manual, section 5.4.1).
-//
-// The matcher in Lua's own library cannot be interrupted, and recurses without a limit. So one
-// line of a script could stop all scripts of the cluster, or crash each leader in turn. This
-// matcher backtracks with a bounded list, and checks the script's time limit.
+// ---- The matcher --------------------------------------------------------------------------------
 
 /// Maximum number of captures in a pattern, as in Lua.
 const MAX_CAPTURES: usize = 32;
@@ -301,7 +306,7 @@ enum PatternItem {
     Again(usize),
     /// Text between two bytes that balance each other: `%b()`.
     Balanced(u8, u8),
-    /// The place where a run of a class begins: `%f[set]`.
+    /// The position at which a run of a class begins: `%f[set]`.
     Frontier(ByteClass),
     End,
 }

@@ -1,6 +1,9 @@
--- Environment of scripts: the functions and tables that Redis gives them, besides the libraries. The
--- server passes its own functions in `host`, and gets back the function that runs a script. Many
--- scripts run in one environment after each other, so that none may change it.
+-- Builds the global environment of scripts, with the functions and tables that Redis gives them.
+--
+-- `engine.rs` runs this file once for each Lua state, and passes its Rust functions in `host`. It gets
+-- back the environment, and the functions that run a script, call a function and load a library.
+-- Many scripts run in the same environment, one after the other, so it is read-only. Library
+-- functions that could run for long without a check of the time limit are replaced.
 local host = ...
 
 -- Scripts see replacements of these functions.
@@ -13,14 +16,14 @@ local protected = set_meta({}, { __mode = 'k' })
 
 local modified = 'Attempt to modify a readonly table'
 
--- For the functions that write to a table without asking its metatable.
+-- Guards the functions that write to a table without consulting its metatable, such as `rawset`.
 local function check_writable(of)
   if protected[of] then
     error({ err = 'ERR ' .. modified })
   end
 end
 
--- Returns an error as a script sees it. Functions of the server raise objects.
+-- Converts an error to the form that a script sees. Rust functions raise userdata, not strings.
 local function plain(failure)
   if type(failure) ~= 'userdata' then
     return failure
@@ -63,7 +66,7 @@ function coroutine.resume(...)
   return pass(resume_raw(...))
 end
 
--- The server's `gmatch` does one step.
+-- The `gmatch` in Rust finds only one match. This turns it into an iterator.
 local next_match = string.gmatch
 
 function string.gmatch(text, pattern)
@@ -79,10 +82,10 @@ end
 
 string.gfind = string.gmatch
 
--- The time is only watched while Lua code runs. These could stay in the library for minutes.
+-- The time limit is checked only while Lua code runs. These C functions could run for minutes.
 local sort, rep, foreach = table.sort, string.rep, table.foreach
 
--- Returns a function of Lua in the place of one that may be the library's.
+-- Wraps a function that may be written in C, so that each call runs Lua code and checks the limits.
 local function watched(visit)
   return type(visit) == 'function' and function(one, other)
     return (visit(one, other))
@@ -106,7 +109,7 @@ function string.rep(text, count)
 end
 
 -- Lua's library trusts ranges of indices. It computes their length in a C `int`, whose overflow ends
--- the process in `unpack`, and it walks them without a look at the time. The length of a table is no
+-- the process in `unpack`, and it walks them without checking the time. The length of a table is no
 -- bound: some thirty well-placed keys make it a billion.
 local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove, tonumber
 
@@ -135,8 +138,9 @@ end
 
 local get_meta, get_raw, whole = getmetatable, rawget, math.modf
 
--- Moving one element can rebuild the whole table. So the library moves a few only, and more are moved
--- here, where the time is watched. Each place from `first` to `last` takes the element `step` further.
+-- Moving one element can rehash the entire table. So Lua's library may move only a few. More are
+-- moved here, where the time limit is checked: each index from `first` to `last` gets the element
+-- at index + `step`.
 local function move(list, first, last, step)
   check_range(math.min(first, last), math.max(first, last), 'too many elements to move')
   if get_meta(list) == nil then
@@ -263,7 +267,7 @@ function redis.setresp(version)
   host.set_protocol(version)
 end
 
--- All effects of a script are replicated together, so that there is nothing to choose.
+-- All effects of a script are replicated together, so there is nothing to choose.
 function redis.replicate_commands()
   return true
 end
@@ -372,7 +376,7 @@ local function describe(failure)
   return { reply_text(failure) or 'ERR ' .. text, host.line() }
 end
 
--- The server has set `environment` for the script.
+-- `engine.rs` has already made `environment` the script's global table.
 local function run(script, keys, arguments)
   globals.KEYS, globals.ARGV = keys, arguments
   return xpcall_raw(script, describe)
@@ -445,7 +449,7 @@ local function load_library(library)
   local succeeded, failure = xpcall_raw(setfenv(library, view), describe)
   local functions = registered
   registered = nil
-  -- The functions run with all that scripts have.
+  -- Once loaded, the functions get the full environment of scripts.
   meta.__index = environment
   return succeeded, succeeded and functions or failure
 end

@@ -1,5 +1,6 @@
--- Takes from the environment of conflict functions all that could differ between two nodes: the data,
--- clocks, chance, memory and addresses. The prelude calls this before it protects the environment.
+-- Removes everything from the environment of conflict functions that could differ between two nodes:
+-- the data, clocks, random numbers, memory usage and addresses. The prelude calls this file before it
+-- makes the environment read-only.
 local error, type, raw_pairs, raw_next, raw_tostring = error, type, pairs, next, tostring
 local sort, get_meta = table.sort, getmetatable
 

@@ -69,7 +69,8 @@ fn take_value(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'*', Some(count)) => {
             let items = lua.create_table_with_capacity(count, 0)?;
             for index in 1..=count {
-                // Strings that were made to collide take quadratic time.
+                // Check the limits for each item, because strings that were made to collide in
+                // Lua's string table take quadratic time.
                 limit::check()?;
                 items.raw_set(index, take_value(lua, rest)?)?;
             }
@@ -167,7 +168,8 @@ impl ReplyWriter<'_> {
         let text = value.as_string().map(LuaString::as_bytes);
         limit::take(text.as_ref().map_or(0, |text| text.len()))?;
         let reply = &mut *self.reply;
-        // A reply can repeat one small table many times. The executor replaces it by an error.
+        // A result can refer to one small table many times, and so be huge. Stop early: the
+        // executor replaces an overflowed reply by an error.
         if reply.has_overflowed() {
             return Ok(());
         }

@@ -1,4 +1,8 @@
-//! The words of a command.
+//! The arguments of a command.
+//!
+//! As in Redis's `argv`, the command's name is argument 0. So for `SET k v`, `args.len()` is 3, and
+//! `args.at(1)` is `k`. [`Args`] borrows the arguments from the read buffer, and [`Command`] owns
+//! them.
 
 /// Position and length of an argument in a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +34,7 @@ pub(crate) fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     arg.len() == keyword.len() && arg.iter().zip(keyword).all(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
-/// The words of a command, beginning with its name. They borrow the read buffer.
+/// The arguments of a command, beginning with its name. They borrow the read buffer.
 #[derive(Clone, Copy)]
 pub struct Args<'a> {
     bytes: &'a [u8],
@@ -38,32 +42,38 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// The words of `bytes` at the positions `spans`.
+    /// Creates the arguments that `spans` select in `bytes`.
     #[inline]
     pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Args<'a> {
         Args { bytes, spans }
     }
 
-    /// Number of words, including the name.
+    /// Number of arguments, including the name.
     #[expect(clippy::len_without_is_empty, reason = "a command has at least its name")]
     #[inline]
     pub fn len(self) -> usize {
         self.spans.len()
     }
 
-    /// The word at `index`. Panics if there is none, which the arity check excludes.
+    /// Returns the argument at `index`.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such argument. Use [`Args::get`] for arguments that the command's arity does
+    /// not guarantee.
     #[inline]
     pub fn at(self, index: usize) -> &'a [u8] {
         self.spans[index].of(self.bytes)
     }
 
-    /// The word at `index`, if there is one.
+    /// Returns the argument at `index`, if there is one.
     #[inline]
     pub fn get(self, index: usize) -> Option<&'a [u8]> {
         self.spans.get(index).map(|span| span.of(self.bytes))
     }
 
-    /// Number of bytes from the first word to the end of the last.
+    /// Number of bytes from the start of the first argument to the end of the last, including the
+    /// RESP framing between them.
     #[inline]
     pub fn size(self) -> usize {
         let ends = self.spans.first().zip(self.spans.last());
@@ -75,18 +85,18 @@ impl<'a> Args<'a> {
         String::from_utf8_lossy(self.at(0)).to_ascii_lowercase()
     }
 
-    /// True if a word from `index` on is `option`, in any case.
+    /// Returns true if any argument from `index` on equals `option`, ignoring case.
     #[inline]
     pub fn has_option(self, index: usize, option: &str) -> bool {
         self.from(index).any(|arg| is_keyword(arg, option))
     }
 
-    /// The command that begins with the word at `index`, which must exist.
+    /// Returns the inner command whose name is the argument at `index`, which must exist.
     pub fn inner(self, index: usize) -> Args<'a> {
         Args { spans: &self.spans[index..], ..self }
     }
 
-    /// The words from `index` on. Empty if there are fewer.
+    /// Iterates over the arguments from `index` on. Yields nothing if there are fewer.
     #[inline]
     pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
         self.spans.get(index..).unwrap_or_default().iter().map(move |span| span.of(self.bytes))
@@ -101,24 +111,24 @@ pub struct Command {
 }
 
 impl Command {
-    /// Appends a word.
+    /// Appends an argument.
     pub fn push(&mut self, arg: &[u8]) {
         self.spans.push(Span::new(self.bytes.len(), arg.len()));
         self.bytes.extend_from_slice(arg);
     }
 
-    /// Removes all words.
+    /// Removes all arguments, and keeps the memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.spans.clear();
     }
 
-    /// Sum of the lengths of the words.
+    /// Total length of the arguments, in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Borrows the words.
+    /// Borrows the arguments.
     pub fn args(&self) -> Args<'_> {
         Args::new(&self.bytes, &self.spans)
     }
@@ -132,7 +142,10 @@ impl<'a> FromIterator<&'a [u8]> for Command {
     }
 }
 
-// MERGED: Inline commands: a line of words, as typed into telnet, with Redis's quoting rules.
+// ---- Inline commands ----------------------------------------------------------------------------
+//
+// An inline command is a line of words, as typed into telnet, such as `SET k "a b"`. The quoting
+// rules are Redis's.
 
 /// Splits a line into words. Appends the words, with quotes and escapes resolved, to `out`, and
 /// the position of each to `spans`. Returns false if a quote is not closed, or if a closing quote

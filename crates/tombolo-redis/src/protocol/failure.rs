@@ -1,10 +1,14 @@
-//! Error replies of commands. Where Redis has the same error, its text is used.
+//! The error replies of commands. Where Redis has the same error, the text is Redis's, because
+//! client libraries match on it.
+//!
+//! Three variants are not meant for the client, but tell the server to run the command again:
+//! [`Failure::NeedsLongRun`], [`Failure::WaitersAhead`] and [`Failure::OtherDatabase`].
 
 use thiserror::Error;
 use tombolo_data::TransactionError;
 
-/// Error reply of a command, beginning with the error code. A command that fails has changed
-/// nothing, unless the variant says otherwise.
+/// Why a command has failed. The `Display` text is the error reply, and begins with the error code.
+/// A command that fails has changed nothing, unless the variant says otherwise.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the text of a variant says what it means")]
 pub enum Failure {
@@ -22,7 +26,7 @@ pub enum Failure {
     UnknownSubcommand { command: String, got: String },
     #[error("NOAUTH Authentication required.")]
     NotAuthenticated,
-    /// The user lacks a right. Contains the text that names it.
+    /// The user lacks an ACL permission. The text says which.
     #[error("NOPERM {0}")]
     NoPermission(String),
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
@@ -58,11 +62,12 @@ pub enum Failure {
          each key only once, and use smaller counts and simpler patterns"
     )]
     TooMuchWork,
-    /// The command has used up a fixed allowance of work. Run it again with a proportional one, on
-    /// a thread that may block. No client gets this error.
+    /// The command has used up the work allowance of a short run. Run it again with a proportional
+    /// allowance, on a thread that may block. No client gets this error.
     #[error("ERR the command takes too long for the thread that serves clients")]
     NeedsLongRun,
-    /// Other clients go first. Run the command again in a moment. No client gets this error.
+    /// Blocked clients or a `MOVE` must go first. Run the command again in a moment. No client gets
+    /// this error.
     #[error("TRYAGAIN other clients are ahead in the wait queue of this key; try again")]
     WaitersAhead,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
@@ -84,20 +89,20 @@ pub enum Failure {
     OneDatabase,
     #[error("NOSCRIPT No matching script. Please use EVAL.")]
     NoScript,
-    /// Errors that occur in a single place.
+    /// Any other error. The text begins with its code, such as `ERR`.
     #[error("{0}")]
     Other(String),
 }
 
 impl Failure {
-    /// A syntax error at `arg`: an unknown option, or one without its value. `known` lists the
-    /// options.
+    /// Returns a syntax error for `arg`, which is an unknown option or one without its value.
+    /// `known` lists the valid options.
     pub fn option(arg: &[u8], known: &str) -> Failure {
         let arg = quoted(arg, 128);
         Failure::Other(format!("ERR syntax error at '{arg}': expected {known}"))
     }
 
-    /// Returns true if no further command of the same script or transaction may run.
+    /// Returns true if the failure must undo the entire script or `EXEC`, and not only one command.
     pub(crate) fn ends_call(&self) -> bool {
         matches!(
             self,
@@ -109,7 +114,8 @@ impl Failure {
         )
     }
 
-    /// Returns true if a short run was undone, and the command has to begin again as a long one.
+    /// Returns true if a short run was undone, and the server has to repeat the command as a long
+    /// run.
     pub fn needs_long_run(&self) -> bool {
         matches!(self, Failure::OtherDatabase(_) | Failure::NeedsLongRun)
     }
@@ -155,8 +161,8 @@ pub fn quoted(bytes: &[u8], limit: usize) -> String {
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// Returns a client's word as the name of a table or a node. Unlike [`quoted`], it cuts nothing
-/// off: the rights were checked for the whole word.
+/// Converts an argument to the name of a table or node. Unlike [`quoted`], this never truncates,
+/// because ACL permissions were checked for the entire argument.
 pub fn name_from_arg(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg).into_owned()
 }

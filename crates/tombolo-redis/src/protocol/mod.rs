@@ -1,4 +1,10 @@
-//! The Redis protocol: requests, replies, errors and numbers, as bytes in and bytes out.
+//! The Redis protocol (RESP2 and RESP3), as bytes in and bytes out. This module does no I/O.
+//!
+//! A [`Parser`] finds a request such as `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n` in a connection's read
+//! buffer, and presents it as [`Args`] without copying it. The command then appends its reply to a
+//! [`Reply`] buffer, or returns a [`Failure`], whose text is the error reply.
+//!
+//! The protocol is specified at <https://redis.io/docs/latest/develop/reference/protocol-spec/>.
 
 mod args;
 mod failure;
@@ -23,7 +29,7 @@ pub const REDIS_VERSION_NUMBER: u32 = 0x0007_0401;
 /// Number of databases that SELECT accepts.
 pub const DATABASES: u8 = 16;
 
-/// Calls `check` with the words of a command line.
+/// Calls `check` with the arguments of a command line such as `set k v`.
 #[cfg(test)]
 pub(crate) fn with_args<R>(line: &str, check: impl FnOnce(Args<'_>) -> R) -> R {
     let words = split_inline(line.as_bytes()).expect(line);

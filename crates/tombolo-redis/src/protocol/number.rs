@@ -1,4 +1,7 @@
-//! Numbers in requests and replies, by Redis's rules.
+//! Parses and formats numbers exactly as Redis does.
+//!
+//! Rust's own rules differ in ways that clients would notice. For example, Redis rejects `+1` and
+//! `01` as integers, accepts the float `0x1p3`, and prints 10^20 as `1e+20`.
 
 /// Parses a signed decimal number by the rules of Redis's `string2ll`: no plus sign, no leading
 /// zeros, no spaces, nothing after the digits.
@@ -53,7 +56,8 @@ fn hexadecimal(text: &str) -> Option<f64> {
     let digits = Some([integer, fraction].concat()).filter(|it| !it.starts_with('+'))?;
     let digits = u64::from_str_radix(&digits, 16).ok()?;
     let exponent = i32::from(exponent.parse::<i16>().ok()?) - 4 * fraction.len().min(999) as i32;
-    // One power alone could overflow, or vanish.
+    // The power of two is applied in two halves, because the entire power could overflow or
+    // underflow even if the result does not.
     Some(sign * digits as f64 * 2_f64.powi(exponent / 2) * 2_f64.powi(exponent - exponent / 2))
 }
 

@@ -45,7 +45,7 @@ pub enum ParseOutcome {
     Incomplete,
     /// An empty line or an empty array, which Redis ignores.
     Empty,
-    /// A complete command. [`Parser::args`] returns its words.
+    /// A complete command. [`Parser::args`] returns its arguments.
     Command,
     /// A complete command that was skipped, because its size exceeds a limit.
     Oversize {
@@ -56,12 +56,13 @@ pub enum ParseOutcome {
     },
 }
 
-/// An outcome, with the number of bytes at the front of the input that were consumed.
+/// The result of [`Parser::advance`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct ParseStep {
-    /// Number of bytes.
+    /// Number of bytes at the front of the input that the parser has consumed. The caller must skip
+    /// them before the next call.
     pub used: usize,
-    /// The command that they hold, if any.
+    /// What the parser has found in these bytes.
     pub outcome: ParseOutcome,
 }
 
@@ -91,7 +92,7 @@ pub enum ProtocolError {
 
 /// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the
 /// length and the position after the line.
-// A call costs about as much as the work, and each word of a command has two.
+// A function call would cost about as much as the work, and this runs for every argument.
 #[inline(always)]
 pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
@@ -142,7 +143,7 @@ pub struct Parser {
     /// Bytes of the current bulk string that are still to be discarded.
     dropping: usize,
     spans: Vec<Span>,
-    /// The words of an inline command. They are copies, because quotes and escapes have been
+    /// The arguments of an inline command. They are copies, because quotes and escapes have been
     /// resolved.
     inline_args: Vec<u8>,
     inline: bool,
@@ -166,7 +167,11 @@ impl Parser {
         }
     }
 
-    /// Continues to parse. `input` must begin with the first byte not yet reported as consumed.
+    /// Parses up to the end of the next command. `input` must begin with the first byte that no
+    /// earlier call has reported as `used`. Lower limits apply unless the client is
+    /// `authenticated`.
+    ///
+    /// After an error, the parser cannot find the next command, so close the connection.
     pub fn advance(
         &mut self,
         input: &[u8],
@@ -212,12 +217,13 @@ impl Parser {
         Requests::new(batch, input)
     }
 
-    /// The words of the command that the last call of [`Parser::advance`] found in `input`.
+    /// Returns the arguments of the command that the last call of [`Parser::advance`] found.
+    /// `input` must be the same as in that call.
     pub fn args<'a>(&'a self, input: &'a [u8]) -> Args<'a> {
         Args::new(if self.inline { &self.inline_args } else { input }, &self.spans)
     }
 
-    /// Bytes of memory that the parser holds.
+    /// Heap memory of the parser, in bytes.
     pub fn allocated_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<Span>() + self.inline_args.capacity()
     }

@@ -1,12 +1,14 @@
-//! The commands of a pipeline that have arrived together, parsed in one pass.
+//! Handles several commands at once: parsing a pipeline in batches, encoding a sequence of
+//! commands, and prefetching their keys.
 //!
-//! A server that knows the next commands can prefetch their keys, and can run them under one lock.
-//! [`Parser::parse_batch`](crate::protocol::Parser::parse_batch) fills a [`RequestBatch`] with the positions
-//! of their arguments in the input, and [`Requests`] walks over them.
+//! A server that knows the next commands of a pipeline can prefetch their keys, and can run them
+//! under one lock. For example, if `GET a` and `GET b` arrive in one read, the two cache misses
+//! overlap. [`Parser::parse_batch`] fills a [`RequestBatch`] with the positions of the arguments in
+//! the input, and [`Requests`] iterates over the commands.
 //!
 //! A batch has only complete and valid commands of a moderate size. Everything else ends the batch,
-//! and is left to [`Parser::advance`](crate::protocol::Parser::advance): a command that has arrived in part,
-//! a large one, an empty line, and a protocol error.
+//! and is left to [`Parser::advance`]: a command that has arrived in part, a large command, an
+//! empty line, and a protocol error.
 //!
 //! Invariant: `advance` would find the same commands in the same input.
 
@@ -69,8 +71,9 @@ impl RequestBatch {
                 end: end as u32,
                 is_inline,
             });
-            // A command without arguments, such as EXEC, often takes the following commands to the
-            // leader. They would be parsed and prefetched in vain.
+            // End the batch after a command without arguments. It is often `EXEC`, which takes the
+            // following commands to the leader with it, so they would be parsed and prefetched in
+            // vain.
             if end_span == first_span + 1 {
                 return;
             }
@@ -89,7 +92,7 @@ impl RequestBatch {
     }
 }
 
-/// The commands of a [`RequestBatch`] that have not ended yet, with the input that they are in.
+/// A cursor over the commands of a [`RequestBatch`].
 #[derive(Clone)]
 pub struct Requests<'a> {
     batch: &'a RequestBatch,
@@ -104,7 +107,7 @@ impl<'a> Requests<'a> {
         Requests { batch, input, remaining: &batch.commands, used: 0 }
     }
 
-    /// Returns the first command that has not ended.
+    /// Returns the command at the cursor, or `None` at the end of the batch.
     #[inline]
     pub fn current(&self) -> Option<Args<'a>> {
         let command = self.remaining.first()?;
@@ -113,19 +116,19 @@ impl<'a> Requests<'a> {
         Some(Args::new(bytes, spans))
     }
 
-    /// Number of bytes of the input that the ended commands take.
+    /// Number of input bytes that the commands before the cursor take.
     #[inline]
     pub fn used(&self) -> usize {
         self.used
     }
 
-    /// Returns true if nothing has arrived behind the ended commands.
+    /// Returns true if the input has no bytes beyond the commands before the cursor.
     #[inline]
     pub fn is_input_drained(&self) -> bool {
         self.used == self.input.len()
     }
 
-    /// Ends the current command. Panics if there is none.
+    /// Moves the cursor past the current command. Panics at the end of the batch.
     #[inline]
     pub fn advance(&mut self) {
         self.used = self.remaining[0].end as usize;
@@ -149,7 +152,7 @@ impl<'a> Iterator for Requests<'a> {
 
 impl ExactSizeIterator for Requests<'_> {}
 
-// MERGED: Sequences of commands, encoded as a client sends them.
+// ---- Encoded sequences of commands --------------------------------------------------------------
 
 /// Commands, each encoded as a RESP array of strings.
 #[derive(Default)]
@@ -188,7 +191,8 @@ impl Commands {
     }
 }
 
-/// Calls `visit` with each command in `bytes`, until it returns an error.
+/// Calls `visit` with each command in `bytes`, until `visit` returns an error. Stops silently at an
+/// incomplete or malformed command.
 pub fn each_command<E>(
     mut bytes: &[u8],
     mut visit: impl FnMut(Args<'_>) -> Result<(), E>,
@@ -206,17 +210,16 @@ pub fn each_command<E>(
     Ok(())
 }
 
-// MERGED: Prefetch of the records that the commands of a call are about to read.
-//
-// A lookup in a large table mostly waits for memory. The keys of the next commands are already in
-// the input buffer, so that their records can be fetched together before the first command runs,
-// and the waits overlap. This is an optimisation only: input that is incomplete or unusual ends
-// the scan, and the real parser deals with it.
+// ---- Prefetching the keys of a call -------------------------------------------------------------
 
 /// Commands scanned at a time. The records of 32 lookups fit well into the first-level cache.
 const MAX_SCANNED_COMMANDS: usize = 32;
 
-/// Keys of the commands at the beginning of an input buffer.
+/// The probable keys of the first commands of a call, for prefetching.
+///
+/// A lookup in a large table mostly waits for memory. If the records of the next commands are
+/// prefetched together before the first command runs, these waits overlap. This is only an
+/// optimisation: incomplete or unusual input ends the scan, and the real parser deals with it.
 pub struct UpcomingKeys {
     keys: [Span; MAX_SCANNED_COMMANDS],
     count: usize,

@@ -1,4 +1,13 @@
-//! The reply writer: encodes replies as RESP2 or RESP3.
+//! Encodes replies as RESP2 or RESP3.
+//!
+//! A command writes its reply once, in the types of RESP3, and [`Reply`] converts them for a RESP2
+//! client. An aggregate is written as its header, followed by its elements. For example,
+//! `reply.map(1)`, `reply.text("a")` and `reply.integer(1)` give a map in RESP3, and an array of
+//! two elements in RESP2.
+//!
+//! Each command's reply has a size limit, set by [`Reply::begin`]. The writing methods never fail.
+//! Beyond the limit they drop their output, and set a flag. The executor checks
+//! [`Reply::has_overflowed`] after the command, undoes the command, and replies with an error.
 
 use std::mem::take;
 
@@ -38,7 +47,7 @@ pub struct Reply {
     pub protocol: Protocol,
     /// Length of the buffer beyond which the current command may add nothing more.
     max_len: usize,
-    /// The limit that `max_len` comes from.
+    /// The size limit of the current command's reply, in bytes, as passed to `begin`.
     limit: usize,
     /// True if the current command tried to exceed the length limit.
     overflowed: bool,
@@ -90,7 +99,7 @@ impl Reply {
         self.overflowed
     }
 
-    /// True if the current command has answered with pushes, as SUBSCRIBE does.
+    /// True if the current command has replied with pushes, as `SUBSCRIBE` does.
     #[inline]
     pub fn has_pushed(&self) -> bool {
         self.pushed
@@ -113,7 +122,7 @@ impl Reply {
         self.bytes.len()
     }
 
-    /// Bytes of memory that the buffer holds.
+    /// Heap memory of the buffer, in bytes.
     pub fn allocated_bytes(&self) -> usize {
         self.bytes.capacity()
     }
@@ -204,7 +213,7 @@ impl Reply {
         self
     }
 
-    /// An unsigned number as an integer reply. One that does not fit is shown as the greatest.
+    /// An unsigned number as an integer reply. Numbers above `i64::MAX` are written as `i64::MAX`.
     pub fn unsigned(&mut self, value: u64) {
         self.integer(i64::try_from(value).unwrap_or(i64::MAX));
     }
@@ -299,7 +308,7 @@ impl Reply {
         }
     }
 
-    /// A floating-point number as text.
+    /// A floating-point number that the caller has already formatted. RESP2 gets a string.
     #[inline]
     pub fn number(&mut self, text: &str) {
         match self.protocol {
@@ -325,7 +334,7 @@ impl Reply {
         self.verbatim_as(*b"txt", text.as_bytes());
     }
 
-    /// Text in a format that three letters name.
+    /// A verbatim string with a format of three letters, such as `txt`. RESP2 gets a plain string.
     pub fn verbatim_as(&mut self, format: [u8; 3], text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -358,7 +367,8 @@ impl Reply {
         self.bytes.splice(offset..offset, rendered.iter().copied());
     }
 
-    /// Writes a line of any text, so that nothing in it can pass for a further reply.
+    /// Writes a one-line reply. Line ends in `text` become spaces, so that a client cannot inject a
+    /// further reply.
     fn text_line(&mut self, kind: u8, text: &str) {
         self.bytes.push(kind);
         self.bytes.extend(text.bytes().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { b }));
@@ -374,7 +384,8 @@ impl Reply {
 
     #[inline(always)]
     fn number_line(&mut self, kind: u8, length: usize) {
-        // Most lengths are short, and a piece of a known size is appended without a call.
+        // Most lengths have one or two digits. An array of a fixed size is appended without calling
+        // `memcpy`.
         let digit = |number: usize| b'0' + number as u8;
         match length {
             0..10 => self.bytes.extend_from_slice(&[kind, digit(length), b'\r', b'\n']),

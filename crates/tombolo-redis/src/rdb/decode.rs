@@ -1,4 +1,9 @@
-//! Reading values. A few bytes can stand for millions of items, so no item is kept.
+//! Decodes the values of RDB files and dumps.
+//!
+//! [`type_of`] says whether a form is supported, and [`read_value`] then passes the value's items
+//! to a visitor. No item is kept, because a few compressed bytes can stand for millions of them.
+//! For a value that Tombolo cannot store, such as that of a module, [`skip_value`] finds the end,
+//! so that the rest of the file can still be read.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -13,7 +18,8 @@ use crate::protocol::{parse_float, parse_i64};
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
 const MAX_FIELD_EXPIRY: u64 = i64::MAX as u64;
 
-/// Returns the type of the values that have a form, if [`read_value`] reads them.
+/// Returns the type of the values in this form, or `None` if [`read_value`] cannot read them.
+/// `version` is that of the file, because Redis and Valkey use some numbers for different forms.
 pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     let is_valkey = version >= version::VALKEY_9;
     Some(match form {
@@ -38,7 +44,7 @@ pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     })
 }
 
-/// Calls `visit` with each item of a value whose form has a type.
+/// Calls `visit` with each item of a value. Panics if [`type_of`] does not know the form.
 pub(super) fn read_value<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
@@ -66,7 +72,7 @@ fn read_list<E: From<ReadError>>(
         form::LIST_OF_ZIPLISTS => {
             input.many(|input| read_packed(input, Packing::Ziplist, |[it]| Some(visit(it))))
         }
-        // A part of the list is one long element, or a listpack with several.
+        // Each node of a quicklist is either one long element (1), or a listpack of several (2).
         _ => input.many(|input| match input.length()? {
             1 => visit(&input.element()?),
             2 => read_packed(input, Packing::Listpack, |[it]| Some(visit(it))),
@@ -147,7 +153,8 @@ fn read_hash<E: From<ReadError>>(
             });
         }
         form::HASH_WITH_EXPIRY | form::HASH_WITH_PLAIN_EXPIRY => {
-            // Expiries are stored relative to the first, plus one. 0 stands for none.
+            // Each expiry is stored as its distance from the earliest one, plus one. 0 means that
+            // the field does not expire.
             let is_plain = form == form::HASH_WITH_PLAIN_EXPIRY;
             let first = if is_plain { 1 } else { u64::from_le_bytes(input.array()?) };
             return input.many(|input| {
@@ -168,8 +175,8 @@ fn read_hash<E: From<ReadError>>(
     read_packed(input, packing, |[name, value]| Some(visit(Item::Field(name, value, None))))
 }
 
-/// Reads a string that holds a small collection, and calls `visit` with each `N` of its elements.
-/// That returns `None` if they are damaged.
+/// Reads a packed collection, and calls `visit` with its elements in groups of `N`, such as a field
+/// and its value. `visit` returns `None` if a group is invalid.
 fn read_packed<const N: usize, E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
     packing: Packing,
@@ -187,12 +194,13 @@ fn read_packed<const N: usize, E: From<ReadError>>(
     Ok(())
 }
 
-// MERGED: Reading streams.
+// ---- Streams ------------------------------------------------------------------------------------
 //
-// The entries are in *nodes*: listpacks that begin with the field names of their first entry, and
-// have ids as differences from its id. The groups follow.
+// The entries are stored in *nodes*, which are listpacks. A node begins with the field names of its
+// first entry, and stores each id as the difference from a base id. The consumer groups follow the
+// nodes.
 
-/// Flag of an entry that was deleted, and only keeps its place in the node.
+/// Flag of an entry that was deleted, but is still in its node.
 const DELETED: i64 = 1;
 /// Flag of an entry that has the field names of its node, and stores only the values.
 pub(super) const SAME_NAMES: i64 = 2;
@@ -202,7 +210,7 @@ const MAX_ENTRY_FIELDS: i64 = 1 << 20;
 /// Number of names and values up to which an entry is passed on without an allocation.
 const MAX_INLINE_STRINGS: usize = 8;
 
-/// The entries that were read.
+/// The number of a stream's entries so far, with the first and the last id.
 #[derive(Default)]
 struct EntriesRead {
     count: u64,
@@ -210,8 +218,8 @@ struct EntriesRead {
     last: StreamId,
 }
 
-/// The pending entries of a group that have no consumer yet, with their latest delivery and the
-/// number of their deliveries.
+/// The pending entries of a group that no consumer in the input has listed yet, each with the time
+/// of its latest delivery and its number of deliveries.
 type Unclaimed = BTreeMap<StreamId, (u64, u64)>;
 
 /// Calls `visit` with each item of a stream.
@@ -251,8 +259,9 @@ fn read_stream<E: From<ReadError>>(
 }
 
 impl EntriesRead {
-    /// Returns the number of entries up to `id` in a stream whose last id is `last`, if the ends of
-    /// the stream tell it.
+    /// Returns the number of entries up to `id`, in a stream whose last id is `last`. The oldest
+    /// form does not store how many entries a group has read, and this can be inferred only at
+    /// either end of the stream.
     fn up_to(&self, id: StreamId, last: StreamId) -> Option<u64> {
         match id {
             _ if self.count == 0 || id == last => Some(self.count),
@@ -280,7 +289,7 @@ fn read_node<E: From<ReadError>>(
     input.valid(node.number().filter(|end| *end == 0))?;
     while !node.is_at_end() {
         let flags = input.valid(node.number())?;
-        // The second half of an id may be below that of the base.
+        // The sequence number may be below that of the base id, so the difference is signed.
         let ms = base.ms.wrapping_add_signed(input.valid(node.number())?);
         let seq = base.seq.wrapping_add_signed(input.valid(node.number())?);
         let id = StreamId { ms, seq };
@@ -341,7 +350,8 @@ fn read_elements<'a>(
     Ok(())
 }
 
-/// Reads the pending entries of a group, and then its consumers, which name theirs.
+/// Reads the pending entries of a group, and then its consumers. Each consumer lists the ids that
+/// are pending for it.
 fn read_consumers<E: From<ReadError>>(
     form: u8,
     group: &[u8],
@@ -423,9 +433,10 @@ fn id_of(bytes: [u8; 16]) -> StreamId {
     StreamId { ms: (both >> 64) as u64, seq: both as u64 }
 }
 
-// MERGED: Skipping what Tombolo has no place for.
+// ---- Values that Tombolo cannot store -----------------------------------------------------------
 
-/// Skips a value that no [`Type`](crate::rdb::Type) stands for. Returns a description of it.
+/// Skips a value whose form is not supported, and returns a description of it. Fails if the end of
+/// the value cannot be found.
 pub(super) fn skip_value(form: u8, input: &mut Input<'_, impl Read>) -> Result<String, ReadError> {
     match form {
         form::MODULE => Ok(format!("a value of the module type {}", skip_module(input)?)),

@@ -1,4 +1,8 @@
-//! The differences between the servers that read a file.
+//! The differences between the servers that an exported file is written for.
+//!
+//! A server refuses to start from a file that has any encoding which it does not know. For example,
+//! Redis 7.4 and Valkey 9 both have hash fields with an expiry, but store them differently, and
+//! Redis 7.0 has none. A [`Dialect`] tells the encoder what the target server reads.
 
 use std::str::FromStr;
 
@@ -6,21 +10,23 @@ use super::format::{form, version};
 use super::item::{Item, StreamItem};
 use crate::lua::Library;
 
-/// Lengths of the strings whose size in a listpack, with its prefix, depends on `pads_sizes`.
+/// The two string lengths whose listpack encoding depends on `Dialect::pads_sizes`. Their prefix
+/// takes 5 bytes.
 const PADDED_LENGTHS: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
 
-/// The encodings that one server reads. It is parsed from a name such as `redis-7.0` or
-/// `valkey-9.1.0`. A name without a version stands for the newest.
+/// The encodings that one server reads. Parse it from a name such as `redis-7.0` or `valkey-9.1.0`.
+/// A name without a version means the newest release.
 ///
-/// The default has the encodings of Redis 7.4, and leaves out only the producers of streams.
+/// The default has the encodings of Redis 7.4, which can store everything except the idempotent
+/// producers of streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dialect {
     /// The version that a file is marked with.
     pub(super) version: u16,
     /// The form of a hash whose fields expire. `None` if the server has no such hashes.
     pub(super) expiring_hash: Option<u8>,
-    /// True if the sizes 16,383 and 2,097,151 in a listpack begin with a needless 0. Each server
-    /// takes the other way for damage.
+    /// True if the element sizes 16,383 and 2,097,151 in a listpack begin with a redundant zero
+    /// byte. Older releases require that byte, and newer ones reject it.
     pub(super) pads_sizes: bool,
     /// True if Lua has the name `server` besides `redis`.
     pub(super) has_name_server: bool,
@@ -35,7 +41,8 @@ impl Default for Dialect {
 }
 
 impl Dialect {
-    /// Describes an item for which Valkey and the releases of Redis since 7.2 share no encoding.
+    /// Returns a description of `item` if no single encoding of it suits both Valkey and all
+    /// releases of Redis since 7.2. An export of such an item needs to know its target.
     pub fn disputed_item(item: Item<'_>) -> Option<&'static str> {
         match item {
             Item::Field(_, _, Some(_)) => Some("a field with an expiry"),
@@ -47,7 +54,7 @@ impl Dialect {
         }
     }
 
-    /// Describes a library that only some of these servers load.
+    /// Returns a description of the problem if a library loads only in Valkey.
     pub fn disputed_library(source: &[u8]) -> Option<&'static str> {
         Library::needs_name_server(source).then_some("a library uses `server` instead of `redis`")
     }
@@ -57,7 +64,7 @@ impl Dialect {
             version: match release {
                 (..7, _) => version::REDIS_5,
                 (7, ..2) => version::REDIS_7_0,
-                // Later releases read their own forms under this version too.
+                // Later releases accept their newer forms in a file of this version too.
                 _ => version::REDIS_7_2,
             },
             expiring_hash: (release >= (7, 4)).then_some(form::HASH_WITH_EXPIRY),

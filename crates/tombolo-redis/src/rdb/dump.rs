@@ -1,4 +1,8 @@
-//! Dumps: a value or some libraries, followed by the version and a checksum.
+//! Dumps: the payloads of `DUMP`, `RESTORE` and `FUNCTION DUMP`.
+//!
+//! A dump is one encoded value or a sequence of libraries, followed by the RDB version in two bytes
+//! and a CRC-64 in eight. For example, the dump of the string `12` begins with `00 c0 0c`: the form
+//! of a string, and an 8-bit integer.
 
 use std::convert::Infallible;
 
@@ -36,11 +40,12 @@ fn unsupported(what: &str) -> Failure {
     Failure::Other(format!("ERR Bad data format: this server cannot read {what}"))
 }
 
-/// Calls `visit` with each item of a dump.
+/// Calls `visit` with each item of a dump. Decompression is charged to `meter`.
 ///
 /// # Errors
 ///
-/// If the dump is damaged, or the first error of `visit`. Items may have been seen before.
+/// If the dump is damaged, or the first error of `visit`. `visit` may already have got some items
+/// then.
 pub fn decode(
     dump: &[u8],
     meter: Option<&Meter>,
@@ -51,7 +56,7 @@ pub fn decode(
     if type_of(form, input.version).is_none() {
         return Err(unsupported(&skip_value(form, &mut input)?));
     }
-    // An empty collection is damage, too.
+    // An empty collection cannot exist as a key, so it counts as damage.
     let mut is_empty = true;
     read_value(form, &mut input, &mut |item| {
         is_empty = false;
@@ -97,9 +102,10 @@ pub fn decode_libraries(dump: &[u8], meter: Option<&Meter>) -> Result<Vec<Vec<u8
     Ok(sources)
 }
 
-/// Checks the end of a dump, and returns the rest.
+/// Checks the checksum of a dump, and returns an input for the bytes before its version.
 fn open<'a>(dump: &'a [u8], meter: Option<&'a Meter>) -> Result<Input<'a, &'a [u8]>, Failure> {
-    // The checksum also covers the version. No version is refused: unknown encodings are.
+    // The checksum also covers the version. Any version is accepted, because an unknown encoding is
+    // rejected when it occurs.
     let (source, version) = dump
         .split_last_chunk()
         .filter(|(checked, sum)| CHECKSUM.checksum(checked).to_le_bytes() == **sum)
@@ -119,6 +125,8 @@ pub fn encode(items: &[Item<'_>]) -> Option<Vec<u8>> {
     dump_of(|visit| items.iter().try_for_each(|item| visit(*item)))
 }
 
+/// Encodes a value whose items `pass` yields. `pass` is called twice, and must yield the same
+/// items.
 fn dump_of(
     pass: impl Fn(ItemVisitor<'_, Infallible>) -> Result<(), Infallible>,
 ) -> Option<Vec<u8>> {

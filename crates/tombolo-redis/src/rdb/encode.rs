@@ -1,4 +1,13 @@
-//! Writing values. Their items are passed twice: counts come before the things that they count.
+//! Encodes the values of RDB files and dumps.
+//!
+//! The format has counts before the things that they count, and a hash's form depends on whether
+//! any field expires. To avoid a copy of the value, the caller passes its items twice:
+//!
+//! 1. [`ValueOutline::add`] gets each item, and finds the form and the counts.
+//! 2. The caller writes the form, and in a file the key. [`ValueOutline::begin`] then returns an
+//!    [`Encoder`], which gets each item again and writes it.
+//!
+//! Invariant: both passes get the same items in the same order.
 
 use tombolo_data::{Producers, StreamId};
 
@@ -18,7 +27,7 @@ pub(super) struct ValueOutline {
     /// The earliest expiry of a field.
     first_expiry: Option<u64>,
     stream: StreamCounts,
-    /// True if a stream has producers that the dialect cannot hold.
+    /// True if a stream has idempotent producers, which the dialect cannot store.
     pub(super) loses_producers: bool,
 }
 
@@ -54,7 +63,7 @@ impl ValueOutline {
         self.form
     }
 
-    /// Returns true if fields have expiries that the dialect cannot hold.
+    /// Returns true if fields have expiries, which the dialect cannot store.
     pub(super) fn loses_expiries(&self) -> bool {
         self.first_expiry.is_some() && self.dialect.expiring_hash.is_none()
     }
@@ -64,7 +73,8 @@ impl ValueOutline {
         self.first_expiry.filter(|_| self.form == Some(form::HASH_WITH_EXPIRY))
     }
 
-    /// The oldest version that the value can be marked with. Servers refuse newer ones than theirs.
+    /// Returns the oldest RDB version that has the value's form. A server rejects a dump whose
+    /// version is newer than its own.
     pub(super) fn version(&self) -> u16 {
         match self.form {
             Some(form::STREAM_WITH_PRODUCERS) => version::REDIS_8_6,
@@ -88,7 +98,7 @@ impl ValueOutline {
     }
 }
 
-/// The second pass.
+/// The second pass over the items of a value, which writes them.
 pub(super) struct Encoder {
     outline: ValueOutline,
     stream: StreamEncoder,
@@ -106,7 +116,8 @@ impl Encoder {
             }
             Item::Field(name, value, expires) => {
                 if let Some(first) = self.outline.base_of_expiries() {
-                    // Expiries are stored relative to the first, plus one. 0 stands for none.
+                    // Each expiry is stored as its distance from the earliest one, plus one. 0
+                    // means that the field does not expire.
                     write_length(out, expires.map_or(0, |at| at - first + 1));
                 }
                 write_string(out, name);
@@ -124,13 +135,15 @@ impl Encoder {
     }
 }
 
-// MERGED: Writing streams.
+// ---- Streams ------------------------------------------------------------------------------------
 
-/// Largest number of entries in a node, and bytes at which it is full, as Redis has them.
+/// Maximum number of entries in a node of a stream, and its size limit in bytes. These are Redis's
+/// defaults.
 const NODE_ENTRIES: usize = 100;
 const NODE_BYTES: usize = 4_096;
 
-/// The room in the latest node.
+/// The number of entries and bytes that still fit into the current node. Both passes track this, so
+/// that they agree on the number of nodes.
 #[derive(Default)]
 struct NodeSpace {
     entries: usize,
@@ -138,7 +151,7 @@ struct NodeSpace {
 }
 
 impl NodeSpace {
-    /// Takes room for an entry. Returns true if the entry begins a node.
+    /// Reserves space for an entry. Returns true if the entry begins a new node.
     fn take(&mut self, fields: &[&[u8]]) -> bool {
         let size = fields.iter().map(|it| it.len() + 2).sum();
         let begins = self.entries == 0 || size > self.bytes;
@@ -151,7 +164,7 @@ impl NodeSpace {
     }
 }
 
-/// The numbers that a stream's encoding has before the things that they count.
+/// The numbers of a stream's nodes and groups, which the first pass counts.
 #[derive(Default)]
 pub(super) struct StreamCounts {
     space: NodeSpace,
@@ -190,7 +203,8 @@ impl StreamNode {
         out.number(if has_same_names { SAME_NAMES } else { 0 });
         out.number(id.ms.wrapping_sub(self.base.ms) as i64);
         out.number(id.seq.wrapping_sub(self.base.seq) as i64);
-        // The last element is the number of the others.
+        // An entry ends with the number of its other listpack elements, for readers that iterate
+        // backwards.
         if has_same_names {
             fields.iter().skip(1).step_by(2).for_each(|value| out.string(value));
             out.number(3 + pairs);
@@ -207,7 +221,7 @@ impl StreamNode {
         write_raw_id(out, self.base);
         let mut head = Listpack::new(dialect);
         head.number(self.count);
-        // No entry is deleted.
+        // The number of deleted entries.
         head.number(0);
         head.number(self.names.len() as i64);
         self.names.iter().for_each(|name| head.string(name));
@@ -216,7 +230,7 @@ impl StreamNode {
     }
 }
 
-/// A list that is being built. Its length comes before it.
+/// A list that is buffered until its length is known, because the length is written first.
 #[derive(Default)]
 struct CountedList {
     length: u64,
@@ -224,7 +238,7 @@ struct CountedList {
 }
 
 impl CountedList {
-    /// Returns the place for one more element.
+    /// Counts one more element, and returns the buffer to write it to.
     fn element(&mut self) -> &mut Vec<u8> {
         self.length += 1;
         &mut self.bytes
@@ -236,7 +250,9 @@ impl CountedList {
     }
 }
 
-/// The lists of a group. They are kept until its end, because they have each pending entry twice.
+/// The buffered pending entries and consumers of a group. The format lists each pending entry
+/// twice, first for the group and then for its consumer, so neither list can be written before the
+/// group ends.
 #[derive(Default)]
 struct GroupLists {
     pending: CountedList,
@@ -253,7 +269,7 @@ impl GroupLists {
     }
 }
 
-/// A stream that is being written, after the number of its nodes.
+/// Encodes the items of one stream. The caller has already written the number of nodes.
 #[derive(Default)]
 pub(super) struct StreamEncoder {
     dialect: Dialect,
@@ -367,7 +383,7 @@ fn write_raw_id(out: &mut Vec<u8>, id: StreamId) {
     out.extend(id.seq.to_be_bytes());
 }
 
-// MERGED: Writing strings, lengths, and the elements of listpacks.
+// ---- Strings, lengths and listpacks -------------------------------------------------------------
 
 /// Writes a string without compression. Redis compresses long strings, but no reader requires that.
 pub(super) fn write_string(out: &mut Vec<u8>, value: &[u8]) {
@@ -439,7 +455,8 @@ impl Listpack {
     fn push(&mut self, prefix: &[u8], content: &[u8]) {
         self.bytes.extend_from_slice(prefix);
         self.bytes.extend_from_slice(content);
-        // The size follows in digits of 7 bits. All but the first have their highest bit set.
+        // The element's size follows it, in digits of 7 bits. All digits but the first have their
+        // highest bit set.
         let size = prefix.len() + content.len();
         let early = usize::from(self.dialect.pads_sizes);
         let limits = [127, 16_383 - early, 2_097_151 - early];

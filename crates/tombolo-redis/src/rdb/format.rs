@@ -1,4 +1,4 @@
-//! The numbers of the format: versions, encodings and opcodes.
+//! The constants of the RDB format: versions, forms of values, and opcodes.
 
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
@@ -9,11 +9,11 @@ pub(super) type RunningChecksum = Digest<'static, u64, Table<16>>;
 
 /// Versions of the format.
 pub(super) mod version {
-    /// The first whose files end with a checksum.
+    /// The first version whose files end with a checksum.
     pub(crate) const CHECKSUM: u16 = 5;
     pub(crate) const REDIS_5: u16 = 9;
     pub(crate) const REDIS_7_0: u16 = 10;
-    /// The last that both Redis and Valkey read.
+    /// The last version that both Redis and Valkey read.
     pub(crate) const REDIS_7_2: u16 = 11;
     pub(crate) const REDIS_7_4: u16 = 12;
     pub(crate) const REDIS_8_6: u16 = 13;
@@ -21,7 +21,7 @@ pub(super) mod version {
     pub(crate) const VALKEY_9: u16 = 80;
 }
 
-/// Values of the byte that gives a value's type and encoding.
+/// The forms: the values of the byte that gives a value's type and encoding.
 pub(super) mod form {
     pub(crate) const STRING: u8 = 0;
     pub(crate) const LIST: u8 = 1;
@@ -30,7 +30,7 @@ pub(super) mod form {
     pub(crate) const SORTED_SET_OF_TEXT: u8 = 3;
     pub(crate) const HASH: u8 = 4;
     pub(crate) const SORTED_SET: u8 = 5;
-    /// A value whose end only its module can find.
+    /// A module's value from before Redis 4. Only the module can find its end.
     pub(crate) const MODULE_WITHOUT_END: u8 = 6;
     pub(crate) const MODULE: u8 = 7;
     pub(crate) const HASH_ZIPMAP: u8 = 9;
@@ -43,11 +43,13 @@ pub(super) mod form {
     pub(crate) const HASH_LISTPACK: u8 = 16;
     pub(crate) const SORTED_SET_LISTPACK: u8 = 17;
     pub(crate) const LIST_OF_LISTPACKS: u8 = 18;
-    /// Adds the numbers of added and of read entries. Each later form of streams adds more.
+    /// A stream with the numbers of added and of read entries. Each later form of streams also has
+    /// everything that the earlier ones have.
     pub(crate) const STREAM_WITH_COUNTS: u8 = 19;
     pub(crate) const SET_LISTPACK: u8 = 20;
     pub(crate) const STREAM_WITH_ACTIVITY: u8 = 21;
-    /// A hash with expiries, in one layout in Valkey, and in another in the candidates for 7.4.
+    /// A hash whose fields expire. Valkey 9 and the release candidates of Redis 7.4 use this number
+    /// for different layouts.
     pub(crate) const HASH_WITH_PLAIN_EXPIRY: u8 = 22;
     pub(crate) const HASH_LISTPACK_WITH_PLAIN_EXPIRY: u8 = 23;
     pub(crate) const HASH_WITH_EXPIRY: u8 = 24;
@@ -58,16 +60,17 @@ pub(super) mod form {
     pub(crate) const CRON_JOB_OF_KEYDB: u8 = 64;
 }
 
-/// Bytes that begin something else than a key in a file.
+/// The bytes that begin anything other than a key in a file.
 pub(super) mod opcode {
-    /// A time of use, which Redis Enterprise notes for keys that it may move to flash memory.
+    /// The time of a key's last use, which Redis Enterprise stores for keys that it may move to
+    /// flash memory.
     pub(crate) const FLASH_USE: u8 = 107;
     /// Metadata that modules have attached to the next key. In Valkey: a migration of slots.
     pub(crate) const KEY_METADATA: u8 = 243;
     pub(crate) const SLOT_SIZE: u8 = 244;
     /// A library of functions.
     pub(crate) const LIBRARY: u8 = 245;
-    /// A function, as the candidates for Redis 7.0 had it.
+    /// A function in the format of the release candidates of Redis 7.0.
     pub(crate) const EARLY_FUNCTION: u8 = 246;
     pub(crate) const MODULE_DATA: u8 = 247;
     pub(crate) const IDLE_TIME: u8 = 248;

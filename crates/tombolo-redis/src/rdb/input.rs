@@ -1,4 +1,8 @@
-//! Reading strings, lengths and times. A string can also be a number or compressed.
+//! Reads the building blocks of RDB values: lengths, strings, times and packed collections.
+//!
+//! The input is untrusted. For example, ten bytes can announce a string of 500 MB, and a compressed
+//! string can expand almost a hundredfold. So [`Input`] allocates a string in steps while its bytes
+//! arrive, limits its length, and charges decompression to the transaction's meter.
 
 use std::io::{self, Read};
 
@@ -7,7 +11,7 @@ use tombolo_data::{Bytes, Meter};
 use super::format::PACKED_END as END;
 use crate::protocol::parse_i64;
 
-/// Bytes that are allocated for a string before they have arrived.
+/// Maximum number of bytes that are allocated for a string before they have been read.
 const MAX_PREALLOCATION: u64 = 1 << 20;
 
 /// Length of the longest string that is read without an allocation.
@@ -29,7 +33,7 @@ pub enum ReadError {
     Checksum,
     #[error("it has a string of {size} bytes near byte {at}, which is more than Redis allows")]
     TooLarge { at: u64, size: u64 },
-    /// Nothing behind `what` can be read, because its length is unknown.
+    /// The rest of the file cannot be read, because the length of `what` is unknown.
     #[error("it cannot be read beyond byte {at}, where it has {what}")]
     Unreadable { at: u64, what: String },
 }
@@ -49,7 +53,7 @@ pub(super) struct Input<'m, R> {
 /// Prefix of an encoded string.
 enum Prefix {
     Length(u64),
-    /// The string has another form: a number, or compressed.
+    /// The string is stored as an integer (0 to 2), or is compressed (3).
     Special(u8),
 }
 
@@ -62,14 +66,14 @@ impl<R: Read> Input<'_, R> {
         ReadError::Unreadable { at: self.position, what }
     }
 
-    /// Returns the result of a check, which is `None` for damage.
+    /// Turns the `None` of a failed check into [`ReadError::Damaged`] at the current position.
     #[inline(always)]
     pub(super) fn valid<T>(&self, checked: Option<T>) -> Result<T, ReadError> {
         checked.ok_or_else(|| self.damaged())
     }
 
-    /// Charges for memory that is out of proportion to the input. The error of a halted meter
-    /// replaces the one from here.
+    /// Charges the meter for an allocation that may be far larger than its input. If the meter
+    /// halts, this reports damage, but the executor replaces that error by the meter's.
     pub(super) fn charge(&self, bytes: usize) -> Result<(), ReadError> {
         let is_allowed = self.meter.is_none_or(|meter| meter.take(bytes as u64 / 4, bytes));
         self.valid(is_allowed.then_some(()))
@@ -142,7 +146,7 @@ impl<R: Read> Input<'_, R> {
         self.string_after(prefix)
     }
 
-    /// Does [`Input::string`] for a string that is not kept, and is probably short.
+    /// Like [`Input::string`], but allocates nothing for a short string.
     #[inline]
     pub(super) fn element(&mut self) -> Result<Bytes<'static>, ReadError> {
         match self.prefix()? {
@@ -225,9 +229,11 @@ fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
     (out.len() == length).then_some(out)
 }
 
-// MERGED: Small collections, which Redis keeps and dumps as one string.
+// ---- Packed collections -------------------------------------------------------------------------
+//
+// Redis keeps a small collection in one string, and writes that string to a file as it is.
 
-/// The bytes of an element. Those of a number are its digits.
+/// The bytes of an element. A number is converted to its decimal digits.
 pub(super) type Element<'a> = Bytes<'a>;
 
 /// An element in the form in which it is stored.

@@ -1,4 +1,8 @@
-//! The parts in which a value is read and written.
+//! Items: the units in which a value is decoded and encoded.
+//!
+//! A string is one [`Item`], and a collection is one item for each element. For example, the hash
+//! `{a: 1, b: 2}` is two `Item::Field`s. The decoder produces items from RDB bytes, [`each_item`]
+//! produces them from a value in a table, and the encoder consumes either.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -35,10 +39,10 @@ impl Type {
     }
 }
 
-/// A string, or one member of a collection. All items of a value are of one kind.
+/// A string, or one element of a collection. All items of one value have the same variant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Item<'a> {
-    /// A whole string.
+    /// An entire string.
     String(&'a [u8]),
     /// An element of a list.
     Element(&'a [u8]),
@@ -74,7 +78,7 @@ pub enum StreamItem<'a> {
     Producers(Producers<'a>),
 }
 
-/// Receives the items of a value. An error ends the value.
+/// Receives the items of a value. If it returns an error, no further items follow.
 pub(super) type ItemVisitor<'s, E> = &'s mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
 /// Calls `visit` with each item of a value. Every call for one value passes the same items.
@@ -130,17 +134,21 @@ pub(super) fn visit_producers<E>(
 fn each_of_group<E>(of: &Group<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> {
     let all = || StreamId::MIN..=StreamId::MAX;
     let group = of.name();
-    // After a split one id cannot say what was delivered. The lower one loses no entry.
+    // After a partition, each side may have delivered other entries, but RDB has only one last
+    // delivered id. Use the id up to which all entries were delivered. Later entries may then be
+    // delivered twice, but none is lost.
     let last_delivered = of.delivered_through();
     let read = of.entries_read().filter(|_| last_delivered == of.last_delivered());
     visit(Item::Stream(StreamItem::Group { name: group, last_delivered, read }))?;
-    // An island may have removed a consumer to which another has delivered.
+    // One side of a partition may have removed a consumer while another side delivered to it. RDB
+    // needs a consumer for each pending entry, so list such consumers too.
     let mut removed = BTreeSet::new();
     removed.extend(of.pending(all()).map(|it| it.consumer).filter(|it| of.consumer(it).is_none()));
     let removed = removed.into_iter().map(|name| Consumer { name, seen: 0, active: None });
     for Consumer { name, seen, active } in of.consumers().chain(removed) {
         visit(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
-        // Released entries have no consumer. A file needs one, so they get the empty name.
+        // Entries that XNACK has released have no consumer. RDB needs one, so they are listed under
+        // the empty name.
         let released = name.is_empty().then(|| of.pending(all()).filter(Pending::is_released));
         let own = of.pending_of(name, all()).chain(released.into_iter().flatten());
         for Pending { id, consumer, delivered, deliveries } in own {

@@ -1,8 +1,25 @@
-//! The format of Redis's data files (RDB): whole files, and the values of DUMP and RESTORE.
+//! Redis's RDB format: data files, and the payloads of `DUMP` and `RESTORE`.
 //!
-//! One decoder reads the values of files and of dumps, in the encodings of Redis 2.6 to 8, Valkey
-//! and KeyDB. One encoder writes both, in the plainest encodings of a [`Dialect`].
-//! Both pass a value on [`Item`] by item, so their memory does not grow with a collection.
+//! Tombolo reads RDB to import data from Redis, and writes it to export data. Its own snapshots
+//! have another format.
+//!
+//! An RDB value begins with one byte that gives its type and encoding, which this module calls its
+//! *form*. For example, a hash may be a list of strings or one listpack. The decoder reads the
+//! forms of Redis 2.6 to 8, Valkey and KeyDB. The encoder writes only the plainest forms that the
+//! target server's [`Dialect`] has.
+//!
+//! Both pass a value on as a sequence of [`Item`]s, such as one for each field of a hash, so they
+//! never need a copy of an entire collection. All input is untrusted: no length in it is believed
+//! before its bytes have arrived.
+//!
+//! | files | contents |
+//! |---|---|
+//! | `reader`, `writer` | entire files |
+//! | `dump` | single values, as `DUMP` returns them |
+//! | `splitter` | one large collection as several dumps, for an import |
+//! | `decode`, `encode` | values in each form |
+//! | `input` | reading lengths, strings and packed collections |
+//! | `item`, `format`, `dialect` | items, constants, and the differences between servers |
 
 mod decode;
 mod dialect;

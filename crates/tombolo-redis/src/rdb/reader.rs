@@ -1,4 +1,8 @@
-//! Reading files.
+//! Reads an RDB file, from a disk or from the replication stream of a Redis primary.
+//!
+//! Open a [`Reader`], and call [`Reader::next_entry`] until it returns `None`. After an
+//! [`Entry::Key`], call [`Reader::items`] to get the key's value. Data that Tombolo cannot store,
+//! such as the value of a module, is skipped and reported as [`Entry::Unsupported`].
 
 use std::fmt;
 use std::io::{self, BufRead, Read};
@@ -16,7 +20,7 @@ const MAX_STRING_LEN: u64 = 512 << 20;
 #[derive(Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names of the fields say what they are")]
 pub enum Entry {
-    /// A note about the file, such as `redis-ver` or `repl-offset`.
+    /// An auxiliary field with information about the file, such as `redis-ver` or `repl-offset`.
     Aux { name: Vec<u8>, value: Vec<u8> },
     /// The source of a library of functions.
     Library(Vec<u8>),
@@ -41,12 +45,13 @@ pub struct Key {
     pub of: Type,
 }
 
-/// Something that Tombolo has no place for.
+/// Data in a file that Tombolo cannot store, and that the reader has skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
     /// The database of the key.
     pub database: u64,
-    /// The key, if it belongs to one. If that was an [`Entry::Key`], the rest of it is complete.
+    /// The key that the data belongs to, if any. If the reader has also returned an [`Entry::Key`]
+    /// for it, then its value is complete, and only an attachment was skipped.
     pub key: Option<Vec<u8>>,
     /// A description, such as `a value of the module type ReJSON-RL`.
     pub what: String,
@@ -62,10 +67,11 @@ impl fmt::Display for Unsupported {
     }
 }
 
-/// A file that is being read, from its beginning to its checksum and no further.
+/// Reads one file, from its beginning to its checksum and no further.
 ///
-/// It holds one string of the file at a time, and the pending entries of one consumer group. Damage
-/// may show only at the end, so read a file twice if nothing of a damaged one may be used.
+/// The reader keeps one string of the file in memory at a time, and the pending entries of one
+/// consumer group. Damage may show only in the checksum at the end. So read a file twice if no part
+/// of a damaged file may be used.
 pub struct Reader<'r> {
     input: Input<'static, FileSource<'r>>,
     database: u64,
@@ -85,7 +91,8 @@ pub struct Reader<'r> {
 }
 
 impl<'r> Reader<'r> {
-    /// Reads the header. No version is refused: unknown encodings are.
+    /// Reads the file's header. Any version is accepted, because an unknown encoding is rejected
+    /// when it occurs.
     ///
     /// # Errors
     ///
@@ -150,8 +157,8 @@ impl<'r> Reader<'r> {
         read.map_err(|error| error.map(E::from).or(failed).expect("`see` has failed"))
     }
 
-    /// Does [`Reader::items`] without a type parameter, so that the decoder is compiled only in
-    /// this crate. The error `None` is that of `visit`.
+    /// Implements [`Reader::items`] without a type parameter, so that the decoder is compiled only
+    /// in this crate. `Err(None)` means that `visit` has failed.
     #[inline(never)]
     fn read_items(
         &mut self,
@@ -160,8 +167,8 @@ impl<'r> Reader<'r> {
         self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, visit))
     }
 
-    /// Returns the next entry, or `None` once the checksum was found right. Items that were not
-    /// read are checked and skipped.
+    /// Returns the next entry, or `None` after the end of the file and its checksum were verified.
+    /// If the caller has not read the items of the previous key, they are checked and skipped.
     ///
     /// # Errors
     ///
@@ -179,7 +186,8 @@ impl<'r> Reader<'r> {
         Ok(None)
     }
 
-    /// Reads what the next byte begins. Not all of that is an entry.
+    /// Reads one opcode or key. Returns `None` for an opcode that yields no entry, such as the
+    /// expiry of the next key.
     fn step(&mut self) -> Result<Option<Entry>, ReadError> {
         let input = &mut self.input;
         match input.byte()? {
@@ -272,22 +280,20 @@ impl<'r> Reader<'r> {
     }
 }
 
-// MERGED: The bytes of a file, with their checksum.
-//
-// The decoder reads a few bytes at a time. Updating the checksum for each read would take longer
-// than the decoding. So [`FileSource`] takes the input in chunks, and adds a chunk to the checksum
-// once the decoder has read all of it.
-//
-// The input is a trait object, so that the decoder is compiled in this crate and with its
-// optimisations, and not in each crate that opens a file.
-//
-// Invariant: only bytes that the decoder has read are consumed from the input. The bytes behind a
-// file stay there, such as the writes that a primary sends after its snapshot.
+// ---- The bytes of a file, with their checksum ---------------------------------------------------
 
 /// Largest number of bytes that are copied from the input at once.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
-/// An input that keeps the checksum of the bytes that were read.
+/// An input that computes the checksum of the bytes that were read.
+///
+/// The decoder reads a few bytes at a time, and updating the checksum for each read would take
+/// longer than the decoding. So this takes the input in chunks, and adds a chunk to the checksum
+/// once the decoder has read all of it. The input is a trait object, so that the decoder is
+/// compiled in this crate and with its optimisations, and not in each crate that opens a file.
+///
+/// Invariant: only bytes that the decoder has read are consumed from `input`. The bytes after a
+/// file stay there, such as the writes that a primary sends after its snapshot.
 pub(super) struct FileSource<'r> {
     input: Box<dyn BufRead + 'r>,
     /// A copy of the next bytes of `input`. They are neither consumed nor in `checksum` yet.

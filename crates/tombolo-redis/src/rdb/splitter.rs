@@ -4,9 +4,10 @@
 //! not fit into a command. So an import sends a collection in *pieces*: it restores the first one
 //! with `REPLACE`, and the others with `APPEND`. Each piece is a valid dump by itself.
 //!
-//! A node adopts the pages of a piece only if its members sort after those that the key has. The
-//! elements of a list and the entries of a stream come in that order. The members of a large hash,
-//! set or sorted set are collected and sorted first.
+//! A node stores a large collection as pages of sorted elements. It can build the pages of a piece
+//! without its table's lock, but only if the piece's elements sort after those that the key already
+//! has. The elements of a list and the entries of a stream come in that order. The members of a
+//! large hash, set or sorted set are collected and sorted first.
 //!
 //! The caller passes the key to [`Splitter::begin`] and each item to [`Splitter::add`], and calls
 //! [`Splitter::finish`] at the end of the value. It takes the [pieces](Splitter::next_piece) after
@@ -24,8 +25,8 @@ use super::encode::{StreamCounts, StreamEncoder, write_length, write_string};
 use super::format::{form, version};
 use super::item::{Item, StreamItem};
 
-/// Number of items at which a piece is full. A node locks its table for a few milliseconds, and
-/// needs less than the 8 MiB that even a full node leaves to its clients.
+/// Maximum number of items in a piece. Restoring so many locks the table for a few milliseconds,
+/// and needs less than the 8 MiB that even a full node leaves to its clients.
 const MAX_PIECE_ITEMS: usize = 8_192;
 
 /// Maximum size of a piece, in bytes. An item that is larger gets a piece of its own.
@@ -41,8 +42,9 @@ const ELEMENT_OVERHEAD: usize = 5;
 /// order, because clients can see it.
 const MAX_SMALL_ITEMS: usize = 1_024;
 
-/// Bytes of memory for the members that are sorted together. A node adds the members beyond these
-/// one by one, because they fall between those that it has.
+/// Maximum memory for the members that are sorted together, in bytes. The remaining members of a
+/// larger collection fall between those already restored, so the node inserts them one by one,
+/// which is slower.
 const MAX_SORTED_BYTES: usize = 256 << 20;
 
 /// The error of `RESTORE` if the entries of a stream are appended for the second time.
@@ -55,7 +57,7 @@ pub struct Piece {
     pub dump: Vec<u8>,
     /// True for the first piece of its collection.
     pub is_first: bool,
-    /// True if the piece has so few items that it gains nothing from pages.
+    /// True if the piece has so few items that building pages for it gains nothing.
     pub is_small: bool,
     /// The number of elements in earlier pieces, if the collection is a list.
     pub earlier_elements: Option<usize>,
@@ -68,7 +70,7 @@ pub struct Splitter {
     key_length: usize,
     /// The form of the collection's dumps. `None` before its first item.
     form: Option<u8>,
-    /// The encoded members that are in no piece yet.
+    /// The encoded members that have not been put into a piece yet.
     bytes: Vec<u8>,
     members: Vec<EncodedMember>,
     stream: StreamPiece,
@@ -158,7 +160,7 @@ impl Splitter {
         items == 1 || items <= MAX_PIECE_ITEMS && bytes + items * self.key_length <= MAX_PIECE_BYTES
     }
 
-    /// Makes pieces of all members that wait.
+    /// Turns all buffered members into pieces.
     fn split_members(&mut self, form: u8) {
         let mut members = take(&mut self.members);
         if members.len() > MAX_SMALL_ITEMS && form != form::LIST {
@@ -205,7 +207,8 @@ impl Splitter {
     fn add_to_stream(&mut self, item: StreamItem<'_>) {
         self.form = Some(form::STREAM);
         let StreamPiece { items, bytes, nodes, .. } = &self.stream;
-        // Creating a group reads the stream, so a node could not adopt the pages of the entries.
+        // Begin a new piece for the groups. Creating a group reads the stream, and after such a
+        // read the node could not use prebuilt pages for the entries of the same piece.
         let begins_groups = matches!(item, StreamItem::Group { .. }) && !nodes.is_empty();
         let is_head = matches!(item, StreamItem::Head { .. });
         if !is_head && !self.fits(items + 1, bytes + estimated_size(item))
@@ -249,8 +252,8 @@ struct StreamPiece {
     /// out the node and the group that the encoders have not written yet.
     bytes: usize,
     counts: StreamCounts,
-    /// The encoder of the entries, and its output. The head comes between them and the groups, and
-    /// has the number of groups. So the groups are encoded apart.
+    /// The encoder of the entries, whose output is `nodes`. The groups have their own encoder and
+    /// buffer, because the stream's head comes between the two, and contains the number of groups.
     entry_encoder: StreamEncoder,
     nodes: Vec<u8>,
     group_encoder: Option<StreamEncoder>,
@@ -259,7 +262,8 @@ struct StreamPiece {
     context: StreamContext,
 }
 
-/// What the items of a stream so far mean for its later pieces.
+/// What each later piece of a stream must repeat from the items so far, to be a valid dump by
+/// itself.
 #[derive(Default)]
 struct StreamContext {
     /// The fields of [`StreamItem::Head`]. Until that item comes, they describe the entries so far.

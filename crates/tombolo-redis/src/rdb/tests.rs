@@ -4,7 +4,7 @@ use crate::protocol::Failure;
 
 const FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 
-/// A whole value.
+/// An entire value.
 #[derive(Debug, PartialEq)]
 enum Content {
     String(Vec<u8>),

@@ -1,4 +1,7 @@
-//! Writing files.
+//! Writes an RDB file that Redis, Valkey or KeyDB can load.
+//!
+//! Create a [`Writer`] for the target's [`Dialect`], add libraries and keys, and call
+//! [`Writer::finish`]. The output is streamed in blocks of about 64 KiB.
 
 use std::io::{self, Write};
 use std::time::SystemTime;
@@ -12,19 +15,20 @@ use super::format::{CHECKSUM, RunningChecksum, opcode, version};
 use super::item::{Item, ItemVisitor, each_item};
 use crate::lua::Library;
 
-/// Name of the notes in a file that each say what the file lacks.
+/// Name of the auxiliary fields that each describe something that was left out of the file.
 pub const LEFT_OUT: &str = "tombolo-left-out";
 
-/// Name of the notes in a file about data that is there, but will outlast its lease or node.
+/// Name of the auxiliary fields that warn of data which is in the file, but will no longer
+/// disappear with its lease or node.
 pub const WARNING: &str = "tombolo-warning";
 
-/// Bytes that are gathered before they are written.
+/// Number of bytes that are buffered before they are written to the sink.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// A file that is being written. Its methods fail only if the sink does.
+/// Writes one file. Its methods fail only if the sink fails.
 ///
-/// A server does not start from a file with anything that it cannot read. So that is left out, with
-/// a note of the name [`LEFT_OUT`].
+/// A server refuses to start from a file with anything that it cannot read. So the writer leaves
+/// out what the dialect lacks, and says so in an auxiliary field named [`LEFT_OUT`].
 pub struct Writer<W> {
     dialect: Dialect,
     /// The number of hashes that were written without the expiries of their fields.
@@ -54,7 +58,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Adds a note about the file. Servers ignore those whose name they do not know.
+    /// Adds an auxiliary field. Servers ignore fields whose name they do not know.
     pub fn aux(&mut self, name: &str, value: &str) -> io::Result<()> {
         self.buffer.push(opcode::AUX);
         write_string(&mut self.buffer, name.as_bytes());

@@ -1,4 +1,4 @@
-//! Pipelines and EXEC: their limits, their blocking commands and their rights.
+//! Pipelines and EXEC: their limits, their blocking commands and their ACL permissions.
 
 use tombolo_redis::{
     CallHeader, CallResponse, ExecutorHost, MAX_PIPELINE_REPLY_BYTES, protocol::Failure, serve,

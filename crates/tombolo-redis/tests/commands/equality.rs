@@ -11,7 +11,7 @@ use tombolo_redis::{CallHeader, protocol::Protocol, spec::Run};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, quote, spec_of};
 
-/// Calls the commands in its arguments, each of which begins with its number of words.
+/// Calls the commands in its arguments, each of which begins with its number of arguments.
 const SCRIPT: &str = "local replies, at = {}, 1
     while at <= #ARGV do
         replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at]))

@@ -1,4 +1,4 @@
-//! Data files of Redis, Valkey and KeyDB: whole, damaged and hostile.
+//! Data files of Redis, Valkey and KeyDB: intact, damaged and hostile.
 
 use crc::{CRC_64_REDIS, Crc};
 use tombolo_redis::rdb::{self, Entry, Item, ReadError, Reader, StreamId, StreamItem};

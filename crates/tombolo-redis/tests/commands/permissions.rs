@@ -42,6 +42,6 @@ fn a_command_that_returns_content_needs_read_permission() {
             }
         }
     }
-    assert_eq!(with_texts, NAMES.split(' ').collect(), "a row lacks `shows_content`");
-    assert_eq!(with_numbers, COUNTS.split(' ').collect(), "a row lacks `shows_content`");
+    assert_eq!(with_texts, NAMES.split(' ').collect(), "add `reveals_content`");
+    assert_eq!(with_numbers, COUNTS.split(' ').collect(), "add `reveals_content`");
 }

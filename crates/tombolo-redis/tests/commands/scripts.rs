@@ -1,4 +1,4 @@
-//! Scripts in the executor: their sources, databases, rights and notes.
+//! Scripts in the executor: their sources, databases, permissions and side effects.
 
 use std::time::Duration;
 

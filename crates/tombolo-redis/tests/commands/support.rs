@@ -33,7 +33,7 @@ pub fn paragraphs() -> impl Iterator<Item = Vec<&'static str>> {
     include_str!("corpus.txt").split("\n\n").skip(1).map(|text| text.lines().collect())
 }
 
-/// Returns a line of the corpus without its mark.
+/// Returns a line of the corpus without the `!` that marks a failing command.
 pub fn plain(line: &str) -> &str {
     line.trim_start_matches('!')
 }
@@ -42,7 +42,7 @@ pub fn spec_of(line: &str) -> &'static Spec {
     TABLE.resolve(command(line).args()).unwrap().expect(line)
 }
 
-/// Writes any bytes as one word of a command line.
+/// Writes any bytes as one argument of a command line.
 pub fn quote(word: &[u8]) -> String {
     format!("\"{}\"", word.escape_ascii())
 }
@@ -71,7 +71,7 @@ pub struct Database {
     keyspace: Keyspace,
     /// Memory limit of a transaction, in bytes.
     pub room: usize,
-    /// The shortage of memory. A commit that is refused for it panics.
+    /// The memory pressure. A test panics if a commit is refused because of it.
     pub pressure: Pressure,
     /// The time of the next command.
     pub now: Millis,
@@ -90,20 +90,20 @@ impl Database {
         Database::of(&TableConfig::database(Consistency::Eventual))
     }
 
-    /// Returns an empty table with this declaration, whose only process is up.
-    pub fn of(declaration: &TableConfig) -> Database {
-        let order = match declaration.kind {
+    /// Returns an empty table with this configuration, whose only process is up.
+    pub fn of(config: &TableConfig) -> Database {
+        let order = match config.kind {
             Kind::Bag => tombolo_store::Order::Bag,
             _ => tombolo_store::Order::Hashed,
         };
         let (store, reader) = Records::open(order, 0);
         reader.set_notes_use(true);
-        let mut table = Table::new(ME, store, Limits::default(), declaration, Epochs::default());
-        table.set_owners((declaration.owner_down == OwnerDown::Hide).then(|| [ME].into()));
+        let mut table = Table::new(ME, store, Limits::default(), config, Epochs::default());
+        table.set_owners((config.owner_down == OwnerDown::Hide).then(|| [ME].into()));
         Database {
             table,
             reader,
-            keyspace: Keyspace::new(Rules::of(declaration)),
+            keyspace: Keyspace::new(Rules::of(config)),
             room: usize::MAX,
             pressure: Pressure::None,
             now: NOW,
@@ -154,7 +154,7 @@ impl Database {
         }
     }
 
-    /// Runs a transaction as the daemon does, so it edits its keys in place if it can. Returns true
+    /// Runs a transaction as the server does, so it edits its keys in place if it can. Returns true
     /// if it has written.
     fn commit<R>(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> R) -> (R, bool) {
         if self.always_stages {
@@ -172,7 +172,7 @@ impl Database {
         (result, last.is_some())
     }
 
-    /// Runs a staged transaction, as the daemon runs a long command.
+    /// Runs a staged transaction, as the server runs a long command.
     pub fn transact<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
         let meter = self.meter.clone();
         let mut outbox = NoPeers;
@@ -195,7 +195,7 @@ impl Database {
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
             reply.truncate(0);
-            // The daemon drops the transaction of a command that fails.
+            // The server drops the transaction of a command that fails.
             at.attempt(|at| {
                 Executor::new(&ExecutorHost::new(&TABLE), header)
                     .execute(at, spec, args, &mut reply)

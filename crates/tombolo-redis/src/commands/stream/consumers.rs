@@ -1,4 +1,15 @@
-//! XREAD and XREADGROUP, and what they wait for.
+//! The commands that consume streams: `XREAD`, and everything about consumer groups.
+//!
+//! A consumer group delivers each entry to one of its consumers. For example,
+//! `XREADGROUP GROUP g alice STREAMS s >` gives the next entry to `alice`. The entry is then
+//! *pending* until `XACK` acknowledges it. If `alice` crashes, another consumer takes the entry
+//! over with `XCLAIM` or `XAUTOCLAIM`. All of these commands change the group, so the leader runs
+//! them.
+//!
+//! `XREAD` changes nothing, and runs on the client's node. With the option `BLOCK`, both read
+//! commands may wait; [`parse_read_wait`] tells the server for what.
+//!
+//! The entries of these commands for the command table are in the parent module.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
@@ -19,7 +30,8 @@ use crate::commands::expiry::millis;
 use crate::protocol::{Args, Command, Failure, Protocol, Reply, parse_i64, quoted};
 use crate::spec::{ClaimWait, CommandResult, Executed, Wait};
 
-/// The longest timeout in milliseconds. Redis adds it to the time, in an `i64`.
+/// The longest timeout of `BLOCK`, in milliseconds. Redis adds it to the current time, and the sum
+/// must fit into an `i64`.
 const MAX_BLOCK_MILLIS: i64 = i64::MAX - (1 << 41);
 
 /// The options of XREAD and XREADGROUP.
@@ -31,7 +43,8 @@ struct ReadOptions<'a> {
     /// The group and the consumer. `None` exactly for XREAD.
     reader: Option<[&'a [u8]; 2]>,
     skips_acknowledgement: bool,
-    /// The milliseconds after CLAIM, from which on a pending entry is delivered again.
+    /// The milliseconds after `CLAIM`: a pending entry that has been idle for so long is delivered
+    /// again.
     idle: Option<u64>,
     /// Positions of the keys. As many ids follow them.
     keys: Range<usize>,
@@ -90,8 +103,8 @@ impl<'a> ReadOptions<'a> {
         Ok(options)
     }
 
-    /// Replies with the streams of which `read` writes something. It gets the key and the id of
-    /// each, and returns the number of entries that it has written.
+    /// Calls `read` with the key and the id of each stream, and assembles the reply. `read` writes
+    /// the stream's entries and returns their number, or returns `None` to leave the stream out.
     fn read_each(
         &self,
         args: Args<'_>,
@@ -140,24 +153,26 @@ fn parse_idle(text: &[u8]) -> Result<u64, Failure> {
     }
 }
 
-/// Returns the group of XREADGROUP.
+/// Returns the consumer group of an `XREADGROUP`, which is the name of its wait queue.
 pub(super) fn read_group_name(args: Args<'_>) -> &[u8] {
     ReadOptions::parse(args).ok().and_then(|options| options.reader).map_or(&[], |[group, _]| group)
 }
 
-/// Returns the number of words of an option before STREAMS, with its arguments.
+/// Returns the number of arguments that an option before `STREAMS` takes, including its name.
 fn option_arg_count(option: &[u8]) -> Option<usize> {
     let options = [("group", 3), ("count", 2), ("block", 2), ("claim", 2), ("noack", 1)];
     options.into_iter().find(|(name, _)| is_keyword(option, name)).map(|(_, arg_count)| arg_count)
 }
 
-/// Returns the first half of the words from `first` on, or nothing if their number is odd.
+/// Returns the positions of the keys in `key … id …`, which begins at position `first`. The range
+/// is empty if keys and ids are unbalanced.
 fn keys_from(args: Args<'_>, first: usize) -> Range<usize> {
     let arg_count = args.len() - first;
     if arg_count.is_multiple_of(2) { first..first + arg_count / 2 } else { 0..0 }
 }
 
-/// Returns the positions of the keys. A group or a consumer may be named STREAMS, too.
+/// Returns the positions of the keys. This skips the options one by one instead of searching for
+/// `STREAMS`, because a group or a consumer may have that name.
 pub(super) fn read_key_positions(args: Args<'_>) -> Range<usize> {
     let mut index = 1;
     while let Some(arg_count) = args.get(index).and_then(option_arg_count) {
@@ -205,7 +220,8 @@ pub(super) fn xread(
     })
 }
 
-/// Returns the id after which XREADGROUP repeats pending entries. The highest stands for new ones.
+/// Parses the id of an `XREADGROUP`. An id requests the consumer's pending entries after that id.
+/// `>` requests new entries, and is returned as `StreamId::MAX`.
 fn parse_history(id: &[u8]) -> Result<StreamId, Failure> {
     match id {
         b">" => Ok(StreamId::MAX),
@@ -262,7 +278,8 @@ pub(super) fn xreadgroup(
     })
 }
 
-/// Writes an entry for CLAIM, with the time since its last delivery and the number of these.
+/// Writes an entry for `XREADGROUP … CLAIM`, followed by its idle time in milliseconds and its
+/// number of earlier deliveries.
 fn write_with_delivery(reply: &mut Reply, entry: StreamEntry<'_>, numbers: [u64; 2]) {
     reply.array(4);
     write_id(reply, entry.id);
@@ -271,7 +288,7 @@ fn write_with_delivery(reply: &mut Reply, entry: StreamEntry<'_>, numbers: [u64;
     numbers.into_iter().for_each(|number| reply.unsigned(number));
 }
 
-/// Writes a pending entry, which may have been removed.
+/// Writes a pending entry. If the stream no longer has the entry, its fields are null.
 fn write_again(reply: &mut Reply, id: StreamId, entry: Option<StreamEntry<'_>>) {
     if let Some(entry) = entry {
         return write_entry(reply, entry);
@@ -281,6 +298,7 @@ fn write_again(reply: &mut Reply, id: StreamId, entry: Option<StreamEntry<'_>>) 
     reply.null_array();
 }
 
+/// Returns what an `XREAD` or `XREADGROUP` waits for, or `None` without the option `BLOCK`.
 pub(super) fn parse_read_wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     let ReadOptions { block: Some(millis), reader, keys, idle, .. } = ReadOptions::parse(args)?
     else {
@@ -297,12 +315,14 @@ pub(super) fn parse_read_wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failur
     }))
 }
 
-/// Returns XREAD with the present ids in place of `$`. As in Redis, `+` stays the last entry.
+/// Rewrites an `XREAD` that is about to block, with each stream's current last id in place of `$`.
+/// Otherwise each attempt would skip the entries that have arrived since. As in Redis, `+` is not
+/// replaced.
 fn pin(txn: &mut Transaction<'_>, args: Args<'_>) -> Command {
     let keys = read_key_positions(args);
     let mut command: Command = args.from(0).take(keys.end).collect();
     for (key, id) in keys_with_ids(args, keys) {
-        // The next attempt reports an error.
+        // Ignore an error here. The next attempt reports it.
         match txn.stream(key) {
             Ok(stream) if id == b"$" => command.push(stream.last_id().to_string().as_bytes()),
             _ => command.push(id),
@@ -311,12 +331,14 @@ fn pin(txn: &mut Transaction<'_>, args: Args<'_>) -> Command {
     command
 }
 
-/// Returns the stream under `key`, with the entries that readers must not get yet.
+/// Returns the stream under `key` with all entries that this node has. While the table is catching
+/// up, `Transaction::stream` hides entries from readers, because earlier ones may still be missing.
 fn unfiltered_stream(txn: &mut Transaction<'_>, key: &[u8]) -> Option<Stream> {
     txn.members(key, CollectionType::Stream).ok().map(Stream::from)
 }
 
-/// True if XREAD has a later entry. As in Redis, it goes on waiting for a key of another type.
+/// Returns true if a blocked `XREAD` has an entry after its id. As in Redis, the command keeps
+/// waiting if a key has another type.
 fn has_entries(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
     keys_with_ids(args, keys).any(|(key, id)| {
         let Some(stream) = unfiltered_stream(txn, key) else { return false };
@@ -324,7 +346,8 @@ fn has_entries(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) ->
     })
 }
 
-/// True if XREADGROUP has a new entry to deliver, or has lost a group and so has to fail.
+/// Returns true if a blocked `XREADGROUP` has a new entry to deliver. Also if its stream or group
+/// is gone, so that the command runs and fails.
 fn may_deliver(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
     let Ok(ReadOptions { reader: Some([name, _]), .. }) = ReadOptions::parse(args) else {
         return true;
@@ -356,7 +379,7 @@ fn next_idle(txn: &mut Transaction<'_>, args: Args<'_>) -> Option<u64> {
     earliest
 }
 
-// MERGED: XGROUP.
+// ---- XGROUP -------------------------------------------------------------------------------------
 
 /// Parses the options of CREATE and SETID. Returns ENTRIESREAD, and true for MKSTREAM.
 fn parse_xgroup_options(args: Args<'_>) -> Result<(Option<u64>, bool), Failure> {
@@ -481,7 +504,7 @@ pub(super) fn xgroup_delconsumer(
     Ok(())
 }
 
-// MERGED: XACK, XPENDING, XCLAIM and XAUTOCLAIM: the entries that were delivered and not acknowledged.
+// ---- Pending entries: XACK, XNACK, XPENDING, XCLAIM and XAUTOCLAIM ------------------------------
 
 /// Default and maximum of the COUNT of XAUTOCLAIM, as in Redis.
 const DEFAULT_AUTOCLAIM_COUNT: i64 = 100;
@@ -503,7 +526,7 @@ pub(super) fn xack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-/// The arguments of XNACK behind its mode.
+/// The arguments of `XNACK` that follow its mode.
 #[derive(Default)]
 struct XnackOptions {
     ids: Vec<StreamId>,
@@ -652,7 +675,7 @@ fn write_pending_summary(group: &Group<'_>, reply: &mut Reply) {
     });
 }
 
-/// Parses a number of a claim. `what` names it in the error.
+/// Parses a numeric argument of `XCLAIM` or `XAUTOCLAIM`. `what` names the argument in the error.
 fn parse_number(args: Args<'_>, text: &[u8], what: &str) -> Result<i64, Failure> {
     parse_i64(text).ok_or_else(|| {
         let command = args.name().to_ascii_uppercase();
@@ -717,7 +740,7 @@ pub(super) fn xclaim(
     let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
     let ids = args.from(5).map_while(|id| parse_id(id).ok());
     let claim = XclaimOptions::parse(args, 5 + ids.clone().count(), now)?;
-    // Only the option LASTID can move the group.
+    // Only the option LASTID can advance the group's last delivered id.
     if claim.last > StreamId::MIN {
         let progress =
             group.stream()?.group(name).map(|it| (it.last_delivered(), it.entries_read()));

@@ -1,4 +1,12 @@
-//! Commands on streams. The leader executes all that write, so that ids ascend on every node.
+//! The commands on streams.
+//!
+//! The leader executes every write to a stream, even in an `eventual` table. A reader continues
+//! after the last id that it has seen, so ids must ascend on every node. If node A added `5-0`
+//! while node B added `4-0`, a reader on A that had already seen `5-0` would miss `4-0`.
+//!
+//! This file has the entries of all stream commands for the command table, the commands that add,
+//! remove and inspect stream entries, and the shared helpers for ids and errors. [`consumers`] has
+//! `XREAD` and the commands of consumer groups.
 
 mod consumers;
 
@@ -22,7 +30,7 @@ use crate::spec::{
     RemovalSplit, Spec, WRITE, command,
 };
 
-/// The key follows the subcommand.
+/// The key is at position 2, after the subcommand.
 const SECOND: Keys = Keys(2, 2, 1);
 
 #[rustfmt::skip]
@@ -121,7 +129,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::help("xinfo|help", Group::Stream),
 ];
 
-// MERGED: XADD, XTRIM, XDEL, XSETID, XLEN and XRANGE.
+// ---- XADD, XTRIM, XDEL, XSETID, XLEN and XRANGE -------------------------------------------------
 
 /// Default of LIMIT, as in Redis.
 const DEFAULT_TRIM_LIMIT: i64 = 10_000;
@@ -135,7 +143,7 @@ struct AddOrTrimOptions<'a> {
     is_approximate: bool,
     limit: Option<i64>,
     needs_stream: bool,
-    /// Position of the first word that is no option.
+    /// Position of the first argument that is no option.
     rest: usize,
 }
 
@@ -301,7 +309,11 @@ fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-/// Divides XTRIM. It leaves at least another portion, within which a rough trim finds its end.
+/// Splits a large `XTRIM` into one that removes a chunk, and one that does the rest.
+///
+/// The first command is exact. At least one more chunk is left for the second, so an approximate
+/// trim (`~`) stops where it would have stopped without the split. A trim with `DELREF` or `ACKED`
+/// is never split.
 fn split_xtrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let options = AddOrTrimOptions::parse(args)?;
     let stream = txn.stream_mut(args.at(1))?.stream()?;
@@ -316,7 +328,8 @@ fn split_xtrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit
     }
     let left = (stream.len() - REMOVAL_CHUNK_LEN).to_string();
     let first = [b"xtrim", args.at(1), b"maxlen", left.as_bytes()].into_iter().collect();
-    // The last LIMIT counts, so only that one needs to be replaced.
+    // If `LIMIT` is repeated, the last one counts. So it is enough to append the new limit, after
+    // dropping a `LIMIT` at the end.
     let arg_count = args.len() - if is_keyword(args.at(args.len() - 2), "limit") { 2 } else { 0 };
     let mut rest: Command = args.from(0).take(arg_count).collect();
     if let Some(limit) = limit {
@@ -413,7 +426,7 @@ fn xrange(
     Ok(())
 }
 
-// MERGED: XDELEX and XACKDEL, and their options KEEPREF, DELREF and ACKED.
+// ---- XDELEX and XACKDEL, and their options KEEPREF, DELREF and ACKED ----------------------------
 
 /// The replies for an id that is unknown, that was removed, and that a group still needs.
 const ID_UNKNOWN: i64 = -1;
@@ -429,7 +442,7 @@ fn parse_references(arg: &[u8]) -> Option<References> {
     all.into_iter().find(|(name, _)| is_keyword(arg, name)).map(|(_, references)| references)
 }
 
-/// Parses the options from the word `first` on. Returns the words of the ids too.
+/// Parses the options from position `first` on. Also returns the ids, which are not parsed yet.
 fn parse_delete_options(args: Args<'_>, first: usize) -> Result<(References, Vec<&[u8]>), Failure> {
     let mut references = None;
     let mut ids = None;
@@ -500,9 +513,14 @@ fn xackdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-// MERGED: Idempotent producers: the options IDMP and IDMPAUTO of XADD, XCFGSET and XIDMPRECORD.
+// ---- Idempotent producers: IDMP and IDMPAUTO, XCFGSET and XIDMPRECORD ---------------------------
+//
+// A producer that retries `XADD s IDMP p1 m7 * f v` after a timeout must not add a second entry.
+// The stream remembers the recent message names of each producer, and replies to a repeated message
+// with the id of its first entry.
 
-/// The producer of a message, and the name that it gives. Without one, the content names it.
+/// The option `IDMP producer name` or `IDMPAUTO producer` of `XADD`. With `IDMPAUTO`, the message's
+/// name is a hash of its fields.
 #[derive(Clone, Copy)]
 struct IdempotencyOption<'a> {
     producer: &'a [u8],
@@ -510,7 +528,8 @@ struct IdempotencyOption<'a> {
 }
 
 impl<'a> IdempotencyOption<'a> {
-    /// Parses the option at the word `index`, if it is one of these. Also returns its number of words.
+    /// Parses `IDMP` or `IDMPAUTO` at position `index`. Returns the option and its number of
+    /// arguments, or `None` if something else is there.
     fn parse(
         args: Args<'a>,
         index: usize,
@@ -532,9 +551,10 @@ impl<'a> IdempotencyOption<'a> {
         Err(Failure::Other(format!("ERR syntax error, {option} requires a non-empty {empty} ID")))
     }
 
-    /// Returns the name of the message with these fields. Their order makes no difference.
+    /// Returns the name of the message with these fields. The order of the fields does not affect
+    /// it.
     ///
-    /// Dumps have the names, so this is the one that Redis computes on x86-64.
+    /// Dumps contain these names, so the hash must be the one that Redis computes on x86-64.
     fn name<'f>(self, mut fields: impl Iterator<Item = &'f [u8]>) -> Cow<'a, [u8]> {
         self.name.map(Cow::Borrowed).unwrap_or_else(|| {
             let mut sums = [0_u64; 2];
@@ -599,12 +619,13 @@ fn xidmprecord(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-// MERGED: XINFO.
+// ---- XINFO --------------------------------------------------------------------------------------
 
 /// Default number of the entries that FULL lists, as in Redis.
 const DEFAULT_XINFO_COUNT: usize = 10;
 
-/// Number of entries in a node of Redis's tree. Clients expect the size of that tree.
+/// Number of entries in a node of Redis's radix tree. Tombolo has no such tree, but clients expect
+/// its size in `XINFO STREAM`, so the reply has an estimate.
 const RADIX_NODE_ENTRIES: usize = 100;
 
 fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -622,7 +643,8 @@ fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     let nodes = stream.len().div_ceil(RADIX_NODE_ENTRIES);
     let remembering = stream.remembering();
     let [added, repeated] = stream.message_counts();
-    // Clients from before Redis 8.6 refuse a reply with further fields.
+    // Clients from before Redis 8.6 reject a reply with further fields, so add these only if the
+    // stream has used idempotent producers.
     let has_producers = added > 0 || remembering != Remembering::default();
     reply.map(if listed.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
     reply.field("length").count(stream.len());
@@ -721,7 +743,7 @@ fn xinfo_consumers(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-// MERGED: Ids in arguments and replies, and the replies and errors that commands on streams share.
+// ---- Ids, replies and errors that the stream commands share -------------------------------------
 
 /// Maximum length of an id, as in Redis.
 const MAX_ID_LEN: usize = 127;
@@ -733,7 +755,7 @@ fn parse_half(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok()
 }
 
-/// Parses `ms-seq`, or `ms` alone, which gets `missing` as its second half.
+/// Parses an id of the form `ms-seq`. If only `ms` is given, the sequence number is `missing`.
 fn parse_halves(text: &[u8], missing: u64) -> Result<StreamId, Failure> {
     let mut halves = text.splitn(2, |byte| *byte == b'-').map(parse_half);
     let both = halves.next().flatten().zip(halves.next().unwrap_or(Some(missing)));
@@ -772,7 +794,7 @@ fn parse_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<StreamId>, Fai
     Ok(start..=end.ok_or_else(|| Failure::other("ERR invalid end ID for the interval"))?)
 }
 
-/// Returns the limit that a COUNT sets. As in Redis, 0 sets none.
+/// Converts the option `COUNT` to a limit. As in Redis, 0 or less means no limit.
 fn count_limit(count: i64) -> usize {
     usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(usize::MAX)
 }
@@ -822,7 +844,8 @@ fn no_group(args: Args<'_>) -> Failure {
     Failure::Other(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// Returns a conversion of errors that words a missing group by `missing`.
+/// Returns a function for `map_err` that replaces the error `NoGroup` by the result of `missing`.
+/// Redis words that error differently for each command.
 fn or_missing(missing: impl FnOnce() -> Failure) -> impl FnOnce(TransactionError) -> Failure {
     |error| match error {
         TransactionError::NoGroup => missing(),
@@ -840,7 +863,8 @@ fn wrong_options(args: Args<'_>) -> Failure {
     ))
 }
 
-/// Announces a consumer that the command is about to create.
+/// Announces `xgroup-createconsumer` if the group lacks the consumer. Call this before a command
+/// that creates consumers implicitly.
 fn announce_if_new(txn: &mut Transaction<'_>, [key, group, consumer]: [&[u8]; 3]) {
     let lacks =
         |stream: Stream| stream.group(group).is_some_and(|it| it.consumer(consumer).is_none());
