@@ -1,7 +1,7 @@
 //! The directory of the group on one node: a file `identity`, and a directory for its seat.
 
-use crate::rules::Charter;
-use crate::types::Seat;
+use crate::rules::ClusterId;
+use crate::types::MemberId;
 use crate::versions::IDENTITY;
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use tombolo_platform::task;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Bytes that a disk must take before a node that could not write tries again.
-const ROOM: usize = 1 << 20;
+const FREE_SPACE_PROBE_BYTES: usize = 1 << 20;
 
 /// A directory for the group alone, which is created once there is a group.
 pub struct Directory {
@@ -26,7 +26,7 @@ impl Directory {
     }
 
     /// Reads the seat and the group of this node. `None` if it has never been bound to one.
-    pub(crate) fn identity(&self) -> io::Result<Option<(Seat, Charter)>> {
+    pub(crate) fn identity(&self) -> io::Result<Option<(MemberId, ClusterId)>> {
         let bytes = match disk::read(&self.path.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // `create` leaves `identity.tmp`, so that a crash before `bind` is no loss.
@@ -38,7 +38,7 @@ impl Directory {
             }
             bytes => bytes?,
         };
-        let checked = bytes.split_last_chunk().filter(|(body, sum)| **sum == checksum(body));
+        let checked = bytes.split_last_chunk().filter(|(body, stored)| **stored == checksum(body));
         let identity =
             checked.and_then(|(body, _)| postcard::from_bytes(body.strip_prefix(IDENTITY)?).ok());
         identity.map(Some).ok_or_else(|| io::Error::other("the file `identity` is damaged"))
@@ -46,10 +46,10 @@ impl Directory {
 
     /// Binds this node to a group, with a seat whose files are complete. The files of the previous
     /// seat stay, for an operator who misses writes after a recovery. Older ones are removed.
-    pub(crate) fn bind(&self, seat: Seat, charter: &Charter) -> io::Result<()> {
-        let previous = self.identity()?.map(|(seat, _)| self.of(seat));
-        let mut bytes =
-            postcard::to_extend(&(seat, charter), IDENTITY.to_vec()).map_err(io::Error::other)?;
+    pub(crate) fn bind(&self, member_id: MemberId, cluster_id: &ClusterId) -> io::Result<()> {
+        let previous = self.identity()?.map(|(member_id, _)| self.of(member_id));
+        let mut bytes = postcard::to_extend(&(member_id, cluster_id), IDENTITY.to_vec())
+            .map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
         disk::save(&self.path.join("identity"), &bytes)?;
         // Only a new seat has the marker.
@@ -57,34 +57,34 @@ impl Directory {
         let Some(previous) = previous else { return Ok(()) };
         let mut older = disk().list(&self.path)?;
         older.retain(|path| disk().kind(path) == Some(Kind::Directory));
-        older.retain(|path| *path != previous && *path != self.of(seat));
+        older.retain(|path| *path != previous && *path != self.of(member_id));
         older.iter().try_for_each(|path| disk().remove_dir_all(path))
     }
 
     /// Fails if the disk has no room for the log to go on.
-    pub(crate) fn check_room(&self) -> io::Result<()> {
+    pub(crate) fn check_free_space(&self) -> io::Result<()> {
         disk::create_dir(&self.path, 0o700)?;
         let probe = self.path.join("room");
-        disk::save(&probe, &vec![0; ROOM])?;
+        disk::save(&probe, &vec![0; FREE_SPACE_PROBE_BYTES])?;
         disk().remove_file(&probe)
     }
 
     /// Returns the directory of a seat.
-    pub(crate) fn of(&self, seat: Seat) -> PathBuf {
-        self.path.join(format!("{seat:016x}"))
+    pub(crate) fn of(&self, member_id: MemberId) -> PathBuf {
+        self.path.join(format!("{member_id:016x}"))
     }
 
     /// Creates the directory of a new seat.
-    pub(crate) fn create(&self, seat: Seat) -> io::Result<PathBuf> {
-        let dir = self.of(seat);
+    pub(crate) fn create(&self, member_id: MemberId) -> io::Result<PathBuf> {
+        let dir = self.of(member_id);
         disk::create_dir(&dir, 0o700)?;
         disk::save(&self.path.join("identity.tmp"), &[])?;
         Ok(dir)
     }
 
     /// Returns the directory of a seat, without the snapshots that a crash has left unfinished.
-    pub(crate) fn open(&self, seat: Seat) -> io::Result<PathBuf> {
-        let dir = self.of(seat);
+    pub(crate) fn open(&self, member_id: MemberId) -> io::Result<PathBuf> {
+        let dir = self.of(member_id);
         let is_unfinished = |path: &PathBuf| {
             path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"snapshot-"))
         };
@@ -117,9 +117,9 @@ mod tests {
         assert_eq!(directory.identity().unwrap(), None);
         fs::write(directory.create(1).unwrap().join("log"), "").unwrap();
         assert_eq!(directory.identity().unwrap(), None);
-        let charter = Charter { id: 1, recoveries: 0, founders: [].into() };
-        directory.bind(1, &charter).unwrap();
-        assert_eq!(directory.identity().unwrap(), Some((1, charter)));
+        let cluster_id = ClusterId { id: 1, recoveries: 0, initial_voters: [].into() };
+        directory.bind(1, &cluster_id).unwrap();
+        assert_eq!(directory.identity().unwrap(), Some((1, cluster_id)));
         fs::remove_file(directory.path.join("identity")).unwrap();
         directory.identity().unwrap_err();
     }

@@ -1,32 +1,36 @@
 //! Messages that `openraft` has in another form than the protocol, or in none that can be encoded.
 
-use crate::types::{LogId, Types, Vote};
+use crate::types::{LogId, TypeConfig, Vote};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
 
 /// A request for a vote, or for a pre-vote.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Candidacy {
+pub(crate) struct WireVoteRequest {
     vote: Vote,
     last_entry: Option<LogId>,
     /// True if a leader has asked the candidate to take over.
     is_transfer: bool,
 }
 
-impl From<VoteRequest<Types>> for Candidacy {
-    fn from(request: VoteRequest<Types>) -> Candidacy {
+impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
+    fn from(request: VoteRequest<TypeConfig>) -> WireVoteRequest {
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
-        Candidacy { vote, last_entry: last_log_id, is_transfer: leadership_transfer_from.is_some() }
+        WireVoteRequest {
+            vote,
+            last_entry: last_log_id,
+            is_transfer: leadership_transfer_from.is_some(),
+        }
     }
 }
 
-impl Candidacy {
+impl WireVoteRequest {
     /// Returns the request for a voter whose own vote is `own`.
     ///
     /// The protocol does not name the leader that hands over, so it counts as this voter's. A late
     /// request can then depose a later leader. That costs an election, and no read: none relies on
     /// a lease.
-    pub(crate) fn to(self, own: Vote) -> VoteRequest<Types> {
+    pub(crate) fn to(self, own: Vote) -> VoteRequest<TypeConfig> {
         let leadership_transfer_from = self.is_transfer.then_some(own);
         VoteRequest { vote: self.vote, last_log_id: self.last_entry, leadership_transfer_from }
     }
@@ -34,23 +38,26 @@ impl Candidacy {
 
 /// The entries that a request to append asks for.
 #[derive(Clone, Copy)]
-pub(crate) struct Span {
+pub(crate) struct AppendRange {
     /// The entry that the follower must have.
     previous: Option<LogId>,
     /// The last one that it has afterwards.
     pub(crate) last: Option<LogId>,
 }
 
-impl Span {
-    pub(crate) fn of(request: &AppendEntriesRequest<Types>) -> Span {
+impl AppendRange {
+    pub(crate) fn of(request: &AppendEntriesRequest<TypeConfig>) -> AppendRange {
         let previous = request.prev_log_id;
-        Span { previous, last: request.entries.last().map(|entry| entry.log_id).or(previous) }
+        AppendRange {
+            previous,
+            last: request.entries.last().map(|entry| entry.log_id).or(previous),
+        }
     }
 }
 
 /// The result of a request to append.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Appended {
+pub(crate) enum WireAppendResult {
     All,
     /// The follower has the entries up to this one.
     UpTo(Option<LogId>),
@@ -59,25 +66,28 @@ pub(crate) enum Appended {
     HigherVote(Vote),
 }
 
-impl Appended {
-    pub(crate) fn new(asked: Span, result: AppendResult<Types>) -> Appended {
+impl WireAppendResult {
+    pub(crate) fn new(
+        requested: AppendRange,
+        result: AppendResult<TypeConfig>,
+    ) -> WireAppendResult {
         match result {
-            Ok(last) if last == asked.last => Appended::All,
-            Ok(last) => Appended::UpTo(last),
-            Err(AppendError::Conflict { log_id: _, hint: _ }) => Appended::Conflict,
-            Err(AppendError::HigherVote(vote)) => Appended::HigherVote(vote),
+            Ok(last) if last == requested.last => WireAppendResult::All,
+            Ok(last) => WireAppendResult::UpTo(last),
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => WireAppendResult::Conflict,
+            Err(AppendError::HigherVote(vote)) => WireAppendResult::HigherVote(vote),
         }
     }
 
-    /// Reverses [`Appended::new`]. `None` for a conflict with no previous entry, which cannot be.
-    pub(crate) fn result(self, asked: Span) -> Option<AppendResult<Types>> {
+    /// Reverses [`WireAppendResult::new`]. `None` for a conflict with no previous entry, which cannot be.
+    pub(crate) fn result(self, requested: AppendRange) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
-            Appended::All => Ok(asked.last),
-            Appended::UpTo(last) => Ok(last),
-            Appended::Conflict => {
-                Err(AppendError::Conflict { log_id: asked.previous?, hint: None })
+            WireAppendResult::All => Ok(requested.last),
+            WireAppendResult::UpTo(last) => Ok(last),
+            WireAppendResult::Conflict => {
+                Err(AppendError::Conflict { log_id: requested.previous?, hint: None })
             }
-            Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+            WireAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::directory::Directory;
 use crate::host::Host;
-use crate::network::{Call, Message, Network};
+use crate::network::{Message, Network, RpcRequest};
 use crate::replica::Replica;
-use crate::types::{Command, Seat};
+use crate::types::{Command, MemberId};
 use crate::versions;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -65,9 +65,9 @@ pub struct Group {
     pub(crate) is_wanted: AtomicBool,
     pub(crate) recovery: Mutex<Option<Recovery>>,
     /// The time since which a change of the leader is expected.
-    pub(crate) hurried: Mutex<Instant>,
+    pub(crate) hurried_at: Mutex<Instant>,
     /// Wakes the manager before its next tick.
-    pub(crate) roused: Notify,
+    pub(crate) wakeup: Notify,
 }
 
 impl Group {
@@ -87,27 +87,28 @@ impl Group {
             is_needed: false.into(),
             is_wanted: false.into(),
             recovery: Mutex::default(),
-            hurried: Mutex::new(Instant::now()),
-            roused: Notify::new(),
+            hurried_at: Mutex::new(Instant::now()),
+            wakeup: Notify::new(),
         }
     }
 
     /// Finds a file in `dir` that is of another release, or that this process must not read.
     /// Returns it with the cause and the remedy. Damage is left to [`Group::run`].
     pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
-        let look = |file: PathBuf, magic| versions::obstacle(&file, magic).map(|why| (file, why));
-        look(dir.join("identity"), versions::IDENTITY).or_else(|| {
+        let check =
+            |file: PathBuf, magic| versions::startup_obstacle(&file, magic).map(|why| (file, why));
+        check(dir.join("identity"), versions::IDENTITY).or_else(|| {
             let directory = Directory::new(dir.to_owned(), Box::new(()));
-            let seat = directory.of(directory.identity().ok()??.0);
-            look(seat.join("log"), versions::LOG)
-                .or_else(|| look(seat.join("snapshot"), versions::SNAPSHOT))
+            let member_id = directory.of(directory.identity().ok()??.0);
+            check(member_id.join("log"), versions::LOG)
+                .or_else(|| check(member_id.join("snapshot"), versions::SNAPSHOT))
         })
     }
 
     /// Makes this node and its peers tell each other where they stand. Until then they are silent.
     pub fn need(&self) {
         if !self.is_needed.swap(true, Relaxed) {
-            self.roused.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
@@ -115,7 +116,7 @@ impl Group {
     pub fn want(&self) {
         self.need();
         if !self.is_wanted.swap(true, Relaxed) && self.replica().is_none() {
-            self.roused.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
@@ -123,25 +124,28 @@ impl Group {
     /// An empty one says that the node takes no part. Returns false if the bytes are no message.
     pub fn receive(&self, from: &str, link: u64, message: &[u8]) -> bool {
         match Message::decode(message) {
-            None if message.is_empty() => self.network.heard(from, link, None),
+            None if message.is_empty() => self.network.record_hello(from, link, None),
             None => return false,
             Some(Message::Hello(hello)) => {
-                self.network.heard(from, link, Some(*hello));
+                self.network.record_hello(from, link, Some(*hello));
                 self.is_needed.store(true, Relaxed);
-                self.roused.notify_one();
+                self.wakeup.notify_one();
             }
-            Some(Message::Return(number, result)) => self.network.returned(from, number, result),
-            Some(Message::Call(number, seat, call)) => {
-                if matches!(call, Call::Transfer(_)) {
+            Some(Message::RpcResponse(number, result)) => {
+                self.network.complete_call(from, number, result)
+            }
+            Some(Message::RpcRequest(number, member_id, call)) => {
+                if matches!(call, RpcRequest::Transfer(_)) {
                     self.hurry();
                 }
                 // Calls would pile up before a disk that hangs.
-                let replica = self.replica().filter(|it| it.seat == seat && !it.log.hangs());
+                let replica =
+                    self.replica().filter(|it| it.member_id == member_id && !it.log.hangs());
                 let network = Arc::clone(&self.network);
                 let from = from.to_owned();
                 let mut serving = Box::pin(async move {
                     let result = async { replica?.serve(call).await }.await;
-                    network.send(&from, &Message::Return(number, result));
+                    network.send(&from, &Message::RpcResponse(number, result));
                 });
                 // Tasks begin in any order. The first poll queues an append behind the one before.
                 if unconstrained(&mut serving).now_or_never().is_none() {
@@ -154,8 +158,8 @@ impl Group {
 
     /// Makes the manager look often for a while, because a leader is about to take over.
     pub(crate) fn hurry(&self) {
-        *self.hurried.lock() = Instant::now();
-        self.roused.notify_one();
+        *self.hurried_at.lock() = Instant::now();
+        self.wakeup.notify_one();
     }
 
     pub(crate) fn replica(&self) -> Option<Arc<Replica>> {
@@ -185,35 +189,37 @@ impl Group {
 
     /// Returns the seat of this node, if it has one that does not vote.
     pub fn seat_as_learner(&self) -> Option<u64> {
-        self.replica().map(|replica| replica.seat).filter(|seat| !self.votes(*seat))
+        self.replica().map(|replica| replica.member_id).filter(|member_id| !self.votes(*member_id))
     }
 
     /// Returns true if a seat votes, as far as this node knows. Until the loss of its vote is
     /// committed, the others may need it.
-    pub fn votes(&self, seat: u64) -> bool {
+    pub fn votes(&self, member_id: u64) -> bool {
         let Some(metrics) = self.replica().map(|replica| replica.metrics()) else { return false };
         let both = [metrics.membership_config, metrics.committed_membership_config];
-        both.iter().any(|members| members.voter_ids().any(|it| it == seat))
+        both.iter().any(|members| members.voter_ids().any(|it| it == member_id))
     }
 
     /// Returns the seats of all voters and learners, with the names under which they joined.
     pub fn seats(&self) -> BTreeMap<u64, String> {
         let members = self.replica().map(|replica| replica.metrics().membership_config);
         let all = members.iter().flat_map(|members| members.nodes());
-        all.map(|(seat, name)| (*seat, name.clone())).collect()
+        all.map(|(member_id, name)| (*member_id, name.clone())).collect()
     }
 
     /// Returns the seats of a node, by which [`Surroundings`](crate::Surroundings) can retire it.
     /// A seat belongs to one log, so a node gets a new one with an empty directory.
     pub fn seats_of(&self, name: &str) -> BTreeSet<u64> {
         let own = self.seats().into_iter().filter(|(_, known)| known == name);
-        let mut seats: BTreeSet<Seat> = own.map(|(seat, _)| seat).collect();
+        let mut seats: BTreeSet<MemberId> = own.map(|(member_id, _)| member_id).collect();
         // A directory may have been started under another name since.
         for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
-            let Some(seat) = hello.as_ref().map(|hello| hello.standing.seat) else { continue };
-            let _ = if peer == name { seats.insert(seat) } else { seats.remove(&seat) };
+            let Some(member_id) = hello.as_ref().map(|hello| hello.node_state.member_id) else {
+                continue;
+            };
+            let _ = if peer == name { seats.insert(member_id) } else { seats.remove(&member_id) };
         }
-        self.replica().inspect(|replica| _ = seats.remove(&replica.seat));
+        self.replica().inspect(|replica| _ = seats.remove(&replica.member_id));
         seats
     }
 
@@ -221,24 +227,25 @@ impl Group {
     pub fn can_spare(&self, seats: &BTreeSet<u64>) -> bool {
         let Some(replica) = self.replica() else { return false };
         let members = replica.metrics().membership_config;
-        let own = replica.machine.dir().map(|_| replica.seat);
-        let able = self.able_peers().into_iter().chain(own).filter(|it| !seats.contains(it));
-        2 * able.count() > members.voter_ids().filter(|it| !seats.contains(it)).count()
+        let own = replica.state_machine.dir().map(|_| replica.member_id);
+        let eligible =
+            self.eligible_peers().into_iter().chain(own).filter(|it| !seats.contains(it));
+        2 * eligible.count() > members.voter_ids().filter(|it| !seats.contains(it)).count()
     }
 
     /// Returns the seats of the linked nodes that could vote.
-    pub(crate) fn able_peers(&self) -> BTreeSet<Seat> {
+    pub(crate) fn eligible_peers(&self) -> BTreeSet<MemberId> {
         let peers = self.network.peers.lock();
         let hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
-        let able = hellos.filter(|it| it.standing.can_vote && !it.condition.wants_successor);
-        able.map(|hello| hello.standing.seat).collect()
+        let eligible = hellos.filter(|it| it.node_state.can_vote && !it.condition.wants_successor);
+        eligible.map(|hello| hello.node_state.member_id).collect()
     }
 
     /// Takes the vote from an absent member, even if it has no successor. That lasts until the
     /// member returns, or this process ends.
     pub fn dismiss(&self, name: &str) {
         self.dismissed.lock().insert(name.to_owned(), Instant::now());
-        self.roused.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Has this node write a snapshot soon, and drop the entries before it.
@@ -286,9 +293,9 @@ impl Group {
     pub fn confirm(&self) -> BoxFuture<'_, Result<u64, Deposed>> {
         Box::pin(async move {
             let replica = self.replica().ok_or(Deposed)?;
-            let was_steady = replica.is_clock_steady();
+            let was_monotonic = replica.is_clock_monotonic();
             match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-                Ok(read) if was_steady && replica.is_clock_steady() => Ok(read.index()),
+                Ok(read) if was_monotonic && replica.is_clock_monotonic() => Ok(read.index()),
                 // Unlike a heartbeat, an entry has no time limit and needs no clock.
                 _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
             }
@@ -306,7 +313,7 @@ impl Group {
             let (sender, result) = oneshot::channel();
             *self.recovery.lock() = Some(sender);
             self.need();
-            self.roused.notify_one();
+            self.wakeup.notify_one();
             result.await.unwrap_or_else(|_| Err("another recovery has started".to_owned()))
         })
     }

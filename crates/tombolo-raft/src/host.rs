@@ -50,7 +50,7 @@ pub trait Host: Send + Sync + 'static {
     fn apply(&self, command: &[u8]) -> io::Result<()>;
 
     /// Returns true if a command asks to [retire](Surroundings::retired) a seat.
-    fn retires(&self, command: &[u8], seat: u64) -> bool;
+    fn retires(&self, command: &[u8], member_id: u64) -> bool;
 
     /// Notes that all entries up to `index` are applied.
     fn applied(&self, index: u64);

@@ -40,6 +40,7 @@ mod rules;
 mod runtime;
 mod snapshot;
 mod status;
+mod timeouts;
 mod types;
 mod versions;
 mod voters;

@@ -3,7 +3,7 @@
 use crate::directory::blocking;
 use crate::host::{Capture, Host};
 use crate::snapshot::Snapshot;
-use crate::types::{Entry, LogId, Meta, Types};
+use crate::types::{Entry, LogId, SnapshotMeta, TypeConfig};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
@@ -16,16 +16,16 @@ use tokio::sync::Mutex;
 use tombolo_platform::task::block_on;
 
 /// Size of a command from which it is applied on a thread that may block.
-const LARGE: usize = 256 << 10;
+const MIN_BLOCKING_COMMAND_BYTES: usize = 256 << 10;
 
 /// Bytes of the log that an entry takes beside its command, or about that.
-const OVERHEAD: u64 = 512;
+const ENTRY_OVERHEAD: u64 = 512;
 
 /// Bytes of entries that call for a snapshot, however small the state is.
-const LEAST_GROWTH: u64 = 16 << 20;
+const MIN_GROWTH: u64 = 16 << 20;
 
 /// The same when a snapshot costs next to nothing, or has no writes to compete with.
-const LEAST_IDLE_GROWTH: u64 = 256 << 10;
+const MIN_IDLE_GROWTH: u64 = 256 << 10;
 
 /// Factor by which the log may exceed the size of the state before it is worth a snapshot, even if
 /// the last snapshot was larger.
@@ -33,15 +33,15 @@ const MAX_LOG_TO_STATE: u64 = 8;
 
 /// The host, and the place of its state in the log. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Machine(Arc<Shared>);
+pub(crate) struct StateMachine(Arc<StateMachineInner>);
 
-struct Shared {
+struct StateMachineInner {
     host: Arc<dyn Host>,
     /// The directory of the seat. `None` if the log is in memory.
     dir: Option<PathBuf>,
     /// The place of the host's state. Locked while the state changes, and `None` once another
     /// machine has the host.
-    place: Mutex<Option<Meta>>,
+    position: Mutex<Option<SnapshotMeta>>,
     /// The place of the snapshot that is kept. Locked while that is replaced.
     kept: Mutex<Option<LogId>>,
     /// Bytes of the entries since the last snapshot, and of that snapshot.
@@ -49,23 +49,23 @@ struct Shared {
     saved: AtomicU64,
 }
 
-impl Machine {
+impl StateMachine {
     /// Gives the host the state of the snapshot in `dir`, or the empty one. It blocks.
-    pub(crate) fn open(host: &Arc<dyn Host>, dir: Option<PathBuf>) -> io::Result<Machine> {
+    pub(crate) fn open(host: &Arc<dyn Host>, dir: Option<PathBuf>) -> io::Result<StateMachine> {
         let found = dir.as_deref().map(Snapshot::open).transpose()?.flatten();
-        let machine = Machine(Arc::new(Shared {
+        let state_machine = StateMachine(Arc::new(StateMachineInner {
             host: Arc::clone(host),
             dir,
-            place: Mutex::new(Some(Meta::default())),
+            position: Mutex::new(Some(SnapshotMeta::default())),
             kept: Mutex::default(),
             grown: 0.into(),
             saved: 0.into(),
         }));
         match found {
-            Some((snapshot, meta)) => machine.install(snapshot, meta)?,
+            Some((snapshot, meta)) => state_machine.install(snapshot, meta)?,
             None => host.install(None)?,
         }
-        Ok(machine)
+        Ok(state_machine)
     }
 
     pub(crate) fn dir(&self) -> Option<&std::path::Path> {
@@ -84,11 +84,11 @@ impl Machine {
     pub(crate) fn is_due(&self, is_idle: bool) -> bool {
         let grown = self.0.grown.load(Relaxed);
         if self.dir().is_none() {
-            return grown > LEAST_IDLE_GROWTH;
+            return grown > MIN_IDLE_GROWTH;
         }
-        let least = if is_idle { LEAST_IDLE_GROWTH } else { LEAST_GROWTH };
+        let min_growth = if is_idle { MIN_IDLE_GROWTH } else { MIN_GROWTH };
         grown > self.allowed_growth()
-            || grown > least && grown / MAX_LOG_TO_STATE > self.0.host.state_bytes()
+            || grown > min_growth && grown / MAX_LOG_TO_STATE > self.0.host.state_bytes()
     }
 
     /// Makes a snapshot due, however little the log has grown.
@@ -97,7 +97,7 @@ impl Machine {
     }
 
     pub(crate) fn allowed_growth(&self) -> u64 {
-        self.0.saved.load(Relaxed).max(LEAST_GROWTH)
+        self.0.saved.load(Relaxed).max(MIN_GROWTH)
     }
 
     /// Returns true if a restart would lack the state up to `id`, because no snapshot on disk has
@@ -108,23 +108,23 @@ impl Machine {
     }
 
     /// Ends the changes of the host's state, and returns its place.
-    pub(crate) async fn release(&self) -> Option<Meta> {
-        self.0.place.lock().await.take()
+    pub(crate) async fn release(&self) -> Option<SnapshotMeta> {
+        self.0.position.lock().await.take()
     }
 
-    fn install(&self, mut snapshot: Snapshot, meta: Meta) -> io::Result<()> {
-        let mut place = block_on(self.0.place.lock());
-        let place = place.as_mut().ok_or_else(released)?;
+    fn install(&self, mut snapshot: Snapshot, meta: SnapshotMeta) -> io::Result<()> {
+        let mut position = block_on(self.0.position.lock());
+        let position = position.as_mut().ok_or_else(released)?;
         self.keep(&mut snapshot, &meta)?;
         self.0.host.install(Some(&mut snapshot.state()?.1 as &mut dyn Read))?;
         self.0.grown.store(0, Relaxed);
         meta.last_log_id.inspect(|id| self.0.host.applied(id.index));
-        *place = meta;
+        *position = meta;
         Ok(())
     }
 
     /// Keeps a snapshot, unless a later one was installed while it was written.
-    fn keep(&self, snapshot: &mut Snapshot, meta: &Meta) -> io::Result<()> {
+    fn keep(&self, snapshot: &mut Snapshot, meta: &SnapshotMeta) -> io::Result<()> {
         let mut kept = block_on(self.0.kept.lock());
         if meta.last_log_id >= *kept {
             snapshot.keep()?;
@@ -135,27 +135,27 @@ impl Machine {
     }
 
     async fn apply_one(&self, Entry { log_id, payload }: Entry) -> io::Result<()> {
-        let mut place = self.0.place.lock().await;
-        let place = place.as_mut().ok_or_else(released)?;
-        let applied = place.last_log_id.map(|id| id.index);
+        let mut position = self.0.position.lock().await;
+        let position = position.as_mut().ok_or_else(released)?;
+        let applied = position.last_log_id.map(|id| id.index);
         assert!(applied < Some(log_id.index), "entries are applied once, and in their order");
         match payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => {
-                self.0.grown.fetch_add(OVERHEAD + command.0.len() as u64, Relaxed);
+                self.0.grown.fetch_add(ENTRY_OVERHEAD + command.0.len() as u64, Relaxed);
                 self.0.host.apply(&command.0)?;
             }
             EntryPayload::Membership(members) => {
-                place.last_membership = StoredMembership::new(Some(log_id), members);
+                position.last_membership = StoredMembership::new(Some(log_id), members);
             }
         }
-        place.last_log_id = Some(log_id);
+        position.last_log_id = Some(log_id);
         self.0.host.applied(log_id.index);
         Ok(())
     }
 
-    async fn place(&self) -> Meta {
-        self.0.place.lock().await.clone().unwrap_or_default()
+    async fn position(&self) -> SnapshotMeta {
+        self.0.position.lock().await.clone().unwrap_or_default()
     }
 }
 
@@ -163,23 +163,26 @@ fn released() -> io::Error {
     io::Error::other("the replica has stopped")
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Snapshot;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = PendingSnapshot;
 
-    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
-        let place = self.place().await;
-        Ok((place.last_log_id, place.last_membership))
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogId>, StoredMembershipOf<TypeConfig>)> {
+        let position = self.position().await;
+        Ok((position.last_log_id, position.last_membership))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.next().await.transpose()? {
-            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE) {
-                let machine = self.clone();
-                blocking(move || block_on(machine.apply_one(entry))).await?;
+            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= MIN_BLOCKING_COMMAND_BYTES)
+            {
+                let state_machine = self.clone();
+                blocking(move || block_on(state_machine.apply_one(entry))).await?;
             } else {
                 self.apply_one(entry).await?;
                 // A long log must not keep the thread from its links.
@@ -190,48 +193,54 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> PendingSnapshot {
         self.0.grown.store(0, Relaxed);
         // A node without a directory never leads, so nobody would read its snapshot.
         let capture = Mutex::new(self.dir().map(|_| self.0.host.capture()));
-        Builder { machine: self.clone(), meta: self.place().await, capture }
+        PendingSnapshot { state_machine: self.clone(), meta: self.position().await, capture }
     }
 
-    async fn install_snapshot(&mut self, meta: &Meta, snapshot: Snapshot) -> io::Result<()> {
-        let machine = self.clone();
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Snapshot,
+    ) -> io::Result<()> {
+        let state_machine = self.clone();
         let meta = meta.clone();
         tracing::info!("installing the leader's snapshot of the strict tables");
-        blocking(move || machine.install(snapshot, meta)).await
+        blocking(move || state_machine.install(snapshot, meta)).await
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Snapshot>>> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, Snapshot>>> {
         let Some(dir) = self.0.dir.clone() else { return Ok(None) };
         let found = blocking(move || Snapshot::open(&dir)).await?;
-        Ok(found.map(|(snapshot, meta)| SnapshotOf::<Types, _> { meta, snapshot }))
+        Ok(found.map(|(snapshot, meta)| SnapshotOf::<TypeConfig, _> { meta, snapshot }))
     }
 }
 
 /// A snapshot that has begun.
-pub(crate) struct Builder {
-    machine: Machine,
-    meta: Meta,
+pub(crate) struct PendingSnapshot {
+    state_machine: StateMachine,
+    meta: SnapshotMeta,
     capture: Mutex<Option<Capture>>,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
     type SnapshotData = Snapshot;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Snapshot>> {
-        let machine = self.machine.clone();
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Snapshot>> {
+        let state_machine = self.state_machine.clone();
         let meta = self.meta.clone();
         let capture = self.capture.get_mut().take();
         blocking(move || {
-            let mut snapshot = Snapshot::create(machine.dir())?;
+            let mut snapshot = Snapshot::create(state_machine.dir())?;
             if let Some(capture) = capture {
                 snapshot.fill(&meta, capture)?;
-                machine.keep(&mut snapshot, &meta)?;
+                state_machine.keep(&mut snapshot, &meta)?;
             }
-            Ok(SnapshotOf::<Types, _> { meta, snapshot })
+            Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot })
         })
         .await
     }

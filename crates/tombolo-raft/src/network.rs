@@ -1,12 +1,13 @@
 //! The messages between the nodes of a group, and the calls of `openraft` over them.
 
 use crate::directory::blocking;
-use crate::formats::{Appended, Candidacy};
+use crate::formats::{WireAppendResult, WireVoteRequest};
 use crate::host::Host;
 use crate::pipeline;
-use crate::rules::Standing;
+use crate::rules::NodeState;
 use crate::snapshot::Snapshot;
-use crate::types::{LogId, Seat, Types, Vote};
+use crate::timeouts::HELLO_MAX_AGE;
+use crate::types::{LogId, MemberId, TypeConfig, Vote};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
@@ -29,32 +30,32 @@ use tokio::time::{Instant, timeout};
 use tombolo_platform::random;
 
 /// Bytes of a snapshot in one call.
-const PIECE: u64 = 256 << 10;
+const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Message {
     Hello(Box<Hello>),
     /// A call with its number, for the node that has this seat.
-    Call(u64, Seat, Call),
+    RpcRequest(u64, MemberId, RpcRequest),
     /// The result of the call with this number. `None` if the node could not take it.
-    Return(u64, Option<Return>),
+    RpcResponse(u64, Option<RpcResponse>),
 }
 
 /// The news of a node. It is sent on each new link, after a change, and by a leader all the time.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    pub(crate) standing: Standing,
+    pub(crate) node_state: NodeState,
     /// The members, if the node leads and has a majority.
-    pub(crate) leads: Option<Vec<Listed>>,
+    pub(crate) leads: Option<Vec<MemberStatus>>,
     pub(crate) has_leader: bool,
     /// The last entry of the node's log, while it hears from no leader.
     pub(crate) last_entry: Option<LogId>,
-    pub(crate) condition: Condition,
+    pub(crate) condition: NodeCondition,
 }
 
 /// A member, as its leader lists it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct MemberStatus {
     pub(crate) name: String,
     pub(crate) votes: bool,
     pub(crate) up: bool,
@@ -63,7 +64,7 @@ pub(crate) struct Listed {
 
 /// The part of a hello that says how fit the node is to lead.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Condition {
+pub(crate) struct NodeCondition {
     /// True if the node is leaving, or its disk hangs.
     pub(crate) wants_successor: bool,
     /// The absent members that an operator has given up on this node.
@@ -85,11 +86,11 @@ impl Message {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Call {
-    Append(AppendEntriesRequest<Types>),
-    PreVote(Candidacy),
-    Vote(Candidacy),
-    Transfer(TransferLeaderRequest<Types>),
+pub(crate) enum RpcRequest {
+    Append(AppendEntriesRequest<TypeConfig>),
+    PreVote(WireVoteRequest),
+    Vote(WireVoteRequest),
+    Transfer(TransferLeaderRequest<TypeConfig>),
     /// A piece of the snapshot with this random number, at this offset.
     Piece(u64, u64, Bytes),
     /// The end of the snapshot with this number.
@@ -97,12 +98,12 @@ pub(crate) enum Call {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Return {
-    Append(Appended),
-    Vote(VoteResponse<Types>),
-    Transfer(TransferLeaderResponse<Types>),
+pub(crate) enum RpcResponse {
+    Append(WireAppendResult),
+    Vote(VoteResponse<TypeConfig>),
+    Transfer(TransferLeaderResponse<TypeConfig>),
     Piece,
-    Install(SnapshotResponse<Types>),
+    Install(SnapshotResponse<TypeConfig>),
 }
 
 /// A linked node that has said hello.
@@ -110,9 +111,9 @@ pub(crate) struct Peer {
     pub(crate) link: u64,
     /// `None` if the node is built without strict tables.
     pub(crate) hello: Option<Hello>,
-    pub(crate) heard: Instant,
+    pub(crate) hello_time: Instant,
     /// The callers that wait for the node. They fail with its link.
-    pub(crate) callers: BTreeMap<u64, oneshot::Sender<Option<Return>>>,
+    pub(crate) callers: BTreeMap<u64, oneshot::Sender<Option<RpcResponse>>>,
 }
 
 /// The other nodes, by their names.
@@ -144,17 +145,17 @@ impl Network {
     }
 
     /// Notes the hello that has come over a link.
-    pub(crate) fn heard(&self, name: &str, link: u64, hello: Option<Hello>) {
+    pub(crate) fn record_hello(&self, name: &str, link: u64, hello: Option<Hello>) {
         let mut peers = self.peers.lock();
         if peers.get(name).is_some_and(|known| known.link > link) {
             return;
         }
         let known = peers.remove(name).filter(|known| known.link == link);
         let callers = known.map(|known| known.callers).unwrap_or_default();
-        peers.insert(name.to_owned(), Peer { link, hello, heard: Instant::now(), callers });
+        peers.insert(name.to_owned(), Peer { link, hello, hello_time: Instant::now(), callers });
     }
 
-    pub(crate) fn returned(&self, name: &str, number: u64, result: Option<Return>) {
+    pub(crate) fn complete_call(&self, name: &str, number: u64, result: Option<RpcResponse>) {
         let caller = self.peers.lock().get_mut(name).and_then(|peer| peer.callers.remove(&number));
         // The caller may have given up.
         caller.into_iter().zip([result]).for_each(|(caller, result)| _ = caller.send(result));
@@ -171,29 +172,35 @@ impl Network {
     }
 
     /// Returns true if the node with this seat has said that it has a zone.
-    pub(crate) fn is_in_zone(&self, seat: Seat) -> bool {
+    pub(crate) fn is_in_zone(&self, member_id: MemberId) -> bool {
         let peers = self.peers.lock();
         let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
-        hellos.any(|hello| hello.standing.seat == seat && hello.condition.has_zone)
+        hellos.any(|hello| hello.node_state.member_id == member_id && hello.condition.has_zone)
     }
 
     /// Sends a call at once. The receiver of its result fails if the seat cannot be reached.
     pub(crate) fn call(
         &self,
-        seat: Seat,
+        member_id: MemberId,
         is_urgent: bool,
-        call: Call,
-    ) -> oneshot::Receiver<Option<Return>> {
+        call: RpcRequest,
+    ) -> oneshot::Receiver<Option<RpcResponse>> {
         let (caller, result) = oneshot::channel();
         let mut peers = self.peers.lock();
-        let has_seat = |peer: &Peer| peer.hello.as_ref().is_some_and(|it| it.standing.seat == seat);
-        let found = peers.iter_mut().find(|(_, peer)| has_seat(peer));
+        let has_member_id = |peer: &Peer| {
+            peer.hello.as_ref().is_some_and(|it| it.node_state.member_id == member_id)
+        };
+        let found = peers.iter_mut().find(|(_, peer)| has_member_id(peer));
         if let Some((name, peer)) = found.filter(|_| !self.is_muted.load(Relaxed)) {
             let number = self.calls.fetch_add(1, Relaxed);
             peer.callers.insert(number, caller);
             let name = name.clone();
             drop(peers);
-            self.host.send(&name, is_urgent, &Message::Call(number, seat, call).encode());
+            self.host.send(
+                &name,
+                is_urgent,
+                &Message::RpcRequest(number, member_id, call).encode(),
+            );
         }
         result
     }
@@ -202,37 +209,37 @@ impl Network {
 impl Peer {
     /// Returns true if the last hello is so recent that a leader would not have sent the next.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.heard.elapsed().as_millis() < 500
+        self.hello_time.elapsed() < HELLO_MAX_AGE
     }
 }
 
 /// The calls to one seat.
-pub(crate) struct Client(Arc<Network>, Seat);
+pub(crate) struct Client(Arc<Network>, MemberId);
 
 pub(crate) struct Clients(pub(crate) Arc<Network>);
 
-impl RaftNetworkFactory<Types> for Clients {
+impl RaftNetworkFactory<TypeConfig> for Clients {
     type Network = Client;
 
-    async fn new_client(&mut self, seat: Seat, _: &String) -> Client {
-        Client(Arc::clone(&self.0), seat)
+    async fn new_client(&mut self, member_id: MemberId, _: &String) -> Client {
+        Client(Arc::clone(&self.0), member_id)
     }
 }
 
-pub(crate) type Called<T> = Result<T, RPCError<Types>>;
+pub(crate) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-pub(crate) fn unreachable<T, E: From<Unreachable<Types>>>() -> Result<T, E> {
+pub(crate) fn unreachable<T, E: From<Unreachable<TypeConfig>>>() -> Result<T, E> {
     Err(Unreachable::new(&io::Error::from(io::ErrorKind::NotConnected)).into())
 }
 
-impl RaftNetworkV2<Types> for Client {
+impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = Snapshot;
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Types>,
+        request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Called<AppendResult<Types>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let results = pipeline::append(&self.0, self.1, stream::iter([request]));
         pin!(results).next().await.expect("a request has a result")
     }
@@ -241,9 +248,9 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         requests: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Called<BoxStream<'s, Called<AppendResult<Types>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let results: BoxStream<'s, _> = Box::pin(pipeline::append(&self.0, self.1, requests));
         Box::pin(std::future::ready(Ok(results)))
@@ -251,71 +258,72 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn vote(
         &mut self,
-        request: VoteRequest<Types>,
+        request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Called<VoteResponse<Types>> {
-        let result = self.call_within(&option, Call::Vote(request.into())).await;
-        if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let result = self.call_within(&option, RpcRequest::Vote(request.into())).await;
+        if let Some(RpcResponse::Vote(it)) = result { Ok(it) } else { unreachable() }
     }
 
     async fn pre_vote(
         &mut self,
-        request: VoteRequest<Types>,
+        request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Called<VoteResponse<Types>> {
-        let result = self.call_within(&option, Call::PreVote(request.into())).await;
-        if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let result = self.call_within(&option, RpcRequest::PreVote(request.into())).await;
+        if let Some(RpcResponse::Vote(it)) = result { Ok(it) } else { unreachable() }
     }
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<Types>,
+        request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Called<TransferLeaderResponse<Types>> {
-        let result = self.call_within(&option, Call::Transfer(request)).await;
-        if let Some(Return::Transfer(it)) = result { Ok(it) } else { unreachable() }
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        let result = self.call_within(&option, RpcRequest::Transfer(request)).await;
+        if let Some(RpcResponse::Transfer(it)) = result { Ok(it) } else { unreachable() }
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, Snapshot>,
+        snapshot: SnapshotOf<TypeConfig, Snapshot>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
             closed = cancel => Err(closed.into()),
             result = self.send_snapshot(vote, snapshot.snapshot) => {
-                if let Some(Return::Install(it)) = result { Ok(it) } else { unreachable() }
+                if let Some(RpcResponse::Install(it)) = result { Ok(it) } else { unreachable() }
             }
         }
     }
 }
 
 impl Client {
-    async fn call(&self, call: Call) -> Option<Return> {
-        let is_urgent = !matches!(call, Call::Piece(..));
+    async fn call(&self, call: RpcRequest) -> Option<RpcResponse> {
+        let is_urgent = !matches!(call, RpcRequest::Piece(..));
         self.0.call(self.1, is_urgent, call).await.ok()?
     }
 
     /// Makes a call that `openraft` repeats without waiting for its end. Such calls must not pile
     /// up before a node whose disk hangs.
-    async fn call_within(&self, option: &RPCOption, call: Call) -> Option<Return> {
+    async fn call_within(&self, option: &RPCOption, call: RpcRequest) -> Option<RpcResponse> {
         timeout(option.hard_ttl(), self.call(call)).await.ok()?
     }
 
-    async fn send_snapshot(&self, vote: Vote, mut snapshot: Snapshot) -> Option<Return> {
+    async fn send_snapshot(&self, vote: Vote, mut snapshot: Snapshot) -> Option<RpcResponse> {
         let number = random();
         let mut offset = 0;
         loop {
-            let read = blocking(move || Ok((snapshot.piece(offset, PIECE)?, snapshot)));
+            let read =
+                blocking(move || Ok((snapshot.piece(offset, SNAPSHOT_CHUNK_BYTES)?, snapshot)));
             let (piece, rest) = read.await.ok()?;
             if piece.is_empty() {
-                return self.call(Call::Install(number, vote)).await;
+                return self.call(RpcRequest::Install(number, vote)).await;
             }
-            self.call(Call::Piece(number, offset, piece.into())).await?;
+            self.call(RpcRequest::Piece(number, offset, piece.into())).await?;
             snapshot = rest;
-            offset += PIECE;
+            offset += SNAPSHOT_CHUNK_BYTES;
         }
     }
 }

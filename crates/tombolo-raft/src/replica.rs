@@ -1,15 +1,15 @@
 //! One seat of the group while it runs: `openraft`, with its log and its state machine.
 
 use crate::directory::{Directory, blocking};
-use crate::formats::{Appended, Span};
+use crate::formats::{AppendRange, WireAppendResult};
 use crate::host::Host;
 use crate::log::Log;
-use crate::machine::Machine;
-use crate::network::{Call, Clients, Network, Return};
-use crate::rules::Charter;
-use crate::runtime::HEARTBEAT;
+use crate::machine::StateMachine;
+use crate::network::{Clients, Network, RpcRequest, RpcResponse};
+use crate::rules::ClusterId;
 use crate::snapshot::Snapshot;
-use crate::types::{LogId, Meta, Metrics, Seat, Types, Vote};
+use crate::timeouts::{HEARTBEAT_INTERVAL, leader_lease, min_election_timeout};
+use crate::types::{LogId, MemberId, Metrics, SnapshotMeta, TypeConfig, Vote};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
@@ -21,13 +21,12 @@ use openraft::{
 use parking_lot::Mutex;
 use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 pub(crate) struct Replica {
-    pub(crate) seat: Seat,
-    pub(crate) raft: Raft<Types, Machine>,
+    pub(crate) member_id: MemberId,
+    pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: Log,
-    pub(crate) machine: Machine,
+    pub(crate) state_machine: StateMachine,
     /// The snapshot that is arriving, with its number.
     arriving: Mutex<Option<(u64, Snapshot)>>,
     /// The error of the disk that a snapshot has met on its arrival.
@@ -36,22 +35,16 @@ pub(crate) struct Replica {
     latest: Mutex<TokioInstant>,
 }
 
-/// Returns the time for which a leader counts on the acknowledgement of a heartbeat. It must cover
-/// two round trips to a majority, which may be on other continents if the node has a zone.
-pub(crate) fn lease(has_zone: bool) -> Duration {
-    Duration::from_millis(if has_zone { 850 } else { 600 })
-}
-
 /// Times are in milliseconds. A follower waits for the lease and then for a random time, so a
 /// silent leader is replaced within about 1.4 s, or 1.9 s with zones.
 fn config(has_zone: bool) -> Config {
-    let lease = lease(has_zone).as_millis() as u64;
+    let leader_lease = leader_lease(has_zone).as_millis() as u64;
     Config {
-        heartbeat_interval: HEARTBEAT.as_millis() as u64,
-        election_timeout_min: if has_zone { 450 } else { 400 },
-        election_timeout_max: lease,
+        heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
+        election_timeout_min: min_election_timeout(has_zone).as_millis() as u64,
+        election_timeout_max: leader_lease,
         // A leader that is heard, and hears nobody, falls silent so that the others elect another.
-        quorum_loss_probe_interval: Some(2 * lease),
+        quorum_loss_probe_interval: Some(2 * leader_lease),
         enable_pre_vote: Some(true),
         // A leader that has restarted must be elected again.
         enable_leader_restore: Some(false),
@@ -72,24 +65,24 @@ impl Replica {
     pub(crate) async fn start(
         network: &Arc<Network>,
         directory: Option<Arc<Directory>>,
-        seat: Seat,
+        member_id: MemberId,
     ) -> io::Result<Replica> {
         let host = Arc::clone(&network.host);
-        let (log, machine) = blocking(move || {
-            let dir = directory.as_ref().map(|directory| directory.open(seat)).transpose()?;
+        let (log, state_machine) = blocking(move || {
+            let dir = directory.as_ref().map(|directory| directory.open(member_id)).transpose()?;
             let log = dir.as_deref().map_or_else(|| Ok(Log::in_memory()), Log::open)?;
-            Ok((log, Machine::open(&host, dir)?))
+            Ok((log, StateMachine::open(&host, dir)?))
         })
         .await?;
         let config = Arc::new(config(network.has_zone).validate().expect("the times are in order"));
         let clients = Clients(Arc::clone(network));
-        let raft = Raft::new(seat, config, clients, log.clone(), machine.clone()).await;
+        let raft = Raft::new(member_id, config, clients, log.clone(), state_machine.clone()).await;
         let raft = raft.map_err(io::Error::other)?;
         Ok(Replica {
-            seat,
+            member_id,
             raft,
             log,
-            machine,
+            state_machine,
             arriving: Mutex::default(),
             failed: OnceLock::new(),
             latest: Mutex::new(TokioInstant::now()),
@@ -102,7 +95,7 @@ impl Replica {
 
     /// Returns false while the monotonic clock is behind an earlier reading, as on a faulty virtual
     /// machine. `openraft` would take an old acknowledgement for a new one then.
-    pub(crate) fn is_clock_steady(&self) -> bool {
+    pub(crate) fn is_clock_monotonic(&self) -> bool {
         let acked = self.raft.metrics().borrow_watched().last_quorum_acked;
         let mut latest = self.latest.lock();
         let now = TokioInstant::now();
@@ -117,41 +110,51 @@ impl Replica {
     }
 
     /// Stops the replica. Returns the place of the host's state, which stays as it is.
-    pub(crate) async fn stop(&self) -> Option<Meta> {
+    pub(crate) async fn stop(&self) -> Option<SnapshotMeta> {
         // An error means that it has stopped before.
         let _ = self.raft.shutdown().await;
         self.log.close().await;
-        self.machine.release().await
+        self.state_machine.release().await
     }
 
     /// Executes the call of another node.
-    pub(crate) async fn serve(&self, call: Call) -> Option<Return> {
+    pub(crate) async fn serve(&self, call: RpcRequest) -> Option<RpcResponse> {
         let raft = &self.raft;
         Some(match call {
-            Call::Append(request) => {
-                let asked = Span::of(&request);
-                Return::Append(Appended::new(asked, raft.append_entries(request).await.ok()?))
+            RpcRequest::Append(request) => {
+                let requested = AppendRange::of(&request);
+                RpcResponse::Append(WireAppendResult::new(
+                    requested,
+                    raft.append_entries(request).await.ok()?,
+                ))
             }
-            Call::PreVote(it) => Return::Vote(raft.pre_vote(it.to(self.vote())).await.ok()?),
-            Call::Vote(it) => Return::Vote(raft.vote(it.to(self.vote())).await.ok()?),
-            Call::Transfer(it) => Return::Transfer(raft.handle_transfer_leader(it).await.ok()?),
-            Call::Piece(number, offset, piece) => {
+            RpcRequest::PreVote(it) => {
+                RpcResponse::Vote(raft.pre_vote(it.to(self.vote())).await.ok()?)
+            }
+            RpcRequest::Vote(it) => RpcResponse::Vote(raft.vote(it.to(self.vote())).await.ok()?),
+            RpcRequest::Transfer(it) => {
+                RpcResponse::Transfer(raft.handle_transfer_leader(it).await.ok()?)
+            }
+            RpcRequest::Piece(number, offset, piece) => {
                 let begun = if offset == 0 { None } else { Some(self.take_arriving(number)?) };
-                let machine = self.machine.clone();
+                let state_machine = self.state_machine.clone();
                 let written = blocking(move || {
-                    let mut snapshot = begun.map_or_else(|| Snapshot::create(machine.dir()), Ok)?;
+                    let mut snapshot =
+                        begun.map_or_else(|| Snapshot::create(state_machine.dir()), Ok)?;
                     snapshot.append(&piece).map(|()| snapshot)
                 });
                 let written = written.await.map_err(|error| self.failed.set(error.to_string()));
                 *self.arriving.lock() = Some((number, written.ok()?));
-                Return::Piece
+                RpcResponse::Piece
             }
-            Call::Install(number, vote) => {
+            RpcRequest::Install(number, vote) => {
                 let mut snapshot = self.take_arriving(number)?;
                 let checked = blocking(move || {
-                    Ok(SnapshotOf::<Types, _> { meta: snapshot.check()?, snapshot })
+                    Ok(SnapshotOf::<TypeConfig, _> { meta: snapshot.check()?, snapshot })
                 });
-                Return::Install(raft.install_full_snapshot(vote, checked.await.ok()?).await.ok()?)
+                RpcResponse::Install(
+                    raft.install_full_snapshot(vote, checked.await.ok()?).await.ok()?,
+                )
             }
         })
     }
@@ -173,22 +176,22 @@ impl Replica {
         for index in first..metrics.last_log_index.map_or(0, |last| last + 1) {
             for entry in log.try_get_log_entries(index..=index).await? {
                 if let EntryPayload::Normal(command) = entry.payload
-                    && host.retires(&command.0, self.seat)
+                    && host.retires(&command.0, self.member_id)
                 {
                     return Ok(true);
                 }
             }
         }
-        Ok(host.surroundings().retired.contains(&self.seat))
+        Ok(host.surroundings().retired.contains(&self.member_id))
     }
 
     /// Stops the replica, and applies the rest of its log: a leader may have acknowledged that.
     pub(crate) async fn stop_at_the_end(&self, host: &dyn Host) -> io::Result<()> {
-        let place = self.stop().await.and_then(|place| place.last_log_id);
-        let dir = self.machine.dir().expect("only a voter recovers").to_owned();
+        let position = self.stop().await.and_then(|position| position.last_log_id);
+        let dir = self.state_machine.dir().expect("only a voter recovers").to_owned();
         let mut log = blocking(move || Log::open(&dir)).await?;
         let end = log.get_log_state().await?.last_log_id.map_or(0, |last| last.index + 1);
-        for index in place.map_or(0, |place| place.index + 1)..end {
+        for index in position.map_or(0, |position| position.index + 1)..end {
             for entry in log.try_get_log_entries(index..=index).await? {
                 if let EntryPayload::Normal(command) = entry.payload {
                     host.apply(&command.0)?;
@@ -202,17 +205,17 @@ impl Replica {
 
 /// Creates the files of a new seat, and binds the node to it. With a `host`, the seat is the only
 /// voter of its group, whose log begins with the host's state.
-pub(crate) async fn create_seat(
+pub(crate) async fn create_member_files(
     directory: Arc<Directory>,
-    seat: Seat,
-    charter: Charter,
+    member_id: MemberId,
+    cluster_id: ClusterId,
     host: Option<&dyn Host>,
 ) -> io::Result<()> {
-    let is_alone = charter.founders.keys().eq([&seat]);
+    let is_alone = cluster_id.initial_voters.keys().eq([&member_id]);
     assert!(host.is_none() || is_alone, "a seat that brings its own state is the only founder");
     let within = Arc::clone(&directory);
-    let mut log = blocking(move || Log::create(&within.create(seat)?)).await?;
-    let vote = Vote::new(1, seat);
+    let mut log = blocking(move || Log::create(&within.create(member_id)?)).await?;
+    let vote = Vote::new(1, member_id);
     let last_log_id = Some(LogId::new(vote.leader_id, 1));
     if host.is_some() {
         log.save_vote(&vote).await?;
@@ -221,14 +224,15 @@ pub(crate) async fn create_seat(
     let capture = host.map(Host::capture);
     blocking(move || {
         if let Some(capture) = capture {
-            let members = Membership::new(vec![[seat].into()], charter.founders.clone());
+            let members =
+                Membership::new(vec![[member_id].into()], cluster_id.initial_voters.clone());
             let members = members.map_err(io::Error::other)?;
             let last_membership = StoredMembership::new(last_log_id, members);
-            let mut snapshot = Snapshot::create(Some(&directory.of(seat)))?;
-            snapshot.fill(&Meta { last_log_id, last_membership }, capture)?;
+            let mut snapshot = Snapshot::create(Some(&directory.of(member_id)))?;
+            snapshot.fill(&SnapshotMeta { last_log_id, last_membership }, capture)?;
             snapshot.keep()?;
         }
-        directory.bind(seat, &charter)
+        directory.bind(member_id, &cluster_id)
     })
     .await
 }

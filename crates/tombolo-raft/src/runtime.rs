@@ -1,5 +1,6 @@
 //! The runtime of `openraft`: that of Tokio, with the tasks and the randomness of the platform.
 
+use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 use openraft::{AsyncRuntime, TokioRuntime};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -7,16 +8,10 @@ use std::io;
 use std::time::Duration;
 use tombolo_platform::{random, task};
 
-/// Interval of a leader's heartbeats.
-pub(crate) const HEARTBEAT: Duration = Duration::from_millis(150);
-
-/// Time for which the answer to a heartbeat is awaited.
-const LONGEST_TRIP: Duration = Duration::from_millis(600);
-
 #[derive(Debug)]
-pub(crate) struct OnPlatform(TokioRuntime);
+pub(crate) struct PlatformRuntime(TokioRuntime);
 
-impl AsyncRuntime for OnPlatform {
+impl AsyncRuntime for PlatformRuntime {
     type JoinError = tokio::task::JoinError;
     type JoinHandle<T: Send + 'static> = tokio::task::JoinHandle<T>;
     type Sleep = tokio::time::Sleep;
@@ -59,7 +54,10 @@ impl AsyncRuntime for OnPlatform {
 
     fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
         // `openraft` gives a heartbeat only its interval, which a long round trip exceeds.
-        TokioRuntime::timeout(if limit == HEARTBEAT { LONGEST_TRIP } else { limit }, future)
+        TokioRuntime::timeout(
+            if limit == HEARTBEAT_INTERVAL { HEARTBEAT_TIMEOUT } else { limit },
+            future,
+        )
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
@@ -74,7 +72,7 @@ impl AsyncRuntime for OnPlatform {
     }
 
     fn new(threads: usize) -> Self {
-        OnPlatform(TokioRuntime::new(threads))
+        PlatformRuntime(TokioRuntime::new(threads))
     }
 
     fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {

@@ -1,6 +1,6 @@
 //! Snapshots: a version, the host's state, its place in the log, and a checksum of all.
 
-use crate::types::Meta;
+use crate::types::SnapshotMeta;
 use crate::versions::SNAPSHOT;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -53,7 +53,7 @@ impl Snapshot {
     }
 
     /// Opens the snapshot that is kept in `dir`, if there is one, and checks all of it.
-    pub(crate) fn open(dir: &Path) -> io::Result<Option<(Snapshot, Meta)>> {
+    pub(crate) fn open(dir: &Path) -> io::Result<Option<(Snapshot, SnapshotMeta)>> {
         let mut snapshot = match disk().open(&dir.join("snapshot")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => Snapshot { bytes: Box::new(file?), temporary: None },
@@ -65,7 +65,7 @@ impl Snapshot {
     /// Fills an empty snapshot. Returns the length of the state in bytes.
     pub(crate) fn fill(
         &mut self,
-        meta: &Meta,
+        meta: &SnapshotMeta,
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut out = Hashing(BufWriter::new(&mut self.bytes), Xxh3::new(), 0);
@@ -83,11 +83,11 @@ impl Snapshot {
         self.bytes.write_all(piece)
     }
 
-    /// Reads at most `most` bytes from `offset` on.
-    pub(crate) fn piece(&mut self, offset: u64, most: u64) -> io::Result<Vec<u8>> {
+    /// Reads at most `max` bytes from `offset` on.
+    pub(crate) fn piece(&mut self, offset: u64, max: u64) -> io::Result<Vec<u8>> {
         let mut piece = Vec::new();
         self.bytes.seek(SeekFrom::Start(offset))?;
-        (&mut self.bytes).take(most).read_to_end(&mut piece)?;
+        (&mut self.bytes).take(max).read_to_end(&mut piece)?;
         Ok(piece)
     }
 
@@ -100,7 +100,7 @@ impl Snapshot {
     }
 
     /// Verifies the checksum, and returns the snapshot's place in the log.
-    pub(crate) fn check(&mut self) -> io::Result<Meta> {
+    pub(crate) fn check(&mut self) -> io::Result<SnapshotMeta> {
         let (length, end, checksum) = self.trailer()?;
         let mut hashed = Hashing(io::sink(), Xxh3::new(), 0);
         self.bytes.rewind()?;
@@ -136,16 +136,16 @@ mod tests {
     fn every_changed_or_missing_byte_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let mut snapshot = Snapshot::create(Some(dir.path())).unwrap();
-        snapshot.fill(&Meta::default(), |out| out.write_all(b"state")).unwrap();
+        snapshot.fill(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
         snapshot.keep().unwrap();
         let (mut read, _) = Snapshot::open(dir.path()).unwrap().unwrap();
         assert_eq!(io::read_to_string(read.state().unwrap().1).unwrap(), "state");
         let path = dir.path().join("snapshot");
-        let whole = std::fs::read(&path).unwrap();
-        for at in 0..whole.len() {
-            let mut changed = whole.clone();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut changed = intact.clone();
             changed[at] ^= 1;
-            for bytes in [&changed, &whole[..at]] {
+            for bytes in [&changed, &intact[..at]] {
                 std::fs::write(&path, bytes).unwrap();
                 assert!(Snapshot::open(dir.path()).is_err(), "{at}");
             }

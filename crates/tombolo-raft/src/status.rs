@@ -1,6 +1,6 @@
 //! The texts by which a node explains the state of its group.
 
-use crate::rules::{Present, Standing};
+use crate::rules::{LinkedNodes, NodeState};
 use crate::voters;
 use std::path::Path;
 use tombolo_status::StrictNode;
@@ -12,7 +12,7 @@ use tombolo_status::StrictNode;
 /// again without their files that the others are no majority.
 pub(crate) fn without_leader(
     members: &[StrictNode],
-    present: &Present,
+    present: &LinkedNodes,
     has_majority: bool,
 ) -> String {
     let voters = members.iter().filter(|member| member.votes);
@@ -68,10 +68,10 @@ pub(crate) const HANGING: &str =
 pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
 
 /// Names the zone whose loss would take the majority, if there is one.
-pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
+pub(crate) fn critical_zone(members: &[StrictNode]) -> Option<String> {
     let voters = members.iter().filter(|member| member.votes);
     let zones: Vec<_> = voters.map(|member| member.zone.as_deref()).collect();
-    voters::vital_zone(&zones).map(|zone| {
+    voters::critical_zone(&zones).map(|zone| {
         format!(
             "the loss of the zone {zone} would leave the voters without a majority; run nodes \
              with a data directory in three zones"
@@ -80,13 +80,13 @@ pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
 }
 
 /// The alarm about a linked node that has a fault, or belongs to another group.
-pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<String> {
+pub(crate) fn of_peer(name: &str, theirs: &NodeState, mine: &NodeState) -> Option<String> {
     if theirs.has_fault {
         return Some(format!(
             "{name} does not vote, because it cannot use its files; see the status of that node"
         ));
     }
-    let (own, other) = mine.charter.as_ref().zip(theirs.charter.as_ref())?;
+    let (own, other) = mine.cluster_id.as_ref().zip(theirs.cluster_id.as_ref())?;
     let is_recovery = own.id == other.id && own.recoveries != other.recoveries;
     (own != other && !is_recovery).then(|| {
         format!(
@@ -112,7 +112,7 @@ pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::Unfounded;
+    use crate::rules::BootstrapError;
 
     /// Returns the reason of n1, which reaches neither of the voters n2 and n3 with their files.
     fn reason(linked: &[(&str, bool)]) -> String {
@@ -123,8 +123,8 @@ mod tests {
             up: name == "n1",
             lag: None,
         });
-        let standing = |has_fault| Standing { has_fault, ..Standing::default() };
-        let present = linked.iter().map(|(name, fault)| ((*name).to_owned(), standing(*fault)));
+        let node_state = |has_fault| NodeState { has_fault, ..NodeState::default() };
+        let present = linked.iter().map(|(name, fault)| ((*name).to_owned(), node_state(*fault)));
         without_leader(&voters, &present.collect(), false)
     }
 
@@ -136,8 +136,8 @@ mod tests {
             reason(&[("n2", false)]),
             // A full disk can be fixed.
             reason(&[("n2", true), ("n3", true)]),
-            without_leader(&[], &Present::new(), false),
-            Unfounded::Minority { here: 1, expected: 3 }.to_string(),
+            without_leader(&[], &LinkedNodes::new(), false),
+            BootstrapError::Minority { here: 1, expected: 3 }.to_string(),
         ];
         for text in texts {
             assert!(!text.contains("recover") && !text.contains("forget"), "{text}");

@@ -1,13 +1,13 @@
 //! The types that `openraft` is instantiated with.
 
-use crate::runtime::OnPlatform;
+use crate::runtime::PlatformRuntime;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The id of a node in the group. It belongs to the node's log: a node that loses its log gets a
 /// new seat, so that it cannot vote as if it remembered.
-pub(crate) type Seat = u64;
+pub(crate) type MemberId = u64;
 
 /// The content of an entry, which only the host understands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,11 +20,11 @@ impl fmt::Display for Command {
 }
 
 openraft::declare_raft_types!(
-    pub(crate) Types: D = Command, R = (), NodeId = Seat, Node = String, AsyncRuntime = OnPlatform
+    pub(crate) TypeConfig: D = Command, R = (), NodeId = MemberId, Node = String, AsyncRuntime = PlatformRuntime
 );
 
-pub(crate) type Entry = openraft::type_config::alias::EntryOf<Types>;
-pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
-pub(crate) type Vote = openraft::type_config::alias::VoteOf<Types>;
-pub(crate) type Meta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-pub(crate) type Metrics = openraft::RaftMetrics<Types>;
+pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
+pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
+pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;

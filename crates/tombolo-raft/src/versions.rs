@@ -11,7 +11,7 @@ pub(crate) const LOG: &[u8] = b"tombolo log 2\n";
 pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 2\n";
 
 /// Returns the reason why a node must not start with a file that should begin with `known`.
-pub(crate) fn obstacle(file: &Path, known: &[u8]) -> Option<String> {
+pub(crate) fn startup_obstacle(file: &Path, known: &[u8]) -> Option<String> {
     match is_of_another_version(file, known) {
         Ok(true) => Some(format!(
             "its format version is not {}. Start the release that wrote it",
@@ -55,12 +55,12 @@ mod tests {
     fn another_version_is_an_obstacle_and_a_damaged_version_is_none() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("log");
-        let look = |body: &[u8], summed: &[u8]| {
+        let check = |body: &[u8], summed: &[u8]| {
             std::fs::write(&file, [body, &xxh3_64(summed).to_le_bytes()].concat()).unwrap();
-            obstacle(&file, LOG)
+            startup_obstacle(&file, LOG)
         };
-        assert_eq!(look(LOG, LOG), None);
-        assert_eq!(look(b"tombolo log 9\n", LOG), None);
-        assert!(look(b"tombolo log 9\n", b"tombolo log 9\n").is_some());
+        assert_eq!(check(LOG, LOG), None);
+        assert_eq!(check(b"tombolo log 9\n", LOG), None);
+        assert!(check(b"tombolo log 9\n", b"tombolo log 9\n").is_some());
     }
 }

@@ -1,17 +1,17 @@
 //! The choice of the voters: a pure function from the members to the set that should vote.
 
-use crate::types::Seat;
+use crate::types::MemberId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Largest number of voters. Up to eight nodes, every majority of the nodes then has a majority of
 /// the voters.
-const MOST: usize = 7;
+const MAX_VOTERS: usize = 7;
 
 /// The worth of a member as a voter, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fitness {
     /// Fit for so long that it may take the place of a fit voter.
-    Steady,
+    Stable,
     /// Linked, with a disk that works and a log that has caught up.
     Fit,
     /// Absent for so short a time that it is not replaced yet.
@@ -31,41 +31,46 @@ pub(crate) struct Member {
     pub(crate) zone: Option<String>,
 }
 
-pub(crate) type Members = BTreeMap<Seat, Member>;
+pub(crate) type Members = BTreeMap<MemberId, Member>;
 
 /// Returns the number of voters for so many nodes. An even number survives no more failures than
 /// the odd one below. Two nodes vote both, so that each write is on two disks.
 pub(crate) fn size_for(nodes: usize) -> usize {
-    if nodes <= 2 { nodes } else { (nodes.min(MOST) - 1) | 1 }
+    if nodes <= 2 { nodes } else { (nodes.min(MAX_VOTERS) - 1) | 1 }
 }
 
 /// Returns the number of further voters that may fail, or `None` if too few work. A joint
 /// configuration has two sets of voters, and needs a majority of each.
-pub(crate) fn spare(sets: &[BTreeSet<Seat>], working: &BTreeSet<Seat>) -> Option<usize> {
+pub(crate) fn failure_tolerance(
+    sets: &[BTreeSet<MemberId>],
+    working: &BTreeSet<MemberId>,
+) -> Option<usize> {
     let of =
-        |set: &BTreeSet<Seat>| set.intersection(working).count().checked_sub(set.len() / 2 + 1);
+        |set: &BTreeSet<MemberId>| set.intersection(working).count().checked_sub(set.len() / 2 + 1);
     sets.iter().map(of).min()?
 }
 
 /// Returns the voters that the group should have. They are the present ones if the fit members
-/// would be no majority of the others. `is_whole` is true if no member of the cluster is absent.
-pub(crate) fn wanted(members: &Members, is_whole: bool) -> BTreeSet<Seat> {
-    let voters: BTreeSet<Seat> = members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
-    let is_fit = |seat: &&Seat| members[seat].fitness <= Fitness::Fit;
-    let staying = voters.iter().filter(|seat| members[seat].fitness < Fitness::Dismissed);
+/// would be no majority of the others. `is_healthy` is true if no member of the cluster is absent.
+pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> {
+    let voters: BTreeSet<MemberId> =
+        members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
+    let is_fit = |member_id: &&MemberId| members[member_id].fitness <= Fitness::Fit;
+    let staying = voters.iter().filter(|member_id| members[member_id].fitness < Fitness::Dismissed);
     let largest = size_for(staying.count().max(members.keys().filter(is_fit).count()));
-    let is_whole = is_whole && voters.iter().all(|seat| is_fit(&seat));
+    let is_healthy = is_healthy && voters.iter().all(|member_id| is_fit(&member_id));
     let of_size = |size| {
-        let is_sound = voters.iter().all(|seat| members[seat].fitness <= Fitness::Missed);
+        let is_sound = voters.iter().all(|member_id| members[member_id].fitness <= Fitness::Missed);
         let has_vacancy = size != voters.len() || !is_sound;
-        choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Steady })
+        choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Stable })
     };
     // Fewer voters can be spread better. But absence alone never lowers their number.
-    let least = if is_whole { 3 } else { voters.len().max(3) };
-    let mut choices = (least..=largest).rev().step_by(2).map(of_size);
-    let is_spread = |seats: &BTreeSet<Seat>| {
-        let zones: Vec<_> = seats.iter().map(|seat| members[seat].zone.as_deref()).collect();
-        vital_zone(&zones).is_none()
+    let min_size = if is_healthy { 3 } else { voters.len().max(3) };
+    let mut choices = (min_size..=largest).rev().step_by(2).map(of_size);
+    let is_spread = |member_ids: &BTreeSet<MemberId>| {
+        let zones: Vec<_> =
+            member_ids.iter().map(|member_id| members[member_id].zone.as_deref()).collect();
+        critical_zone(&zones).is_none()
     };
     let wanted = choices.find(is_spread).unwrap_or_else(|| of_size(largest));
     if 2 * wanted.iter().filter(is_fit).count() > wanted.len() { wanted } else { voters }
@@ -73,23 +78,25 @@ pub(crate) fn wanted(members: &Members, is_whole: bool) -> BTreeSet<Seat> {
 
 /// Picks `size` members, each from the site and the zone that have the fewest so far. A learner
 /// must have the fitness `needed`.
-fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<Seat> {
+fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::new();
     for _ in 0..size {
         let beside = |member: &Member, part: fn(&str) -> &str| {
             let own = member.zone.as_deref().map(part);
-            let others = chosen.iter().map(|seat| members[seat].zone.as_deref().map(part));
+            let others =
+                chosen.iter().map(|member_id| members[member_id].zone.as_deref().map(part));
             others.filter(|other| other.is_some() && *other == own).count()
         };
         let may_vote = |member: &Member| {
             member.fitness <= needed || member.votes && member.fitness < Fitness::Dismissed
         };
-        let open = members.iter().filter(|(seat, it)| may_vote(it) && !chosen.contains(*seat));
+        let open =
+            members.iter().filter(|(member_id, it)| may_vote(it) && !chosen.contains(*member_id));
         let best = open.min_by_key(|(_, it)| {
             let is_unfit = it.fitness == Fitness::Unfit;
             (is_unfit, beside(it, site), beside(it, |zone| zone), !it.votes, it.fitness)
         });
-        let best = best.map(|(seat, _)| *seat);
+        let best = best.map(|(member_id, _)| *member_id);
         chosen.extend(best);
     }
     chosen
@@ -101,15 +108,15 @@ fn site(zone: &str) -> &str {
 
 /// Returns a site or a zone without which the other voters would be no majority, given the zone of
 /// each voter. Sites count only if there are three: of two, one is always vital.
-pub(crate) fn vital_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
+pub(crate) fn critical_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
     let named: Vec<&str> = zones.iter().flatten().copied().collect();
     let sites: Vec<&str> = named.iter().map(|zone| site(zone)).collect();
-    let vital = |all: &[&'z str]| {
+    let critical = |all: &[&'z str]| {
         let count = |one: &str| all.iter().filter(|other| **other == one).count();
         all.iter().copied().find(|one| 2 * count(one) >= zones.len())
     };
     let has_three_sites = sites.iter().collect::<BTreeSet<_>>().len() >= 3;
-    vital(&named).or_else(|| vital(&sites).filter(|_| has_three_sites))
+    critical(&named).or_else(|| critical(&sites).filter(|_| has_three_sites))
 }
 
 #[cfg(test)]
@@ -123,34 +130,34 @@ mod tests {
         let member = |word: &str| {
             let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));
             let at = "vlmud".find(&letter.to_lowercase()).unwrap();
-            let fitness = [Steady, Fit, Missed, Unfit, Dismissed][at];
+            let fitness = [Stable, Fit, Missed, Unfit, Dismissed][at];
             Member { votes: letter != letter.to_lowercase(), fitness, zone: zone.map(Into::into) }
         };
         (1..).zip(words.split(' ').map(member)).collect()
     }
 
-    fn after(words: &str) -> Vec<Seat> {
+    fn after(words: &str) -> Vec<MemberId> {
         wanted(&members(words), true).into_iter().collect()
     }
 
     #[test]
     fn a_change_of_the_voters_needs_a_majority_of_the_old_and_of_the_new_ones() {
         let joint = [[1, 2, 3].into(), [1, 2, 3, 4, 5].into()];
-        assert_eq!(spare(&joint, &[3, 4, 5].into()), None);
-        assert_eq!(spare(&joint, &[1, 2].into()), None);
-        assert_eq!(spare(&joint, &[1, 2, 3, 4, 5].into()), Some(1));
-        assert_eq!(spare(&joint[1..], &[3, 4, 5].into()), Some(0));
-        assert_eq!(spare(&[], &[1].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[3, 4, 5].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[1, 2].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[1, 2, 3, 4, 5].into()), Some(1));
+        assert_eq!(failure_tolerance(&joint[1..], &[3, 4, 5].into()), Some(0));
+        assert_eq!(failure_tolerance(&[], &[1].into()), None);
     }
 
     /// Makes the changes until there is none, and returns the zones of the voters.
     fn settled(mut members: Members) -> Vec<Option<String>> {
         for _ in 0..3 {
             let voters = wanted(&members, true);
-            if members.iter().all(|(seat, it)| it.votes == voters.contains(seat)) {
-                return voters.iter().map(|seat| members[seat].zone.clone()).collect();
+            if members.iter().all(|(member_id, it)| it.votes == voters.contains(member_id)) {
+                return voters.iter().map(|member_id| members[member_id].zone.clone()).collect();
             }
-            members.iter_mut().for_each(|(seat, it)| it.votes = voters.contains(seat));
+            members.iter_mut().for_each(|(member_id, it)| it.votes = voters.contains(member_id));
         }
         panic!("the voters keep changing: {members:?}");
     }
@@ -174,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_steady_learner_takes_the_place_of_a_fit_voter() {
+    fn only_a_stable_learner_replaces_a_fit_voter() {
         assert_eq!(after("V:a V:a V:b l:c"), [1, 2, 3]);
         assert_eq!(after("V:a V:a V:b v:c"), [1, 3, 4]);
     }
@@ -192,10 +199,10 @@ mod tests {
                 let words = words.collect::<Vec<_>>().join(" ");
                 let members = members(&words);
                 let wanted = wanted(&members, false);
-                if members.iter().all(|(seat, it)| it.votes == wanted.contains(seat)) {
+                if members.iter().all(|(member_id, it)| it.votes == wanted.contains(member_id)) {
                     continue;
                 }
-                let chosen = || wanted.iter().map(|seat| &members[seat]);
+                let chosen = || wanted.iter().map(|member_id| &members[member_id]);
                 let staying = members.values().filter(|it| it.votes && it.fitness != Dismissed);
                 assert!(wanted.len() >= size_for(staying.count()), "{words}");
                 assert!(2 * chosen().filter(|it| it.fitness <= Fit).count() > wanted.len());

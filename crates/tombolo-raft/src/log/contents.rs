@@ -9,11 +9,11 @@ use std::ops::Range;
 /// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
 pub(super) const SECTOR: u64 = 512;
 /// Weight of the written entries that stay in memory.
-pub(super) const CACHE: u64 = 4 << 20;
+pub(super) const MAX_CACHE_WEIGHT: u64 = 4 << 20;
 
 /// Everything that the log holds besides entries.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct Marks {
+pub(super) struct LogMetadata {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
@@ -21,7 +21,7 @@ pub(super) struct Marks {
 
 /// The position of an entry on disk, and its checksum.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct EntryLocation {
     pub(super) segment: u64,
     pub(super) at: u64,
     pub(super) len: u64,
@@ -30,7 +30,7 @@ pub(super) struct Place {
 
 /// The changes since the last batch. A batch becomes durable as a whole or not at all.
 pub(super) struct Batch {
-    pub(super) marks: Marks,
+    pub(super) metadata: LogMetadata,
     /// The index after the last entry of the log. Entries from here on were truncated.
     pub(super) end: u64,
     pub(super) entries: Vec<Entry>,
@@ -39,23 +39,23 @@ pub(super) struct Batch {
 }
 
 /// An entry, or the way to it.
-pub(super) enum Found {
+pub(super) enum EntrySource {
     Cached(Entry),
-    Stored(Place),
+    Stored(EntryLocation),
 }
 
-impl Found {
+impl EntrySource {
     pub(super) fn cached(self) -> Option<Entry> {
         match self {
-            Found::Cached(entry) => Some(entry),
-            Found::Stored(_) => None,
+            EntrySource::Cached(entry) => Some(entry),
+            EntrySource::Stored(_) => None,
         }
     }
 
     pub(super) fn segment(&self) -> Option<u64> {
         match self {
-            Found::Cached(_) => None,
-            Found::Stored(place) => Some(place.segment),
+            EntrySource::Cached(_) => None,
+            EntrySource::Stored(location) => Some(location.segment),
         }
     }
 }
@@ -64,13 +64,13 @@ impl Found {
 struct Slot {
     id: LogId,
     weight: u64,
-    place: Option<Place>,
+    location: Option<EntryLocation>,
     entry: Option<Box<Entry>>,
 }
 
 #[derive(Default)]
 pub(super) struct Contents {
-    pub(super) marks: Marks,
+    pub(super) metadata: LogMetadata,
     slots: BTreeMap<u64, Slot>,
     /// Weight of all entries.
     pub(super) weight: u64,
@@ -86,7 +86,7 @@ pub(super) struct Contents {
 
 impl Contents {
     pub(super) fn last(&self) -> Option<LogId> {
-        self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.marks.purged)
+        self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.metadata.purged)
     }
 
     /// Appends an entry, in place of all entries from its index on.
@@ -101,7 +101,8 @@ impl Contents {
         self.cached += weight;
         self.cached_from = self.cached_from.min(id.index);
         self.unwritten = Some(self.unwritten.map_or(id.index, |first| first.min(id.index)));
-        self.slots.insert(id.index, Slot { id, weight, place: None, entry: Some(Box::new(entry)) });
+        self.slots
+            .insert(id.index, Slot { id, weight, location: None, entry: Some(Box::new(entry)) });
     }
 
     /// Removes the entries from the index `end` on.
@@ -112,9 +113,9 @@ impl Contents {
         }
     }
 
-    /// Removes the entries that `marks.purged` covers.
+    /// Removes the entries that `metadata.purged` covers.
     pub(super) fn purge(&mut self) {
-        let Some(purged) = self.marks.purged else { return };
+        let Some(purged) = self.metadata.purged else { return };
         while let Some(first) = self.slots.first_entry().filter(|e| *e.key() <= purged.index) {
             let slot = first.remove();
             self.forget(&slot);
@@ -131,7 +132,7 @@ impl Contents {
     }
 
     /// Finds the entries of `range` up to a weight of `limit`, and at least one.
-    pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<Found> {
+    pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut weight = 0;
         for (_, slot) in self.slots.range(range.start..range.end.max(range.start)) {
@@ -140,8 +141,10 @@ impl Contents {
                 break;
             }
             found.push(match &slot.entry {
-                Some(entry) => Found::Cached(Entry::clone(entry)),
-                None => Found::Stored(slot.place.expect("only written entries leave the cache")),
+                Some(entry) => EntrySource::Cached(Entry::clone(entry)),
+                None => EntrySource::Stored(
+                    slot.location.expect("only written entries leave the cache"),
+                ),
             });
         }
         found
@@ -153,46 +156,46 @@ impl Contents {
         self.is_writing = true;
         let unwritten = self.slots.range(self.unwritten.take().unwrap_or(u64::MAX)..);
         let entry = |(_, slot): (_, &Slot)| {
-            assert!(slot.place.is_none(), "an entry is written once");
+            assert!(slot.location.is_none(), "an entry is written once");
             slot.entry.as_deref().expect("only written entries leave the cache").clone()
         };
         Batch {
-            marks: self.marks.clone(),
+            metadata: self.metadata.clone(),
             end: self.last().map_or(0, |last| last.index + 1),
             entries: unwritten.map(entry).collect(),
-            oldest: self.slots.values().next().and_then(|slot| Some(slot.place?.segment)),
+            oldest: self.slots.values().next().and_then(|slot| Some(slot.location?.segment)),
         }
     }
 
     /// Notes the places of a batch's entries, and drops old entries from memory.
-    pub(super) fn written(&mut self, batch: &Batch, places: &[Place]) {
+    pub(super) fn written(&mut self, batch: &Batch, locations: &[EntryLocation]) {
         assert!(self.is_writing, "only a batch that was taken is written");
         self.is_writing = false;
-        self.note_places(batch, places);
+        self.record_locations(batch, locations);
         // The callbacks of the batch are about to report these entries as flushed.
         let mut flushed = self.slots.range(..self.unwritten.unwrap_or(u64::MAX));
-        let is_on_disk = flushed.next_back().is_none_or(|(_, last)| last.place.is_some());
+        let is_on_disk = flushed.next_back().is_none_or(|(_, last)| last.location.is_some());
         assert!(is_on_disk, "no entry counts as flushed before it is written");
     }
 
-    fn note_places(&mut self, batch: &Batch, places: &[Place]) {
-        assert_eq!(batch.entries.len(), places.len(), "every entry of a batch has a place");
-        for (entry, place) in batch.entries.iter().zip(places) {
+    fn record_locations(&mut self, batch: &Batch, locations: &[EntryLocation]) {
+        assert_eq!(batch.entries.len(), locations.len(), "every entry of a batch has a place");
+        for (entry, location) in batch.entries.iter().zip(locations) {
             let index = entry.log_id.index;
             // Another entry may have taken the index while the batch was being written.
             let is_replaced = self.unwritten.is_some_and(|first| first <= index);
             if !is_replaced && let Some(slot) = self.slots.get_mut(&index) {
-                slot.place = Some(*place);
+                slot.location = Some(*location);
             }
         }
-        self.shrink_cache(CACHE);
+        self.shrink_cache(MAX_CACHE_WEIGHT);
     }
 
     /// Drops the oldest entries from memory until the rest weighs at most `limit`. Entries that are
     /// not on disk yet stay.
     pub(super) fn shrink_cache(&mut self, limit: u64) {
         for (index, slot) in self.slots.range_mut(self.cached_from..) {
-            if self.cached <= limit || slot.place.is_none() {
+            if self.cached <= limit || slot.location.is_none() {
                 break;
             }
             if slot.entry.take().is_some() {
@@ -203,14 +206,14 @@ impl Contents {
     }
 
     /// Applies a batch that was read from disk.
-    pub(super) fn replay(&mut self, batch: &Batch, places: &[Place]) {
+    pub(super) fn replay(&mut self, batch: &Batch, locations: &[EntryLocation]) {
         for entry in &batch.entries {
             self.append(entry.clone());
         }
         self.truncate(batch.end);
-        self.marks = batch.marks.clone();
+        self.metadata = batch.metadata.clone();
         self.purge();
         self.unwritten = None;
-        self.note_places(batch, places);
+        self.record_locations(batch, locations);
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tombolo_platform::disk::{Disk, File};
 
 #[derive(Clone)]
-pub(super) struct Directory {
+pub(super) struct LogDirectory {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) path: PathBuf,
 }
 
-impl Directory {
+impl LogDirectory {
     /// Runs `work` with the path of the file `name`, and adds that path to its error.
     pub(super) fn on<T>(
         &self,

@@ -13,8 +13,8 @@
 //! A frame is written only after the one before it was flushed. So a bad frame is a torn end if
 //! nothing follows it, and damage if the head or a later frame says that it was complete.
 
-use super::contents::{Batch, Contents, Found, Place, SECTOR};
-use super::disk::{Directory, read_at, write_at};
+use super::contents::{Batch, Contents, EntryLocation, EntrySource, SECTOR};
+use super::disk::{LogDirectory, read_at, write_at};
 use crate::types::Entry;
 use crate::versions::LOG;
 use serde::{Deserialize, Serialize};
@@ -49,14 +49,14 @@ struct Segment {
 
 /// The writing side of the files. It must not be used after an error.
 pub(super) struct Files {
-    dir: Directory,
+    dir: LogDirectory,
     head: Head,
     /// The last segment.
     file: Box<dyn File>,
 }
 
 impl Files {
-    pub(super) fn create(dir: Directory) -> io::Result<Files> {
+    pub(super) fn create(dir: LogDirectory) -> io::Result<Files> {
         let first = Segment { number: 0, size: MIN_SEGMENT, used: 0 };
         let file = create_segment(&dir, first, &[])?;
         let head = Head { salt: random(), segments: vec![first] };
@@ -66,7 +66,7 @@ impl Files {
     }
 
     /// Reads and checks all files. Nothing is changed unless all are sound.
-    pub(super) fn open(dir: Directory) -> io::Result<(Files, Contents)> {
+    pub(super) fn open(dir: LogDirectory) -> io::Result<(Files, Contents)> {
         let read = |path: &Path| read_at(&mut *dir.disk.open(path)?, 0, u64::MAX);
         let mut head = dir.on(HEAD, |path| read_head(&read(path)?))?;
         let mut contents = Contents::default();
@@ -85,8 +85,8 @@ impl Files {
     }
 
     /// Makes a batch durable, and returns the places of its entries.
-    pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<Place>> {
-        let (mut frame, mut places) = encode(batch).map_err(io::Error::other)?;
+    pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<EntryLocation>> {
+        let (mut frame, mut locations) = encode(batch).map_err(io::Error::other)?;
         let len = frame.len() as u64;
         let mut segment = self.head.last();
         let is_new = segment.used + len > segment.size;
@@ -114,16 +114,16 @@ impl Files {
             flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;
             self.head.segments.pop();
         }
-        for place in &mut places {
-            place.segment = segment.number;
-            place.at += segment.used;
+        for location in &mut locations {
+            location.segment = segment.number;
+            location.at += segment.used;
         }
         segment.used += len;
         self.head.segments.push(segment);
         if is_new {
             self.write_head()?;
         }
-        Ok(places)
+        Ok(locations)
     }
 
     /// Deletes the segments before `oldest`, or all but the last.
@@ -173,22 +173,24 @@ impl Head {
 }
 
 /// Turns everything that was found into entries. Blocks.
-pub(super) fn fetch(dir: &Directory, found: Vec<Found>) -> io::Result<Vec<Entry>> {
+pub(super) fn fetch(dir: &LogDirectory, found: Vec<EntrySource>) -> io::Result<Vec<Entry>> {
     let mut open: Option<(u64, Box<dyn File>)> = None;
-    let mut read = |path: &Path, place: Place| {
+    let mut read = |path: &Path, location: EntryLocation| {
         let file = match &mut open {
-            Some((segment, file)) if *segment == place.segment => file,
-            other => &mut other.insert((place.segment, dir.disk.open(path)?)).1,
+            Some((segment, file)) if *segment == location.segment => file,
+            other => &mut other.insert((location.segment, dir.disk.open(path)?)).1,
         };
-        let bytes = read_at(&mut **file, place.at, place.len)?;
-        if xxh3_64(&bytes) != place.checksum {
-            return Err(damaged(format!("the entry at byte {} has a wrong checksum", place.at)));
+        let bytes = read_at(&mut **file, location.at, location.len)?;
+        if xxh3_64(&bytes) != location.checksum {
+            return Err(damaged(format!("the entry at byte {} has a wrong checksum", location.at)));
         }
         postcard::from_bytes(&bytes).map_err(damaged)
     };
     let entries = found.into_iter().map(|found| match found {
-        Found::Cached(entry) => Ok(entry),
-        Found::Stored(place) => dir.on(&name(place.segment), |path| read(path, place)),
+        EntrySource::Cached(entry) => Ok(entry),
+        EntrySource::Stored(location) => {
+            dir.on(&name(location.segment), |path| read(path, location))
+        }
     });
     entries.collect()
 }
@@ -202,7 +204,7 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
 }
 
 /// Writes a whole segment, so that later flushes need not change the file's size or its blocks.
-fn create_segment(dir: &Directory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
+fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
     dir.on(&name(segment.number), |path| {
         let mut file = dir.disk.create(path)?;
@@ -234,37 +236,41 @@ fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEA
 }
 
 /// Returns a frame with an empty header, and the places of the entries in that frame.
-fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<Place>)> {
+fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<EntryLocation>)> {
     let mut frame = Vec::with_capacity(4096);
     frame.resize(HEADER, 0);
-    postcard::to_io(&(&batch.marks, batch.end, batch.entries.len()), &mut frame)?;
-    let mut places = Vec::with_capacity(batch.entries.len());
+    postcard::to_io(&(&batch.metadata, batch.end, batch.entries.len()), &mut frame)?;
+    let mut locations = Vec::with_capacity(batch.entries.len());
     for entry in &batch.entries {
         let at = frame.len();
         postcard::to_io(entry, &mut frame)?;
-        places.push(place(0, at as u64, &frame[at..]));
+        locations.push(location(0, at as u64, &frame[at..]));
     }
     frame.resize(frame.len().next_multiple_of(SECTOR as usize), 0);
-    Ok((frame, places))
+    Ok((frame, locations))
 }
 
 /// Decodes the body of a frame that ends at the byte `frame_end` of `segment`.
-fn decode(segment: u64, frame_end: u64, body: &[u8]) -> postcard::Result<(Batch, Vec<Place>)> {
-    let ((marks, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
-    let mut batch = Batch { marks, end, entries: Vec::new(), oldest: None };
-    let mut places = Vec::new();
+fn decode(
+    segment: u64,
+    frame_end: u64,
+    body: &[u8],
+) -> postcard::Result<(Batch, Vec<EntryLocation>)> {
+    let ((metadata, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
+    let mut batch = Batch { metadata, end, entries: Vec::new(), oldest: None };
+    let mut locations = Vec::new();
     for _ in 0..count {
         let (entry, after) = postcard::take_from_bytes(rest)?;
         let at = frame_end - rest.len() as u64;
-        places.push(place(segment, at, &rest[..rest.len() - after.len()]));
+        locations.push(location(segment, at, &rest[..rest.len() - after.len()]));
         batch.entries.push(entry);
         rest = after;
     }
-    Ok((batch, places))
+    Ok((batch, locations))
 }
 
-fn place(segment: u64, at: u64, entry: &[u8]) -> Place {
-    Place { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
+fn location(segment: u64, at: u64, entry: &[u8]) -> EntryLocation {
+    EntryLocation { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
 }
 
 /// Applies the frames of a segment to `contents`, and returns their end.
@@ -285,8 +291,8 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
         && xxh3_64(body) == checksum
     {
         at += len;
-        let (batch, places) = decode(segment.number, at, body).map_err(damaged)?;
-        contents.replay(&batch, &places);
+        let (batch, locations) = decode(segment.number, at, body).map_err(damaged)?;
+        contents.replay(&batch, &locations);
     }
     let mut later = (at + SECTOR..segment.size).step_by(SECTOR as usize);
     if at < segment.used || later.any(|at| header_at(at).is_some()) {

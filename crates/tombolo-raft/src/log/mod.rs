@@ -10,9 +10,10 @@ mod files;
 mod tests;
 mod writer;
 
-use crate::types::{Entry, LogId, Types, Vote};
-use contents::{Contents, Found};
-use disk::Directory;
+use crate::timeouts::DISK_HANG_TIMEOUT;
+use crate::types::{Entry, LogId, TypeConfig, Vote};
+use contents::{Contents, EntrySource};
+use disk::LogDirectory;
 use files::Files;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -20,27 +21,24 @@ use parking_lot::MutexGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{io, mem};
 use tokio_util::sync::CancellationToken;
 use tombolo_platform::{current, task};
-use writer::{Shared, State};
+use writer::{WriterShared, WriterState};
 
 /// Weight of the entries that one limited read returns, unless a single entry has more.
-const READ_LIMIT: u64 = 1 << 20;
+const MAX_READ_WEIGHT: u64 = 1 << 20;
 /// Weight of unwritten entries from which an append waits for the disk.
-const BACKLOG: u64 = 1 << 30;
-/// Time from which a write counts as hanging.
-const HANGING: Duration = Duration::from_millis(2_500);
+const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
 #[derive(Clone)]
 pub(crate) struct Log(Arc<Handle>);
 
 struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<WriterShared>,
     /// `None` for a log in memory.
-    dir: Option<Directory>,
+    dir: Option<LogDirectory>,
     /// Cancelled when the thread has ended.
     stopped: CancellationToken,
 }
@@ -54,7 +52,7 @@ impl Drop for Handle {
 impl Log {
     /// Creates an empty log in an existing directory, durably. Blocks.
     pub(crate) fn create(dir: &Path) -> io::Result<Log> {
-        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
         let files = Files::create(dir.clone())?;
         Log::new(Some(dir), Contents::default()).start(files)
     }
@@ -63,7 +61,7 @@ impl Log {
     ///
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
-        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
         let (files, contents) = Files::open(dir.clone())?;
         Log::new(Some(dir), contents).start(files)
     }
@@ -87,7 +85,7 @@ impl Log {
     /// Returns true if one write to the disk has taken seconds, and has not ended.
     pub(crate) fn hangs(&self) -> bool {
         let since = self.0.shared.state.lock().writing;
-        since.is_some_and(|since| current().steady().saturating_sub(since) >= HANGING)
+        since.is_some_and(|since| current().steady().saturating_sub(since) >= DISK_HANG_TIMEOUT)
     }
 
     /// Returns when everything is flushed or has failed, and no thread writes to the files any
@@ -99,9 +97,10 @@ impl Log {
         }
     }
 
-    fn new(dir: Option<Directory>, contents: Contents) -> Log {
-        let shared = Arc::new(Shared::default());
-        *shared.state.lock() = State { contents, is_frame_due: true, ..State::default() };
+    fn new(dir: Option<LogDirectory>, contents: Contents) -> Log {
+        let shared = Arc::new(WriterShared::default());
+        *shared.state.lock() =
+            WriterState { contents, is_frame_due: true, ..WriterState::default() };
         Log(Arc::new(Handle { shared, dir, stopped: CancellationToken::new() }))
     }
 
@@ -117,10 +116,10 @@ impl Log {
         Ok(self)
     }
 
-    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn state(&self) -> io::Result<MutexGuard<'_, WriterState>> {
         let state = self.0.shared.state.lock();
         match &state.ended {
-            Some(error) => Err(writer::copy(error)),
+            Some(error) => Err(writer::copy_error(error)),
             None => Ok(state),
         }
     }
@@ -128,7 +127,7 @@ impl Log {
     /// Makes a change, and calls `flushed` when it is durable together with all earlier ones.
     fn change(
         &self,
-        flushed: IOFlushed<Types>,
+        flushed: IOFlushed<TypeConfig>,
         change: impl FnOnce(&mut Contents),
     ) -> io::Result<()> {
         let mut state = self.state()?;
@@ -145,28 +144,28 @@ impl Log {
     }
 
     async fn change_durably(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
-        let (sender, flushed) = Types::oneshot();
+        let (sender, flushed) = TypeConfig::oneshot();
         self.change(IOFlushed::signal(sender), change)?;
         flushed.await.map_err(io::Error::other)?
     }
 
     async fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let mut found = self.state()?.contents.find(range.clone(), limit);
-        while let Some(segment) = found.iter().find_map(Found::segment) {
+        while let Some(segment) = found.iter().find_map(EntrySource::segment) {
             let dir = self.0.dir.clone().expect("only a log on disk has segments");
             let fetched = task::spawn_blocking(move || files::fetch(&dir, found)).await?;
             let Err(error) = fetched else { return fetched };
             // A purge may have deleted the segment meanwhile.
             found = self.state()?.contents.find(range.clone(), limit);
-            if found.iter().find_map(Found::segment) == Some(segment) {
+            if found.iter().find_map(EntrySource::segment) == Some(segment) {
                 return Err(error);
             }
         }
-        Ok(found.into_iter().filter_map(Found::cached).collect())
+        Ok(found.into_iter().filter_map(EntrySource::cached).collect())
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<TypeConfig> for Log {
     async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
     where
         R: RangeBounds<u64> + Send,
@@ -185,20 +184,20 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start..end, READ_LIMIT).await
+        self.read(start..end, MAX_READ_WEIGHT).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.state()?.contents.marks.vote)
+        Ok(self.state()?.contents.metadata.vote)
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let contents = &self.state()?.contents;
-        Ok(LogState { last_purged_log_id: contents.marks.purged, last_log_id: contents.last() })
+        Ok(LogState { last_purged_log_id: contents.metadata.purged, last_log_id: contents.last() })
     }
 
     async fn get_log_reader(&mut self) -> Log {
@@ -206,12 +205,12 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.change_durably(|contents| contents.marks.vote = Some(*vote)).await
+        self.change_durably(|contents| contents.metadata.vote = Some(*vote)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state()?;
-        state.contents.marks.committed = committed;
+        state.contents.metadata.committed = committed;
         if !mem::replace(&mut state.is_frame_due, true) {
             self.0.shared.wake.notify_one();
         }
@@ -219,14 +218,14 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.state()?.contents.marks.committed)
+        Ok(self.state()?.contents.metadata.committed)
     }
 
-    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + Send,
     {
-        if self.state()?.contents.cached > BACKLOG {
+        if self.state()?.contents.cached > MAX_UNWRITTEN_WEIGHT {
             self.change_durably(|_| {}).await?;
         }
         self.change(flushed, |contents| entries.into_iter().for_each(|e| contents.append(e)))
@@ -240,7 +239,7 @@ impl RaftLogStorage<Types> for Log {
     // Nothing waits for the flush: after a crash, the entries are merely purged again.
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         self.change(IOFlushed::noop(), |contents| {
-            contents.marks.purged = contents.marks.purged.max(Some(last));
+            contents.metadata.purged = contents.metadata.purged.max(Some(last));
             contents.purge();
         })
     }

@@ -2,7 +2,8 @@
 
 use super::contents::{Batch, Contents};
 use super::files::Files;
-use crate::types::Types;
+use crate::timeouts::IDLE_FRAME_DELAY;
+use crate::types::TypeConfig;
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -10,20 +11,17 @@ use std::{io, mem};
 use tokio::sync::Notify;
 use tombolo_platform::{current, task};
 
-/// Delay of a frame that nobody waits for.
-const IDLE: Duration = Duration::from_millis(100);
-
 #[derive(Default)]
-pub(super) struct Shared {
-    pub(super) state: Mutex<State>,
+pub(super) struct WriterShared {
+    pub(super) state: Mutex<WriterState>,
     pub(super) wake: Notify,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct WriterState {
     pub(super) contents: Contents,
     /// Callbacks of the changes that the next batch will hold.
-    pub(super) waiting: Vec<IOFlushed<Types>>,
+    pub(super) waiting: Vec<IOFlushed<TypeConfig>>,
     /// A frame is due even if nobody waits. It saves the committed id, and proves that the frame
     /// before it was complete, so that damage to that frame cannot pass for a torn end.
     pub(super) is_frame_due: bool,
@@ -34,30 +32,30 @@ pub(super) struct State {
 }
 
 /// A batch, with the callbacks that wait for it.
-pub(super) type Round = (Batch, Vec<IOFlushed<Types>>);
+pub(super) type PendingBatch = (Batch, Vec<IOFlushed<TypeConfig>>);
 
-pub(super) fn copy(error: &io::Error) -> io::Error {
+pub(super) fn copy_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-impl State {
-    pub(super) fn round(&mut self) -> Round {
+impl WriterState {
+    pub(super) fn pending_batch(&mut self) -> PendingBatch {
         self.is_frame_due = !self.waiting.is_empty();
         (self.contents.batch(), mem::take(&mut self.waiting))
     }
 }
 
-impl Shared {
+impl WriterShared {
     /// Writes until the log is closed or has failed.
     pub(super) fn run(&self, mut files: Files) -> io::Result<()> {
-        while let Some(round) = self.next_round() {
-            self.write(&mut files, round)?;
+        while let Some(pending_batch) = self.next_batch() {
+            self.write(&mut files, pending_batch)?;
         }
         assert!(self.state.lock().waiting.is_empty(), "a log ends only after its last flush");
         files.write_head()
     }
 
-    fn next_round(&self) -> Option<Round> {
+    fn next_batch(&self) -> Option<PendingBatch> {
         let mut is_idle = false;
         loop {
             let mut state = self.state.lock();
@@ -65,21 +63,27 @@ impl Shared {
             let is_frame_due = state.is_frame_due;
             if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
                 state.writing = Some(current().steady());
-                return Some(state.round());
+                return Some(state.pending_batch());
             }
             state.writing = None;
             drop(state);
             match (is_frame_due, has_ended) {
                 (false, true) => return None,
                 (false, false) => task::block_on(self.wake.notified()),
-                (true, _) => is_idle = task::block_for(IDLE, self.wake.notified()).is_none(),
+                (true, _) => {
+                    is_idle = task::block_for(IDLE_FRAME_DELAY, self.wake.notified()).is_none()
+                }
             }
         }
     }
 
-    pub(super) fn write(&self, files: &mut Files, (batch, callbacks): Round) -> io::Result<()> {
+    pub(super) fn write(
+        &self,
+        files: &mut Files,
+        (batch, callbacks): PendingBatch,
+    ) -> io::Result<()> {
         match files.write(&batch) {
-            Ok(places) => self.state.lock().contents.written(&batch, &places),
+            Ok(locations) => self.state.lock().contents.written(&batch, &locations),
             Err(error) => return Err(self.fail(error, callbacks)),
         }
         for callback in callbacks {
@@ -90,13 +94,13 @@ impl Shared {
 
     /// Fails all pending and later operations. After a failed flush the kernel may have dropped
     /// the data, and a second flush would report success for it.
-    fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<Types>>) -> io::Error {
+    fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<TypeConfig>>) -> io::Error {
         let mut state = self.state.lock();
-        state.ended = Some(copy(&error));
+        state.ended = Some(copy_error(&error));
         callbacks.append(&mut state.waiting);
         drop(state);
         for callback in callbacks {
-            callback.io_completed(Err(copy(&error)));
+            callback.io_completed(Err(copy_error(&error)));
         }
         error
     }

@@ -2,11 +2,11 @@
 
 use super::{entry, everything};
 use crate::log::Log;
-use crate::log::contents::{Contents, Marks};
-use crate::log::disk::Directory;
+use crate::log::contents::{Contents, LogMetadata};
+use crate::log::disk::LogDirectory;
 use crate::log::files::Files;
-use crate::log::writer::Round;
-use crate::types::{Entry, Types, Vote};
+use crate::log::writer::PendingBatch;
+use crate::types::{Entry, TypeConfig, Vote};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -21,20 +21,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tombolo_platform::disk::{Drive, Operation};
 
-type Model = (Marks, Vec<Entry>);
+type Model = (LogMetadata, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
 
 /// A drive on which one step fails. Later steps succeed, as they may on a real disk.
 #[derive(Clone, Default)]
-struct Fake {
+struct FaultyDisk {
     drive: Drive,
     /// Number of changes and flushes so far.
     steps: Arc<AtomicU64>,
     failing_step: Arc<AtomicU64>,
 }
 
-impl Fake {
-    fn dir(&self) -> Directory {
+impl FaultyDisk {
+    fn dir(&self) -> LogDirectory {
         let fake = self.clone();
         let disk = self.drive.mount(move |_, operation| {
             let is_step = !matches!(operation, Operation::Read);
@@ -44,7 +44,7 @@ impl Fake {
             }
             Ok(())
         });
-        Directory { disk, path: "/".into() }
+        LogDirectory { disk, path: "/".into() }
     }
 
     fn steps(&self) -> u64 {
@@ -68,28 +68,28 @@ struct Run {
     pending: Vec<(usize, Flushed)>,
     durable: usize,
     /// The batch that the writer has taken and not written yet.
-    round: Option<Round>,
+    pending_batch: Option<PendingBatch>,
 }
 
 impl Run {
-    async fn new(disk: &Fake, files: Files, contents: Contents) -> Run {
+    async fn new(disk: &FaultyDisk, files: Files, contents: Contents) -> Run {
         let mut log = Log::new(Some(disk.dir()), contents);
         let history = vec![everything(&mut log).await];
-        Run { log, files, history, pending: Vec::new(), durable: 0, round: None }
+        Run { log, files, history, pending: Vec::new(), durable: 0, pending_batch: None }
     }
 
     async fn operate(&mut self, rng: &mut StdRng, noise: &Bytes) {
-        let (mut marks, mut entries) = self.history.last().unwrap().clone();
-        let last = entries.last().map(|entry| entry.log_id).or(marks.purged);
-        let term = marks.vote.map_or(0, |vote| vote.leader_id.term);
+        let (mut metadata, mut entries) = self.history.last().unwrap().clone();
+        let last = entries.last().map(|entry| entry.log_id).or(metadata.purged);
+        let term = metadata.vote.map_or(0, |vote| vote.leader_id.term);
         let next = last.map_or(0, |last| last.index + 1);
         let kept = rng.random_range(0..=entries.len());
-        let any = entries[..kept].last().map(|entry| entry.log_id).or(marks.purged);
+        let any = entries[..kept].last().map(|entry| entry.log_id).or(metadata.purged);
         let mut log = self.log.clone();
         let mut flushed: Flushed = Box::pin(std::future::pending());
         match rng.random_range(0..12) {
             0 => {
-                let vote = *marks.vote.insert(Vote::new(term + 1, 1));
+                let vote = *metadata.vote.insert(Vote::new(term + 1, 1));
                 flushed = Box::pin(async move { log.save_vote(&vote).await });
             }
             1 => {
@@ -97,41 +97,41 @@ impl Run {
                 flushed = Box::pin(async move { log.truncate_after(any).await });
             }
             2 => {
-                marks.committed = any;
+                metadata.committed = any;
                 log.save_committed(any).await.unwrap();
             }
             3 => {
-                let beyond = log_id::<Types>(term, 1, next + 2);
+                let beyond = log_id::<TypeConfig>(term, 1, next + 2);
                 let purged = any.filter(|_| rng.random_bool(0.8)).unwrap_or(beyond);
                 entries.retain(|entry| entry.log_id.index > purged.index);
-                marks.purged = Some(purged);
+                metadata.purged = Some(purged);
                 log.purge(purged).await.unwrap();
             }
             _ => {
                 let old = entries.len();
                 for index in next..next + rng.random_range(1..4) {
-                    let most = if rng.random_bool(0.2) { noise.len() } else { 600 };
-                    let end = rng.random_range(0..most);
+                    let max = if rng.random_bool(0.2) { noise.len() } else { 600 };
+                    let end = rng.random_range(0..max);
                     entries.push(entry(term, index, noise.slice(end / 2..end)));
                 }
-                let (sender, receiver) = Types::oneshot();
+                let (sender, receiver) = TypeConfig::oneshot();
                 log.append(entries[old..].to_vec(), IOFlushed::signal(sender)).await.unwrap();
                 flushed = Box::pin(receiver.map(Result::unwrap));
             }
         }
         assert!((&mut flushed).now_or_never().is_none(), "reported before a flush");
         self.pending.push((self.history.len(), flushed));
-        self.history.push((marks, entries));
+        self.history.push((metadata, entries));
     }
 
     /// Lets the writer take a batch, or write the one that it took.
     fn advance(&mut self) -> io::Result<()> {
         let shared = &self.log.0.shared;
-        let Some(round) = self.round.take() else {
-            self.round = Some(shared.state.lock().round());
+        let Some(pending_batch) = self.pending_batch.take() else {
+            self.pending_batch = Some(shared.state.lock().pending_batch());
             return Ok(());
         };
-        let result = shared.write(&mut self.files, round);
+        let result = shared.write(&mut self.files, pending_batch);
         self.pending.retain_mut(|(position, flushed)| {
             let report = flushed.now_or_never();
             if let Some(Ok(())) = report {
@@ -157,7 +157,7 @@ impl Run {
 
 async fn simulate(seed: u64, noise: &Bytes) {
     let rng = &mut StdRng::seed_from_u64(seed);
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     Files::create(disk.dir()).unwrap();
     let mut possible = vec![Model::default()];
     for _ in 0..8 {
@@ -193,14 +193,14 @@ async fn all_that_was_reported_as_flushed_survives_faults_and_nothing_is_invente
     }
 }
 
-async fn fresh(disk: &Fake) -> Run {
+async fn fresh(disk: &FaultyDisk) -> Run {
     Run::new(disk, Files::create(disk.dir()).unwrap(), Contents::default()).await
 }
 
 #[tokio::test]
 async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails() {
     for step in [1, 2] {
-        let disk = Fake::default();
+        let disk = FaultyDisk::default();
         let mut run = fresh(&disk).await;
         let vote = Vote::new(1, 1);
         let mut logs = [run.log.clone(), run.log.clone()];
@@ -221,7 +221,7 @@ async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails()
 }
 
 /// Writes four frames of one sector each, with an entry in each of the first three.
-async fn small_log(disk: &Fake) -> Run {
+async fn small_log(disk: &FaultyDisk) -> Run {
     let mut run = fresh(disk).await;
     for index in 0..4 {
         let entries = (index < 3).then(|| entry(1, index, vec![7; 300].into()));
@@ -231,7 +231,7 @@ async fn small_log(disk: &Fake) -> Run {
     run
 }
 
-fn assert_refused(disk: &Fake, name: &Path) {
+fn assert_refused(disk: &FaultyDisk, name: &Path) {
     let steps = disk.steps();
     let error = Files::open(disk.dir()).err().expect("the damage is noticed");
     assert!(error.to_string().starts_with(&format!("{}: ", name.display())), "{error}");
@@ -240,7 +240,7 @@ fn assert_refused(disk: &Fake, name: &Path) {
 
 #[tokio::test]
 async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_stop_in_it_too() {
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     let run = small_log(&disk).await;
     let flip_each = |name, range: std::ops::Range<usize>| {
         let name = Path::new(name);
@@ -260,7 +260,7 @@ async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_s
 
 #[tokio::test]
 async fn a_missing_or_shortened_file_is_noticed() {
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     let mut run = small_log(&disk).await;
     for index in 3..5 {
         let large = entry(1, index, vec![7; 100_000].into());
@@ -281,7 +281,7 @@ async fn a_missing_or_shortened_file_is_noticed() {
 
 #[tokio::test]
 async fn an_entry_that_is_replaced_during_its_write_does_not_come_back_from_disk() {
-    let mut run = fresh(&Fake::default()).await;
+    let mut run = fresh(&FaultyDisk::default()).await;
     run.log.append([entry(1, 0, Bytes::new())], IOFlushed::noop()).await.unwrap();
     run.advance().unwrap();
     assert!(run.log.truncate_after(None).now_or_never().is_none());
@@ -294,7 +294,7 @@ async fn an_entry_that_is_replaced_during_its_write_does_not_come_back_from_disk
 #[tokio::test]
 async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
     for seed in 0..100 {
-        let disk = Fake::default();
+        let disk = FaultyDisk::default();
         let mut run = fresh(&disk).await;
         disk.fail_in(1 + seed % 10);
         let in_a_new_segment = entry(1, 0, vec![7; 70_000].into());

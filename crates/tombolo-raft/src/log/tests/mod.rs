@@ -4,8 +4,8 @@ mod faults;
 mod suite;
 
 use super::Log;
-use super::contents::{CACHE, Marks};
-use crate::types::{Command, Entry, Types, Vote};
+use super::contents::{LogMetadata, MAX_CACHE_WEIGHT};
+use crate::types::{Command, Entry, TypeConfig, Vote};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -16,16 +16,16 @@ use std::time::Duration;
 
 fn entry(term: u64, index: u64, command: Bytes) -> Entry {
     let payload = EntryPayload::Normal(Command(command));
-    Entry { log_id: log_id::<Types>(term, 1, index), payload }
+    Entry { log_id: log_id::<TypeConfig>(term, 1, index), payload }
 }
 
-async fn everything(log: &mut Log) -> (Marks, Vec<Entry>) {
-    let marks = Marks {
+async fn everything(log: &mut Log) -> (LogMetadata, Vec<Entry>) {
+    let metadata = LogMetadata {
         vote: log.read_vote().await.unwrap(),
         committed: log.read_committed().await.unwrap(),
         purged: log.get_log_state().await.unwrap().last_purged_log_id,
     };
-    (marks, log.try_get_log_entries(..).await.unwrap())
+    (metadata, log.try_get_log_entries(..).await.unwrap())
 }
 
 fn size(dir: &Path) -> u64 {
@@ -44,10 +44,10 @@ async fn large_log(dir: &Path) -> (Log, Vec<Entry>) {
 }
 
 #[tokio::test]
-async fn old_entries_are_read_from_disk_in_portions_and_checked() {
+async fn old_entries_are_read_from_disk_in_batches_and_checked() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, entries) = large_log(dir.path()).await;
-    assert!(log.state().unwrap().contents.cached <= CACHE);
+    assert!(log.state().unwrap().contents.cached <= MAX_CACHE_WEIGHT);
     assert!(log.try_get_log_entries(..).await.unwrap() == entries);
     assert!(log.limited_get_log_entries(1, 40).await.unwrap() == entries[1..4]);
     let huge = [entry(1, 40, vec![1; 5 << 20].into())];
@@ -105,7 +105,7 @@ async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
         change(&mut bytes);
         fs::write(copy.path().join("log-00000000"), bytes).unwrap();
         let disk = tombolo_platform::disk::disk();
-        super::Files::open(super::Directory { disk, path: copy.path().to_owned() })
+        super::Files::open(super::LogDirectory { disk, path: copy.path().to_owned() })
     };
     let damage = |bytes: &mut [u8]| {
         if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {
@@ -114,7 +114,8 @@ async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
     };
     until(|| crashed(damage).is_err()).await;
     log.save_committed(Some(only.log_id)).await.unwrap();
-    until(|| crashed(|_| {}).is_ok_and(|(_, contents)| contents.marks.committed.is_some())).await;
+    until(|| crashed(|_| {}).is_ok_and(|(_, contents)| contents.metadata.committed.is_some()))
+        .await;
 }
 
 async fn until(condition: impl Fn() -> bool) {

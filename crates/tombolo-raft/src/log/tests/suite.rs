@@ -1,7 +1,7 @@
 //! The tests that `openraft` has for every storage.
 
 use crate::log::Log;
-use crate::types::{LogId, Meta, Types};
+use crate::types::{LogId, SnapshotMeta, TypeConfig};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -14,31 +14,33 @@ use tempfile::TempDir;
 
 /// A state machine without data.
 #[derive(Clone, Default)]
-struct Machine {
-    applied: Meta,
-    snapshot: Arc<Mutex<Option<Meta>>>,
+struct EmptyStateMachine {
+    applied: SnapshotMeta,
+    snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for EmptyStateMachine {
     type SnapshotData = ();
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, ()>> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
         *self.snapshot.lock() = Some(self.applied.clone());
         Ok(Snapshot { meta: self.applied.clone(), snapshot: () })
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<TypeConfig> for EmptyStateMachine {
     type SnapshotData = ();
-    type SnapshotBuilder = Machine;
+    type SnapshotBuilder = EmptyStateMachine;
 
-    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogId>, StoredMembershipOf<TypeConfig>)> {
         Ok((self.applied.last_log_id, self.applied.last_membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             self.applied.last_log_id = Some(entry.log_id);
@@ -52,27 +54,27 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Machine {
+    async fn get_snapshot_builder(&mut self) -> EmptyStateMachine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &Meta, (): ()) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, (): ()) -> io::Result<()> {
         self.applied = meta.clone();
         self.build_snapshot().await.map(drop)
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, ()>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, ()>>> {
         Ok(self.snapshot.lock().clone().map(|meta| Snapshot { meta, snapshot: () }))
     }
 }
 
 struct OnDisk;
 
-impl StoreBuilder<Types, Log, Machine, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<Types>> {
+impl StoreBuilder<TypeConfig, Log, EmptyStateMachine, TempDir> for OnDisk {
+    async fn build(&self) -> Result<(TempDir, Log, EmptyStateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = Log::create(dir.path()).unwrap();
-        Ok((dir, log, Machine::default()))
+        Ok((dir, log, EmptyStateMachine::default()))
     }
 }
 
