@@ -1,25 +1,27 @@
 //! The group as its host uses it.
 
-use crate::directory::Directory;
-use crate::host::Host;
-use crate::network::{Message, Network, RpcRequest};
-use crate::replica::Replica;
-use crate::types::{Command, MemberId};
-use crate::versions;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tombolo_platform::task;
 use tombolo_status::StrictStatus;
+
+use crate::directory::{self, Directory};
+use crate::host::Host;
+use crate::network::{Message, Network, RpcRequest};
+use crate::replica::Replica;
+use crate::types::{Command, MemberId};
 
 /// Error of a node that does not lead any more. Its command may be committed all the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -96,12 +98,12 @@ impl Group {
     /// Returns it with the cause and the remedy. Damage is left to [`Group::run`].
     pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
         let check =
-            |file: PathBuf, magic| versions::startup_obstacle(&file, magic).map(|why| (file, why));
-        check(dir.join("identity"), versions::IDENTITY).or_else(|| {
+            |file: PathBuf, magic| directory::startup_obstacle(&file, magic).map(|why| (file, why));
+        check(dir.join("identity"), directory::IDENTITY).or_else(|| {
             let directory = Directory::new(dir.to_owned(), Box::new(()));
             let member_id = directory.of(directory.identity().ok()??.0);
-            check(member_id.join("log"), versions::LOG)
-                .or_else(|| check(member_id.join("snapshot"), versions::SNAPSHOT))
+            check(member_id.join("log"), directory::LOG)
+                .or_else(|| check(member_id.join("snapshot"), directory::SNAPSHOT))
         })
     }
 

@@ -26,23 +26,18 @@
 //!   methods are `#[inline]` or generic.
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod bootstrap;
 mod directory;
-mod formats;
 mod group;
 mod host;
 mod log;
-mod machine;
 mod manager;
 mod network;
-mod pipeline;
 mod replica;
-mod rules;
-mod runtime;
-mod snapshot;
+mod state_machine;
 mod status;
 mod timeouts;
 mod types;
-mod versions;
 mod voters;
 
 pub use directory::Directory;

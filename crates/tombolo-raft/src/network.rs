@@ -1,33 +1,37 @@
 //! The messages between the nodes of a group, and the calls of `openraft` over them.
 
-use crate::directory::blocking;
-use crate::formats::{WireAppendResult, WireVoteRequest};
-use crate::host::Host;
-use crate::pipeline;
-use crate::rules::NodeState;
-use crate::snapshot::Snapshot;
-use crate::timeouts::HELLO_MAX_AGE;
-use crate::types::{LogId, MemberId, TypeConfig, Vote};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{Stream, StreamExt, stream};
+use openraft::EntryPayload;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
+use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tombolo_platform::random;
+
+use crate::bootstrap::NodeState;
+use crate::directory::blocking;
+use crate::host::Host;
+use crate::state_machine::Snapshot;
+use crate::timeouts::HELLO_MAX_AGE;
+use crate::types::{LogId, MemberId, TypeConfig, Vote};
 
 /// Bytes of a snapshot in one call.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
@@ -240,7 +244,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
-        let results = pipeline::append(&self.0, self.1, stream::iter([request]));
+        let results = append(&self.0, self.1, stream::iter([request]));
         pin!(results).next().await.expect("a request has a result")
     }
 
@@ -252,7 +256,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let results: BoxStream<'s, _> = Box::pin(pipeline::append(&self.0, self.1, requests));
+        let results: BoxStream<'s, _> = Box::pin(append(&self.0, self.1, requests));
         Box::pin(std::future::ready(Ok(results)))
     }
 
@@ -325,5 +329,190 @@ impl Client {
             snapshot = rest;
             offset += SNAPSHOT_CHUNK_BYTES;
         }
+    }
+}
+
+// MERGED: Messages that `openraft` has in another form than the protocol, or in none that can be encoded.
+
+/// A request for a vote, or for a pre-vote.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WireVoteRequest {
+    vote: Vote,
+    last_entry: Option<LogId>,
+    /// True if a leader has asked the candidate to take over.
+    is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
+    fn from(request: VoteRequest<TypeConfig>) -> WireVoteRequest {
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        WireVoteRequest {
+            vote,
+            last_entry: last_log_id,
+            is_transfer: leadership_transfer_from.is_some(),
+        }
+    }
+}
+
+impl WireVoteRequest {
+    /// Returns the request for a voter whose own vote is `own`.
+    ///
+    /// The protocol does not name the leader that hands over, so it counts as this voter's. A late
+    /// request can then depose a later leader. That costs an election, and no read: none relies on
+    /// a lease.
+    pub(crate) fn to(self, own: Vote) -> VoteRequest<TypeConfig> {
+        let leadership_transfer_from = self.is_transfer.then_some(own);
+        VoteRequest { vote: self.vote, last_log_id: self.last_entry, leadership_transfer_from }
+    }
+}
+
+/// The entries that a request to append asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct AppendRange {
+    /// The entry that the follower must have.
+    previous: Option<LogId>,
+    /// The last one that it has afterwards.
+    pub(crate) last: Option<LogId>,
+}
+
+impl AppendRange {
+    pub(crate) fn of(request: &AppendEntriesRequest<TypeConfig>) -> AppendRange {
+        let previous = request.prev_log_id;
+        AppendRange {
+            previous,
+            last: request.entries.last().map(|entry| entry.log_id).or(previous),
+        }
+    }
+}
+
+/// The result of a request to append.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum WireAppendResult {
+    All,
+    /// The follower has the entries up to this one.
+    UpTo(Option<LogId>),
+    /// The follower lacks the previous entry.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl WireAppendResult {
+    pub(crate) fn new(
+        requested: AppendRange,
+        result: AppendResult<TypeConfig>,
+    ) -> WireAppendResult {
+        match result {
+            Ok(last) if last == requested.last => WireAppendResult::All,
+            Ok(last) => WireAppendResult::UpTo(last),
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => WireAppendResult::Conflict,
+            Err(AppendError::HigherVote(vote)) => WireAppendResult::HigherVote(vote),
+        }
+    }
+
+    /// Reverses [`WireAppendResult::new`]. `None` for a conflict with no previous entry, which cannot be.
+    pub(crate) fn result(self, requested: AppendRange) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            WireAppendResult::All => Ok(requested.last),
+            WireAppendResult::UpTo(last) => Ok(last),
+            WireAppendResult::Conflict => {
+                Err(AppendError::Conflict { log_id: requested.previous?, hint: None })
+            }
+            WireAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+// MERGED: Appends to one follower that do not wait for each other.
+//
+// With one append at a time, a far follower hears of a commit a whole round trip late: the
+// append of the entry itself is still on its way.
+
+/// Number of appends on their way from which no further one is sent.
+const MAX_IN_FLIGHT_APPENDS: usize = 64;
+
+/// Bytes of their commands from which none is.
+const MAX_IN_FLIGHT_BYTES: usize = 256 << 10;
+
+/// An append that is on its way.
+struct InFlightAppend {
+    requested: AppendRange,
+    bytes: usize,
+    result: oneshot::Receiver<Option<RpcResponse>>,
+}
+
+struct Pipeline<'n, S> {
+    network: &'n Network,
+    member_id: MemberId,
+    /// `None` after the last request.
+    requests: Option<S>,
+    sent: VecDeque<InFlightAppend>,
+}
+
+/// Sends `requests` to a seat, and returns their results in the same order. The stream ends after
+/// the first request that the follower has not taken in whole.
+pub(crate) fn append<S>(
+    network: &Network,
+    member_id: MemberId,
+    requests: S,
+) -> impl Stream<Item = RpcResult<AppendResult<TypeConfig>>>
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+{
+    let pipeline = Pipeline { network, member_id, requests: Some(requests), sent: VecDeque::new() };
+    stream::unfold(pipeline, |mut it| async move { Some((it.next_result().await?, it)) })
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S> {
+    async fn next_result(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
+        loop {
+            let may_send = self.may_send();
+            let result = OptionFuture::from(self.sent.front_mut().map(|it| &mut it.result));
+            let requests = self.requests.as_mut().filter(|_| may_send);
+            let request = OptionFuture::from(requests.map(StreamExt::next));
+            tokio::select! {
+                biased;
+                Some(result) = result => return Some(self.take_result(result.ok().flatten())),
+                Some(request) = request => match request {
+                    Some(request) => self.send(request),
+                    None => self.requests = None,
+                },
+                else => return None,
+            }
+        }
+    }
+
+    /// Without zones an append returns at once, and what has gathered meanwhile shares a message.
+    fn may_send(&self) -> bool {
+        let bytes: usize = self.sent.iter().map(|it| it.bytes).sum();
+        let is_small = self.sent.len() < MAX_IN_FLIGHT_APPENDS && bytes < MAX_IN_FLIGHT_BYTES;
+        self.sent.is_empty() || is_small && self.network.is_in_zone(self.member_id)
+    }
+
+    fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
+        let commands = request.entries.iter().map(|entry| match &entry.payload {
+            EntryPayload::Normal(command) => command.0.len(),
+            _ => 0,
+        });
+        let bytes = commands.sum();
+        let requested = AppendRange::of(&request);
+        // On the urgent lane, a commit would overtake the entries that it follows.
+        let is_urgent = request.entries.is_empty() && self.sent.is_empty();
+        let result = self.network.call(self.member_id, is_urgent, RpcRequest::Append(request));
+        self.sent.push_back(InFlightAppend { requested, bytes, result });
+    }
+
+    fn take_result(
+        &mut self,
+        returned: Option<RpcResponse>,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let InFlightAppend { requested, .. } =
+            self.sent.pop_front().expect("a result has its append");
+        let appended = if let Some(RpcResponse::Append(it)) = returned { Some(it) } else { None };
+        let result = appended.and_then(|appended| appended.result(requested));
+        if !matches!(result, Some(Ok(last)) if last == requested.last) {
+            self.requests = None;
+            self.sent.clear();
+        }
+        result.map_or_else(unreachable, Ok)
     }
 }

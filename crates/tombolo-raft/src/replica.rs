@@ -1,26 +1,25 @@
 //! One seat of the group while it runs: `openraft`, with its log and its state machine.
 
-use crate::directory::{Directory, blocking};
-use crate::formats::{AppendRange, WireAppendResult};
-use crate::host::Host;
-use crate::log::Log;
-use crate::machine::StateMachine;
-use crate::network::{Clients, Network, RpcRequest, RpcResponse};
-use crate::rules::ClusterId;
-use crate::snapshot::Snapshot;
-use crate::timeouts::{HEARTBEAT_INTERVAL, leader_lease, min_election_timeout};
-use crate::types::{LogId, MemberId, Metrics, SnapshotMeta, TypeConfig, Vote};
-use openraft::Instant as _;
+use std::io;
+use std::sync::{Arc, OnceLock};
+
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{
-    Config, EntryPayload, Membership, Raft, RaftLogReader, SnapshotPolicy, StoredMembership,
-    TokioInstant,
+    Config, EntryPayload, Instant as _, Membership, Raft, RaftLogReader, SnapshotPolicy,
+    StoredMembership, TokioInstant,
 };
 use parking_lot::Mutex;
-use std::io;
-use std::sync::{Arc, OnceLock};
+
+use crate::bootstrap::ClusterId;
+use crate::directory::{Directory, blocking};
+use crate::host::Host;
+use crate::log::Log;
+use crate::network::{AppendRange, Clients, Network, RpcRequest, RpcResponse, WireAppendResult};
+use crate::state_machine::{Snapshot, StateMachine};
+use crate::timeouts::{HEARTBEAT_INTERVAL, leader_lease, min_election_timeout};
+use crate::types::{LogId, MemberId, Metrics, SnapshotMeta, TypeConfig, Vote};
 
 pub(crate) struct Replica {
     pub(crate) member_id: MemberId,

@@ -1,9 +1,11 @@
 //! The texts by which a node explains the state of its group.
 
-use crate::rules::{LinkedNodes, NodeState};
-use crate::voters;
 use std::path::Path;
+
 use tombolo_status::StrictNode;
+
+use crate::bootstrap::{LinkedNodes, NodeState};
+use crate::voters;
 
 /// Explains why a node that belongs to a group has no leader.
 ///
@@ -112,7 +114,7 @@ pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::BootstrapError;
+    use crate::bootstrap::BootstrapError;
 
     /// Returns the reason of n1, which reaches neither of the voters n2 and n3 with their files.
     fn reason(linked: &[(&str, bool)]) -> String {

@@ -1,9 +1,16 @@
 //! The types that `openraft` is instantiated with.
 
-use crate::runtime::PlatformRuntime;
+use std::time::Duration;
+use std::{fmt, io};
+
 use bytes::Bytes;
+use openraft::{AsyncRuntime, TokioRuntime};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use tombolo_platform::{random, task};
+
+use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 
 /// The id of a node in the group. It belongs to the node's log: a node that loses its log gets a
 /// new seat, so that it cannot vote as if it remembered.
@@ -28,3 +35,77 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+// MERGED: The runtime of `openraft`: that of Tokio, with the tasks and the randomness of the platform.
+
+#[derive(Debug)]
+pub(crate) struct PlatformRuntime(TokioRuntime);
+
+impl AsyncRuntime for PlatformRuntime {
+    type JoinError = tokio::task::JoinError;
+    type JoinHandle<T: Send + 'static> = tokio::task::JoinHandle<T>;
+    type Sleep = tokio::time::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = tokio::time::error::Elapsed;
+    type Timeout<R, T: Future<Output = R> + Send> = tokio::time::Timeout<T>;
+    type ThreadLocalRng = StdRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future<Output: Send + 'static> + Send + 'static,
+    {
+        task::spawn(future)
+    }
+
+    fn spawn_blocking<F, T>(work: F) -> impl Future<Output = io::Result<T>> + Send
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        let running = task::spawn_blocking(work);
+        async { running.await.map_err(io::Error::other) }
+    }
+
+    fn thread_rng() -> StdRng {
+        StdRng::seed_from_u64(random())
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
+        // `openraft` gives a heartbeat only its interval, which a long round trip exceeds.
+        TokioRuntime::timeout(
+            if limit == HEARTBEAT_INTERVAL { HEARTBEAT_TIMEOUT } else { limit },
+            future,
+        )
+    }
+
+    fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
+    where
+        F: Future<Output = R> + Send,
+    {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        error.is_panic()
+    }
+
+    fn new(threads: usize) -> Self {
+        PlatformRuntime(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}

@@ -1,7 +1,8 @@
 //! The choice of the voters: a pure function from the members to the set that should vote.
 
-use crate::types::MemberId;
 use std::collections::{BTreeMap, BTreeSet};
+
+use crate::types::MemberId;
 
 /// Largest number of voters. Up to eight nodes, every majority of the nodes then has a majority of
 /// the voters.

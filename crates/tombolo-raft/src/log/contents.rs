@@ -1,10 +1,12 @@
 //! The log as it is in memory: an index of all entries, and the recent entries themselves.
 
-use crate::types::{Entry, LogId, Vote};
-use openraft::EntryPayload;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
+
+use openraft::EntryPayload;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Entry, LogId, Vote};
 
 /// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
 pub(super) const SECTOR: u64 = 512;

@@ -4,27 +4,25 @@
 //! changes since its last flush as one batch, and adds it to the [`files`] as one frame.
 
 mod contents;
-mod disk;
 mod files;
-#[cfg(test)]
-mod tests;
-mod writer;
 
-use crate::timeouts::DISK_HANG_TIMEOUT;
-use crate::types::{Entry, LogId, TypeConfig, Vote};
-use contents::{Contents, EntrySource};
-use disk::LogDirectory;
-use files::Files;
-use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::type_config::TypeConfigExt;
-use parking_lot::MutexGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{io, mem};
+
+use contents::{Batch, Contents, EntrySource};
+use files::{Files, LogDirectory};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_platform::{current, task};
-use writer::{WriterShared, WriterState};
+
+use crate::timeouts::{DISK_HANG_TIMEOUT, IDLE_FRAME_DELAY};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Weight of the entries that one limited read returns, unless a single entry has more.
 const MAX_READ_WEIGHT: u64 = 1 << 20;
@@ -119,7 +117,7 @@ impl Log {
     fn state(&self) -> io::Result<MutexGuard<'_, WriterState>> {
         let state = self.0.shared.state.lock();
         match &state.ended {
-            Some(error) => Err(writer::copy_error(error)),
+            Some(error) => Err(copy_error(error)),
             None => Ok(state),
         }
     }
@@ -244,3 +242,105 @@ impl RaftLogStorage<TypeConfig> for Log {
         })
     }
 }
+
+// MERGED: The thread that writes: everything that waits goes out with one write and one flush.
+
+#[derive(Default)]
+struct WriterShared {
+    state: Mutex<WriterState>,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct WriterState {
+    contents: Contents,
+    /// Callbacks of the changes that the next batch will hold.
+    waiting: Vec<IOFlushed<TypeConfig>>,
+    /// A frame is due even if nobody waits. It saves the committed id, and proves that the frame
+    /// before it was complete, so that damage to that frame cannot pass for a torn end.
+    is_frame_due: bool,
+    /// The reason why every operation fails: the first error, or that the log is closed.
+    ended: Option<io::Error>,
+    /// The time by the steady clock at which the write began that is under way.
+    writing: Option<Duration>,
+}
+
+/// A batch, with the callbacks that wait for it.
+type PendingBatch = (Batch, Vec<IOFlushed<TypeConfig>>);
+
+fn copy_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
+}
+
+impl WriterState {
+    fn pending_batch(&mut self) -> PendingBatch {
+        self.is_frame_due = !self.waiting.is_empty();
+        (self.contents.batch(), mem::take(&mut self.waiting))
+    }
+}
+
+impl WriterShared {
+    /// Writes until the log is closed or has failed.
+    fn run(&self, mut files: Files) -> io::Result<()> {
+        while let Some(pending_batch) = self.next_batch() {
+            self.write(&mut files, pending_batch)?;
+        }
+        assert!(self.state.lock().waiting.is_empty(), "a log ends only after its last flush");
+        files.write_head()
+    }
+
+    fn next_batch(&self) -> Option<PendingBatch> {
+        let mut is_idle = false;
+        loop {
+            let mut state = self.state.lock();
+            let has_ended = state.ended.is_some();
+            let is_frame_due = state.is_frame_due;
+            if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
+                state.writing = Some(current().steady());
+                return Some(state.pending_batch());
+            }
+            state.writing = None;
+            drop(state);
+            match (is_frame_due, has_ended) {
+                (false, true) => return None,
+                (false, false) => task::block_on(self.wake.notified()),
+                (true, _) => {
+                    is_idle = task::block_for(IDLE_FRAME_DELAY, self.wake.notified()).is_none()
+                }
+            }
+        }
+    }
+
+    fn write(&self, files: &mut Files, (batch, callbacks): PendingBatch) -> io::Result<()> {
+        match files.write(&batch) {
+            Ok(locations) => self.state.lock().contents.written(&batch, &locations),
+            Err(error) => return Err(self.fail(error, callbacks)),
+        }
+        for callback in callbacks {
+            callback.io_completed(Ok(()));
+        }
+        files.release(batch.oldest).map_err(|error| self.fail(error, Vec::new()))
+    }
+
+    /// Fails all pending and later operations. After a failed flush the kernel may have dropped
+    /// the data, and a second flush would report success for it.
+    fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<TypeConfig>>) -> io::Error {
+        let mut state = self.state.lock();
+        state.ended = Some(copy_error(&error));
+        callbacks.append(&mut state.waiting);
+        drop(state);
+        for callback in callbacks {
+            callback.io_completed(Err(copy_error(&error)));
+        }
+        error
+    }
+
+    /// Refuses later operations, and lets the thread end once it has written everything.
+    fn close(&self) {
+        self.state.lock().ended.get_or_insert_with(|| io::Error::other("the log is closed"));
+        self.wake.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests;

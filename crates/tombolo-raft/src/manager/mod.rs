@@ -1,8 +1,785 @@
 //! The task that founds the group, starts and stops this node's seat, changes the voters, and
 //! compacts the log.
 
-mod publishing;
-mod seat;
-mod seating;
-mod state;
-mod tick;
+mod membership;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openraft::storage::RaftLogStorage;
+use openraft::{Instant as _, ServerState, TokioInstant};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tombolo_platform::{random, task};
+use tombolo_status::{StrictNode, StrictStatus};
+
+use crate::bootstrap::{self, BootstrapError, ClusterId, LinkedNodes, NodeState};
+use crate::directory::{Directory, blocking};
+use crate::group::{Group, Leader};
+use crate::host::{Stage, Surroundings};
+use crate::log::Log;
+use crate::network::{Hello, MemberStatus, Message, NodeCondition};
+use crate::replica::{Replica, create_member_files};
+use crate::state_machine::Snapshot;
+use crate::timeouts::{
+    BOOTSTRAP_REQUEST_TTL, CATCH_UP_GRACE, DISK_RETRY_INTERVAL, FAST_TICK, HELLO_TIMEOUT,
+    LEADER_TRANSFER_TIMEOUT, LOG_IDLE_AFTER, MAX_DISK_RETRY_INTERVAL, REBUILD_DELAY, TICK,
+    leader_lease,
+};
+use crate::types::{LogId, MemberId, Metrics};
+use crate::{status, voters};
+
+// MERGED: The state of the manager, and its view of the other nodes.
+
+struct Manager {
+    group: Arc<Group>,
+    /// `None` without a data directory, and while that has a fault.
+    directory: Option<Arc<Directory>>,
+    node_state: NodeState,
+    fault: Option<Fault>,
+    /// The seat whose files could not be created. The charter may name it as a founder.
+    unused_member_id: Option<MemberId>,
+    /// The time at which this node has last gone back to its files, and its wait before that.
+    last_file_retry: Option<(Instant, Duration)>,
+    surroundings: Surroundings,
+    /// The nodes that take part, this one included.
+    present: LinkedNodes,
+    /// The time of the latest new link, and the number of that link.
+    linked: (Instant, u64),
+    /// The last hello, with the links that it was sent on, and its time.
+    last_hello: (Hello, BTreeMap<String, u64>, Instant),
+    /// For each member: true if it is present, and the time since which that is so.
+    presence: BTreeMap<MemberId, (bool, Instant)>,
+    /// The change of the members that is under way.
+    changing: Option<JoinHandle<()>>,
+    stage: Stage,
+    /// An index that the leader has applied, and that this node is to reach next.
+    catch_up_index: Option<u64>,
+    /// The index of the last entry of the log, and the time of the first tick that saw it.
+    last_append: (Option<u64>, Instant),
+}
+
+/// Files that this node cannot use.
+struct Fault {
+    alarm: String,
+    directory: Arc<Directory>,
+    /// The task that ends once the files can be used. `None` if they must not be.
+    check: Option<JoinHandle<()>>,
+    /// The time for which that task waits before it first looks.
+    pause: Duration,
+}
+
+impl Manager {
+    fn new(group: Arc<Group>, dir: Option<Directory>) -> Manager {
+        Manager {
+            node_state: NodeState {
+                member_id: random(),
+                can_vote: dir.is_some(),
+                ..NodeState::default()
+            },
+            directory: dir.map(Arc::new),
+            group,
+            fault: None,
+            unused_member_id: None,
+            last_file_retry: None,
+            surroundings: Surroundings::default(),
+            present: LinkedNodes::new(),
+            linked: (Instant::now(), 0),
+            last_hello: (Hello::default(), BTreeMap::new(), Instant::now()),
+            presence: BTreeMap::new(),
+            changing: None,
+            stage: Stage::Loading,
+            catch_up_index: None,
+            last_append: (None, Instant::now()),
+        }
+    }
+
+    fn set_stage(&mut self, stage: Stage) {
+        if std::mem::replace(&mut self.stage, stage) != stage {
+            self.group.network.host.reach(stage);
+        }
+    }
+
+    fn refresh_peers(&mut self) {
+        let network = &self.group.network;
+        self.surroundings = network.host.surroundings();
+        network.keep_links(&self.surroundings.links);
+        let newest = self.surroundings.links.values().copied().max().unwrap_or(0);
+        if newest > self.linked.1 {
+            self.linked = (Instant::now(), newest);
+        }
+        let is_wanted = self.group.is_wanted.swap(false, Relaxed);
+        self.node_state.wants_group = self.node_state.cluster_id.is_none()
+            && (is_wanted
+                || self.node_state.wants_group
+                    && self.last_hello.2.elapsed() < BOOTSTRAP_REQUEST_TTL);
+        let peers = network.peers.lock();
+        let hellos = peers.iter().filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
+        self.present = hellos.map(|(name, it)| (name.clone(), it.node_state.clone())).collect();
+        let abstaining = peers.len() - self.present.len();
+        self.surroundings.expected = self.surroundings.expected.saturating_sub(abstaining).max(1);
+        self.present.insert(self.group.name.clone(), self.node_state.clone());
+        self.node_state.bootstrapper =
+            bootstrap::bootstrapper(&self.present).filter(|_| self.node_state.cluster_id.is_none());
+        self.present.insert(self.group.name.clone(), self.node_state.clone());
+    }
+
+    /// Returns true while a new link has not brought its hello.
+    fn awaits_hellos(&self) -> bool {
+        let peers = self.group.network.peers.lock();
+        self.linked.0.elapsed() < HELLO_TIMEOUT
+            && !self.surroundings.links.keys().all(|it| peers.contains_key(it))
+    }
+
+    fn members(&self, metrics: &Metrics) -> Vec<StrictNode> {
+        let voters: BTreeSet<MemberId> = metrics.membership_config.voter_ids().collect();
+        let member = |(member_id, name): (&MemberId, &String)| {
+            let here = self.present.iter().find(|(_, node)| node.member_id == *member_id);
+            let name = here.map_or(name, |(name, _)| name);
+            StrictNode {
+                name: name.clone(),
+                zone: self.surroundings.zones.get(name).cloned(),
+                votes: voters.contains(member_id),
+                up: here.is_some(),
+                lag: lag(metrics, *member_id).filter(|_| self.leads(metrics)),
+            }
+        };
+        let mut members: Vec<_> = metrics.membership_config.nodes().map(member).collect();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        members
+    }
+
+    /// Returns true if this node leads, and a majority has acknowledged that lately.
+    fn leads(&self, metrics: &Metrics) -> bool {
+        let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
+        let now = TokioInstant::now();
+        let longest = leader_lease(self.group.network.has_zone) + TICK;
+        let is_fresh =
+            metrics.last_quorum_acked.is_some_and(|at| *at <= now && now - *at < longest);
+        metrics.state == ServerState::Leader && (is_alone || is_fresh)
+    }
+}
+
+/// See [`voters::failure_tolerance`].
+fn failure_tolerance(metrics: &Metrics, working: &BTreeSet<MemberId>) -> Option<usize> {
+    voters::failure_tolerance(metrics.membership_config.membership().get_joint_config(), working)
+}
+
+/// Returns the number of a leader's entries that a member lacks.
+fn lag(metrics: &Metrics, member_id: MemberId) -> Option<u64> {
+    let matched = (*metrics.replication.as_ref()?.get(&member_id)?)?;
+    Some(metrics.last_log_index?.saturating_sub(matched.index))
+}
+
+// MERGED: The manager's loop, and the work of a tick.
+
+impl Group {
+    /// Runs this node's part until `stop`, and then closes the files.
+    pub fn run(
+        self: Arc<Self>,
+        dir: Option<Directory>,
+        mut stop: BoxFuture<'_, ()>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut manager = Manager::new(Arc::clone(&self), dir);
+            let resumed = manager.resume().await;
+            manager.handle_fault(resumed).await;
+            manager.set_stage(Stage::Loaded);
+            loop {
+                let is_needed = self.is_needed.load(Relaxed);
+                if is_needed {
+                    let done = manager.tick().await;
+                    manager.handle_fault(done).await;
+                }
+                tokio::select! {
+                    () = &mut stop => break,
+                    () = self.wakeup.notified() => {}
+                    () = tokio::time::sleep(manager.pause()), if is_needed => {}
+                }
+            }
+            manager.fault.take().and_then(|fault| fault.check).inspect(|check| check.abort());
+            manager.stop_replica().await;
+        })
+    }
+}
+
+impl Manager {
+    async fn tick(&mut self) -> io::Result<()> {
+        self.retry_files().await?;
+        self.refresh_peers();
+        self.bind_or_bootstrap().await?;
+        let replica = self.group.replica();
+        if let Some(error) = replica.as_ref().and_then(|replica| replica.fault()) {
+            return Err(io::Error::other(error));
+        }
+        let metrics = replica.as_ref().map(|replica| replica.metrics());
+        let mut last_entry = None;
+        if let (Some(replica), Some(metrics)) = (&replica, &metrics) {
+            assert_eq!(
+                replica.member_id, self.node_state.member_id,
+                "peers are told the seat that runs"
+            );
+            let has_disk = replica.state_machine.dir().is_some();
+            assert_eq!(self.node_state.can_vote, has_disk, "only a seat on disk offers to vote");
+            last_entry = replica.log.clone().get_log_state().await?.last_log_id;
+            self.node_state.has_entries |= metrics.last_log_index.is_some();
+            self.change_members(replica, metrics);
+            // Behind a disk that hangs, the calls could wait too.
+            if !replica.log.hangs() {
+                self.initialize_group(replica, metrics).await;
+                self.compact(replica, metrics).await;
+            }
+        }
+        self.publish(replica.as_deref().zip(metrics.as_ref()), last_entry);
+        if let (Some(replica), Some(metrics)) = (&replica, &metrics)
+            && self.can_recover_without_loss(replica, metrics).await?
+        {
+            tracing::warn!(
+                "the other voter has lost its files, and this node has all writes; recovering the \
+                 strict tables automatically"
+            );
+            return self.recover().await;
+        }
+        let Some(recovery) = self.group.recovery.lock().take() else { return Ok(()) };
+        let mut result = self.may_recover(metrics.as_ref()).map(|()| {
+            let members = metrics.map(|metrics| self.members(&metrics)).unwrap_or_default();
+            status::recovered(&self.group.name, &members)
+        });
+        let done = if result.is_ok() { self.recover().await } else { Ok(()) };
+        match (&done, &result) {
+            (Err(error), _) => result = Err(format!("the recovery has failed: {error}")),
+            (Ok(()), Ok(lost)) => tracing::warn!("{lost}"),
+            (Ok(()), Err(_)) => {}
+        }
+        // The operator may have gone.
+        let _ = recovery.send(result);
+        done
+    }
+
+    /// Returns the time until the next tick, which is short while a leader is about to take over.
+    fn pause(&self) -> Duration {
+        if self.group.hurried_at.lock().elapsed() < LEADER_TRANSFER_TIMEOUT {
+            FAST_TICK
+        } else {
+            TICK
+        }
+    }
+
+    /// Joins the group of a peer, founds one, or begins anew after a fault.
+    async fn bind_or_bootstrap(&mut self) -> io::Result<()> {
+        let member_id = self.node_state.member_id;
+        if self.present.values().filter(|node| node.member_id == member_id).count() > 1 {
+            let text = "another node is running with a copy of these files";
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+        }
+        if let Some(cluster_id) = bootstrap::cluster_to_adopt(&self.node_state, &self.present) {
+            return self.bind(cluster_id.clone()).await;
+        }
+        if self.node_state.cluster_id.is_some() {
+            return if self.group.replica().is_none() {
+                self.start_replica().await
+            } else {
+                Ok(())
+            };
+        }
+        if self.present.values().any(|node| node.wants_group)
+            && !self.awaits_hellos()
+            && let Ok(initial_voters) =
+                bootstrap::initial_voters(&self.present, self.surroundings.expected)
+            && bootstrap::is_backed(member_id, &self.present, self.surroundings.expected)
+        {
+            self.bind(ClusterId { id: random(), recoveries: 0, initial_voters }).await?;
+            self.group.wakeup.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Writes the first entry of a new group, once a majority is bound to it.
+    async fn initialize_group(&self, replica: &Replica, metrics: &Metrics) {
+        let Some(cluster_id) = &self.node_state.cluster_id else { return };
+        if metrics.last_log_index.is_none()
+            && cluster_id.initial_voters.contains_key(&replica.member_id)
+            && bootstrap::is_agreed(cluster_id, &self.present, self.surroundings.expected)
+            // It is refused if another founder was first.
+            && replica.raft.initialize(cluster_id.initial_voters.clone()).await.is_ok()
+        {
+            tracing::info!("bootstrapped the Raft group of the strict tables");
+        }
+    }
+
+    /// Begins a snapshot when one is due, and drops the entries that the last one covers. Those
+    /// that a linked member lacks stay, while the log has room for them.
+    async fn compact(&mut self, replica: &Replica, metrics: &Metrics) {
+        if self.last_append.0 != metrics.last_log_index {
+            self.last_append = (metrics.last_log_index, Instant::now());
+        }
+        let is_idle = self.last_append.1.elapsed() >= LOG_IDLE_AFTER;
+        if is_idle {
+            replica.log.empty_cache();
+        }
+        // An error of a trigger is a fault, which the next tick finds.
+        if self.group.wants_snapshot.swap(false, Relaxed) {
+            replica.state_machine.make_due();
+        }
+        if replica.state_machine.is_due(is_idle) {
+            let _ = replica.raft.trigger().snapshot().await;
+        }
+        let Some(snapshot) = metrics.snapshot else { return };
+        let covered = snapshot.index;
+        let is_log_small = replica.log.bytes() < 3 * replica.state_machine.allowed_growth();
+        let matched = |node: &NodeState| *metrics.replication.as_ref()?.get(&node.member_id)?;
+        let needed = self.present.values().filter_map(matched).map(|id| id.index).min();
+        let last = needed.filter(|_| is_log_small).map_or(covered, |needed| needed.min(covered));
+        if metrics.purged.map(|id| id.index) < Some(last) {
+            let is_kept = !replica.state_machine.lacks_snapshot_of(snapshot);
+            assert!(is_kept, "a purge never passes the snapshot on disk");
+            let _ = replica.raft.trigger().purge_log(last).await;
+        }
+    }
+}
+
+// MERGED: This node's seat: its start and its stop, faults of its files, and recoveries.
+
+impl Manager {
+    /// Takes up the seat that the files name, if there are any.
+    async fn resume(&mut self) -> io::Result<()> {
+        let Some(directory) = self.directory.clone() else { return Ok(()) };
+        let Some((member_id, cluster_id)) = blocking(move || directory.identity()).await? else {
+            return Ok(());
+        };
+        self.group.need();
+        self.node_state.member_id = member_id;
+        self.node_state.cluster_id = Some(cluster_id);
+        self.start_replica().await
+    }
+
+    async fn start_replica(&mut self) -> io::Result<()> {
+        assert!(
+            self.node_state.cluster_id.is_some(),
+            "a node is bound before its seat takes a step"
+        );
+        assert!(self.group.replica().is_none(), "a node has one seat at a time");
+        // A seat that has run on disk may have voted.
+        self.unused_member_id.take_if(|_| self.directory.is_some());
+        self.set_stage(Stage::Loading);
+        let replica =
+            Replica::start(&self.group.network, self.directory.clone(), self.node_state.member_id);
+        let replica = Arc::new(replica.await?);
+        self.node_state.has_entries |=
+            replica.log.clone().get_log_state().await?.last_log_id.is_some();
+        *self.group.replica.lock() = Some(replica);
+        self.set_stage(Stage::Loaded);
+        self.group.hurry();
+        Ok(())
+    }
+
+    fn take_replica(&mut self) -> Option<Arc<Replica>> {
+        self.group.leader.send_replace(None);
+        self.catch_up_index = None;
+        self.changing.take().inspect(JoinHandle::abort);
+        self.group.replica.lock().take()
+    }
+
+    async fn stop_replica(&mut self) {
+        if let Some(replica) = self.take_replica() {
+            replica.stop().await;
+        }
+    }
+
+    /// Goes on as a learner in memory, if a step has failed. The files stay as they are, and
+    /// are taken up again once they can be used.
+    async fn handle_fault(&mut self, step: io::Result<()>) {
+        let Err(error) = step else { return };
+        self.group.need();
+        self.stop_replica().await;
+        match self.directory.take() {
+            Some(directory) => {
+                let alarm = status::fault(&directory.path, &error.to_string());
+                tracing::error!("{alarm}");
+                // Each try costs a copy of the tables, so a fault that keeps coming back waits.
+                let relapse =
+                    self.last_file_retry.filter(|(at, _)| at.elapsed() < MAX_DISK_RETRY_INTERVAL);
+                let pause = relapse.map_or(DISK_RETRY_INTERVAL, |(_, pause)| {
+                    MAX_DISK_RETRY_INTERVAL.min(2 * pause)
+                });
+                let checked = Arc::clone(&directory);
+                // Two nodes with one seat would vote twice.
+                let check = (error.kind() != io::ErrorKind::AddrInUse).then(|| {
+                    task::spawn(async move {
+                        sleep(pause).await;
+                        usable(checked).await;
+                    })
+                });
+                self.fault = Some(Fault { alarm, directory, check, pause });
+            }
+            None => {
+                tracing::error!(%error, "this node's copy of the strict tables has failed, and is \
+                                         rebuilt from the leader");
+                sleep(REBUILD_DELAY).await;
+            }
+        }
+        // It may have had entries, and so must not give way to another group.
+        self.node_state.has_entries = self.node_state.cluster_id.is_some();
+        self.node_state.member_id = random();
+        self.node_state.can_vote = false;
+        self.node_state.has_fault = self.fault.is_some();
+    }
+
+    /// Goes back from memory to the files, if their fault has ended.
+    async fn retry_files(&mut self) -> io::Result<()> {
+        let has_ended = |it: &mut Fault| it.check.as_ref().is_some_and(JoinHandle::is_finished);
+        let Some(Fault { directory, pause, .. }) = self.fault.take_if(has_ended) else {
+            return Ok(());
+        };
+        tracing::info!("the files of the strict tables can be used again");
+        self.stop_replica().await;
+        self.last_file_retry = Some((Instant::now(), pause));
+        self.directory = Some(directory);
+        self.node_state.can_vote = true;
+        self.node_state.has_fault = false;
+        let cluster_id = self.node_state.cluster_id.clone();
+        self.resume().await?;
+        // The fault has come before the first file, or an operator has removed the files.
+        if let Some(cluster_id) = cluster_id.filter(|_| self.group.replica().is_none()) {
+            self.node_state.member_id = self.unused_member_id.unwrap_or_else(random);
+            self.node_state.cluster_id = None;
+            self.bind(cluster_id).await?;
+            self.node_state.has_entries = true;
+        }
+        Ok(())
+    }
+
+    /// Binds this node to a group, with an empty log.
+    async fn bind(&mut self, cluster_id: ClusterId) -> io::Result<()> {
+        self.stop_replica().await;
+        if self.node_state.cluster_id.replace(cluster_id.clone()).is_some() {
+            tracing::warn!(
+                "this node discards its copy of the strict tables, and replaces it with the copy \
+                 of its peers"
+            );
+            self.node_state.member_id = random();
+        }
+        self.node_state.has_entries = false;
+        if let Some(directory) = self.directory.clone() {
+            self.unused_member_id = Some(self.node_state.member_id);
+            create_member_files(directory, self.node_state.member_id, cluster_id, None).await?;
+        }
+        self.start_replica().await
+    }
+
+    /// Returns the reason against a recovery on this node.
+    fn may_recover(&self, metrics: Option<&Metrics>) -> Result<(), String> {
+        if let Some(leader) = &*self.group.leader.borrow() {
+            return Err(format!(
+                "no recovery is needed: {} is the leader, and has a majority",
+                leader.name
+            ));
+        }
+        // The hello of a peer that has just ended stays until the next look around.
+        let links = self.group.network.host.surroundings().links;
+        let peers = self.group.network.peers.lock();
+        let linked = peers.iter().filter(|(name, _)| links.contains_key(*name));
+        let hellos = linked.filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
+        let own = hellos.filter(|(_, it)| it.node_state.cluster_id == self.node_state.cluster_id);
+        if let Some((name, _)) = own.clone().find(|(_, it)| it.has_leader) {
+            return Err(format!(
+                "no recovery is needed: {name} has a leader with a majority; fix this node's \
+                 network connections"
+            ));
+        }
+        let longest =
+            own.filter(|(_, it)| it.node_state.can_vote).max_by_key(|(_, it)| it.last_entry);
+        if let Some((name, _)) =
+            longest.filter(|(_, it)| it.last_entry > self.last_hello.0.last_entry)
+        {
+            return Err(format!(
+                "{name} has a longer log, so fewer writes are lost if you recover there"
+            ));
+        }
+        let Some(metrics) =
+            metrics.filter(|_| self.node_state.can_vote && self.node_state.has_entries)
+        else {
+            return Err(
+                "nothing was recovered: this node has no log on its disk for strict tables; \
+                 recover on a node that has one"
+                    .to_owned(),
+            );
+        };
+        let is_reached = |name: &String| *name == self.group.name || links.contains_key(name);
+        let reached = self.present.iter().filter(|(name, _)| is_reached(name));
+        if failure_tolerance(metrics, &reached.map(|(_, node)| node.member_id).collect()).is_some()
+        {
+            return Err(
+                "no recovery is needed: this node reaches a majority of the voters".to_owned()
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns true if this node is one of two voters, and the other has come back with an empty
+    /// disk, and no entry can have been committed without this node. A recovery loses nothing then.
+    async fn can_recover_without_loss(
+        &self,
+        replica: &Replica,
+        metrics: &Metrics,
+    ) -> io::Result<bool> {
+        let membership = metrics.membership_config.membership();
+        let [voters] = &membership.get_joint_config()[..] else { return Ok(false) };
+        let is_lost = |member_id: &MemberId| {
+            let successor = membership.get_node(member_id).and_then(|name| self.present.get(name));
+            successor
+                .is_some_and(|node| node.can_vote && node.cluster_id == self.node_state.cluster_id)
+                && self.present.values().all(|node| node.member_id != *member_id)
+        };
+        let is_not_ahead = |member_id: MemberId| {
+            let peers = self.group.network.peers.lock();
+            let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
+            hellos.find(|it| it.node_state.member_id == member_id).is_some_and(|it| {
+                !it.has_leader
+                    && (!it.node_state.can_vote || it.last_entry <= self.last_hello.0.last_entry)
+            })
+        };
+        Ok(voters.len() == 2
+            && voters.contains(&self.node_state.member_id)
+            && voters.iter().any(is_lost)
+            && self.may_recover(Some(metrics)).is_ok()
+            // Two voters become three, or one, by a single entry that does not need this node.
+            && membership.non_write_voter_ids().all(is_not_ahead)
+            && !replica.may_be_retired(&*self.group.network.host).await?)
+    }
+
+    /// Makes this node the only voter, with the state at the end of its log.
+    async fn recover(&mut self) -> io::Result<()> {
+        let replica = self.take_replica().expect("the node has entries");
+        let directory = self.directory.clone().expect("the node can vote");
+        let old = self.node_state.cluster_id.clone().expect("the node has entries");
+        let host = Arc::clone(&self.group.network.host);
+        replica.stop_at_the_end(&*host).await?;
+        host.skip_lost()?;
+        let member_id = random();
+        let initial_voters = [(member_id, self.group.name.clone())].into();
+        let cluster_id = ClusterId { recoveries: old.recoveries + 1, initial_voters, ..old };
+        create_member_files(directory, member_id, cluster_id.clone(), Some(&*host)).await?;
+        self.node_state.member_id = member_id;
+        self.node_state.cluster_id = Some(cluster_id);
+        self.start_replica().await
+    }
+}
+
+/// Returns once the disk has room, and the files can be read.
+async fn usable(directory: Arc<Directory>) {
+    loop {
+        let checked = Arc::clone(&directory);
+        if blocking(move || checked.check_free_space()).await.is_err() {
+            sleep(DISK_RETRY_INTERVAL).await;
+        } else if read(Arc::clone(&directory)).await.is_err() {
+            sleep(MAX_DISK_RETRY_INTERVAL).await;
+        } else {
+            return;
+        }
+    }
+}
+
+/// Reads the files of the seat, if there are any.
+async fn read(directory: Arc<Directory>) -> io::Result<()> {
+    let log = blocking(move || {
+        let Some((member_id, _)) = directory.identity()? else { return Ok(None) };
+        Snapshot::open(&directory.of(member_id))?;
+        Log::open(&directory.of(member_id)).map(Some)
+    });
+    if let Some(log) = log.await? {
+        log.close().await;
+    }
+    Ok(())
+}
+
+// MERGED: The state of this node, as its host and its peers are told it.
+
+/// A leader, with what it tells.
+struct KnownLeader {
+    leader: Leader,
+    members: Vec<MemberStatus>,
+    /// The index of its last applied entry.
+    applied: u64,
+}
+
+impl Manager {
+    /// Returns the leader that this node hears from.
+    fn leader(&self, metrics: &Metrics) -> Option<KnownLeader> {
+        if self.leads(metrics) {
+            let tenure = Some([metrics.current_term ^ metrics.id, self.linked.1]);
+            let listed =
+                |StrictNode { name, votes, up, lag, .. }| MemberStatus { name, votes, up, lag };
+            return Some(KnownLeader {
+                leader: Leader { name: self.group.name.clone(), tenure },
+                members: self.members(metrics).into_iter().map(listed).collect(),
+                // A new leader knows what is committed only once an entry of its own is.
+                applied: match metrics.last_applied {
+                    Some(id) if id.leader_id.term == metrics.current_term => id.index,
+                    _ => metrics.last_log_index.unwrap_or(0),
+                },
+            });
+        }
+        let peers = self.group.network.peers.lock();
+        peers.iter().filter(|(_, peer)| peer.is_fresh()).find_map(|(name, peer)| {
+            let is_leader =
+                |hello: &&Hello| metrics.current_leader == Some(hello.node_state.member_id);
+            let hello = peer.hello.as_ref().filter(is_leader)?;
+            let leader = Leader { name: name.clone(), tenure: None };
+            Some(KnownLeader {
+                leader,
+                members: hello.leads.clone()?,
+                applied: hello.condition.applied,
+            })
+        })
+    }
+
+    /// Notes if this node keeps up with a leader that has applied the entry `theirs`. Under load it
+    /// never has the latest one, so it must reach one that the leader had at an earlier look.
+    fn follow(&mut self, metrics: &Metrics, theirs: u64) {
+        let catch_up_index =
+            self.catch_up_index.map_or(theirs, |catch_up_index| catch_up_index.min(theirs));
+        // A large entry takes seconds to apply, on the leader too.
+        let reached = match self.stage {
+            Stage::Current => metrics.last_log_index,
+            _ => metrics.last_applied.map(|id| id.index),
+        };
+        let has_reached = reached >= Some(catch_up_index);
+        self.catch_up_index = Some(if has_reached { theirs } else { catch_up_index });
+        if has_reached {
+            *self.group.followed.lock() = Some(Instant::now());
+            self.set_stage(Stage::Current);
+        }
+    }
+
+    /// Makes a leader whose disk hangs fall silent, if the other voters can elect one of them.
+    fn mute(&self, metrics: &Metrics, hangs: bool) {
+        let is_replaceable = || failure_tolerance(metrics, &self.group.eligible_peers()).is_some();
+        self.group.network.is_muted.store(hangs && is_replaceable(), Relaxed);
+    }
+
+    /// Tells the host and the peers the state of this node.
+    fn publish(&mut self, running: Option<(&Replica, &Metrics)>, last: Option<LogId>) {
+        let metrics = running.map(|(_, metrics)| metrics);
+        let hangs = running.is_some_and(|(replica, _)| replica.log.hangs());
+        let known_leader = metrics.and_then(|metrics| self.leader(metrics)).filter(|_| !hangs);
+        metrics.inspect(|metrics| self.mute(metrics, hangs));
+        match metrics.zip(known_leader.as_ref()) {
+            Some((metrics, known_leader)) => self.follow(metrics, known_leader.applied),
+            None => self.catch_up_index = None,
+        }
+        let own = known_leader.as_ref().filter(|known_leader| known_leader.leader.tenure.is_some());
+        self.send_hello(Hello {
+            node_state: self.node_state.clone(),
+            leads: own.map(|own| own.members.clone()),
+            has_leader: known_leader.is_some(),
+            last_entry: last.filter(|_| known_leader.is_none()),
+            condition: NodeCondition {
+                applied: own.map_or(0, |own| own.applied),
+                ..self.condition()
+            },
+        });
+        let status = self.status(running, known_leader.as_ref(), hangs);
+        let before = self.group.status();
+        if before.is_some() || !self.awaits_hellos() {
+            let mut known = before.map(|before| before.alarms).unwrap_or_default();
+            known.extend(self.fault.as_ref().map(|fault| fault.alarm.clone()));
+            let new = status.alarms.iter().filter(|alarm| !known.contains(alarm));
+            new.for_each(|alarm| tracing::error!("{alarm}"));
+            self.group.status.send_replace(Some(status));
+        }
+        let leader = known_leader.map(|known_leader| known_leader.leader);
+        if *self.group.leader.borrow() != leader {
+            self.group.hurry();
+            self.group.leader.send_replace(leader);
+        }
+    }
+
+    /// Returns the number of further voters that may fail. `None` if too few work.
+    fn survives(&self, metrics: &Metrics, hangs: bool) -> Option<u32> {
+        let mut eligible = self.group.eligible_peers();
+        eligible.extend((!hangs).then_some(self.node_state.member_id));
+        failure_tolerance(metrics, &eligible).map(|failure_tolerance| failure_tolerance as u32)
+    }
+
+    /// Assembles the status, and notes a lasting reason against founding a group.
+    fn status(
+        &self,
+        running: Option<(&Replica, &Metrics)>,
+        known_leader: Option<&KnownLeader>,
+        hangs: bool,
+    ) -> StrictStatus {
+        let metrics = running.map(|(_, metrics)| metrics);
+        let mut members = metrics.map(|metrics| self.members(metrics)).unwrap_or_default();
+        for (member, listed) in
+            members.iter_mut().zip(known_leader.iter().flat_map(|it| &it.members))
+        {
+            member.lag = listed.lag.filter(|_| listed.name == member.name);
+        }
+        let bootstrap_error =
+            bootstrap::initial_voters(&self.present, self.surroundings.expected).err();
+        let bootstrap_error = bootstrap_error.filter(|_| self.node_state.cluster_id.is_none());
+        let lasts =
+            bootstrap_error.as_ref().filter(|it| matches!(it, BootstrapError::Disks { .. }));
+        *self.group.refusal.lock() = lasts.map(ToString::to_string);
+        let peers = self.present.iter().filter(|(name, _)| **name != self.group.name);
+        let alarms = peers.filter_map(|(name, node)| status::of_peer(name, node, &self.node_state));
+        let fault = self.fault.as_ref().map(|fault| fault.alarm.clone());
+        let fault = hangs.then(|| status::HANGING.to_owned()).or(fault);
+        let unavailable =
+            match known_leader {
+                Some(_) => (!self.group.has_followed_within(CATCH_UP_GRACE))
+                    .then(|| status::BEHIND.to_owned()),
+                None => (fault.clone().or_else(|| bootstrap_error.map(|it| it.to_string())))
+                    .or_else(|| {
+                        self.node_state.cluster_id.as_ref()?;
+                        let present = self.present.values().map(|node| node.member_id).collect();
+                        let has_majority =
+                            metrics.is_some_and(|it| failure_tolerance(it, &present).is_some());
+                        Some(status::without_leader(&members, &self.present, has_majority))
+                    }),
+            };
+        StrictStatus {
+            bootstrapped: self.node_state.cluster_id.is_some(),
+            leader: known_leader.map(|known_leader| known_leader.leader.name.clone()),
+            unavailable,
+            survives: metrics.and_then(|metrics| self.survives(metrics, hangs)),
+            warnings: status::critical_zone(&members).into_iter().collect(),
+            nodes: members,
+            applied: metrics.and_then(|it| it.last_applied).map_or(0, |id| id.index),
+            log_bytes: running.map_or(0, |(replica, _)| replica.log.bytes()),
+            recoveries: self
+                .node_state
+                .cluster_id
+                .as_ref()
+                .map_or(0, |cluster_id| cluster_id.recoveries),
+            alarms: fault.into_iter().chain(alarms).collect(),
+            ..StrictStatus::default()
+        }
+    }
+
+    /// Sends a hello to the peers that lack it.
+    fn send_hello(&mut self, hello: Hello) {
+        let (before, links, at) = &self.last_hello;
+        // A leader's figures change all the time, and go out with each tick.
+        let lasting = |hello: &Hello| Hello {
+            leads: hello.leads.as_ref().map(|_| Vec::new()),
+            condition: NodeCondition { applied: 0, ..hello.condition.clone() },
+            ..hello.clone()
+        };
+        let is_news = lasting(&hello) != lasting(before);
+        let is_for_all = is_news || hello.leads.is_some() && at.elapsed() >= TICK;
+        let message = Message::Hello(Box::new(hello.clone()));
+        for (name, link) in &self.surroundings.links {
+            if is_for_all || links.get(name) != Some(link) {
+                self.group.network.send(name, &message);
+            }
+        }
+        self.last_hello =
+            (hello, self.surroundings.links.clone(), if is_for_all { Instant::now() } else { *at });
+    }
+}

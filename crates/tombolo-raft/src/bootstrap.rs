@@ -1,9 +1,11 @@
 //! The rules by which a group is founded. They are pure.
 
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
 use crate::types::MemberId;
 use crate::voters;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// The identity of a group. A node is bound to one, on its disk, before the group takes a step.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,6 +1,15 @@
 //! Changes of the members and the voters, and the handing over of the lead.
 
-use super::state::{Manager, lag};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures_util::future::BoxFuture;
+use openraft::{ChangeMembers, ServerState};
+use tokio::time::{Instant, sleep, timeout};
+use tombolo_platform::task;
+
+use super::{Manager, lag};
 use crate::group::{Group, Leader};
 use crate::network::NodeCondition;
 use crate::replica::Replica;
@@ -10,13 +19,6 @@ use crate::timeouts::{
 };
 use crate::types::{MemberId, Metrics};
 use crate::voters::{self, Fitness, Member};
-use futures_util::future::BoxFuture;
-use openraft::{ChangeMembers, ServerState};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::{Instant, sleep, timeout};
-use tombolo_platform::task;
 
 /// Number of entries that a learner may lack when it becomes a voter.
 const MAX_VOTER_CANDIDATE_LAG: u64 = 256;

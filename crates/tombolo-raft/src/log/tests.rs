@@ -1,25 +1,149 @@
-//! The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
+//! Tests of the log. Those in this file use real files and the writer thread.
 
-use super::{entry, everything};
-use crate::log::Log;
-use crate::log::contents::{Contents, LogMetadata};
-use crate::log::disk::LogDirectory;
-use crate::log::files::Files;
-use crate::log::writer::PendingBatch;
-use crate::types::{Entry, TypeConfig, Vote};
-use bytes::Bytes;
-use futures_util::FutureExt;
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::testing::log_id;
-use openraft::type_config::TypeConfigExt;
-use rand::rngs::StdRng;
-use rand::{Rng, RngExt, SeedableRng};
-use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use std::{fs, io};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, Stream, TryStreamExt};
+use openraft::storage::{
+    EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
+};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::testing::log_id;
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, Snapshot, StorageError, StoredMembership};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
+use tempfile::TempDir;
 use tombolo_platform::disk::{Drive, Operation};
+
+use super::contents::{Contents, LogMetadata, MAX_CACHE_WEIGHT};
+use super::files::{Files, LogDirectory};
+use super::{Log, PendingBatch};
+use crate::types::{Command, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
+
+fn entry(term: u64, index: u64, command: Bytes) -> Entry {
+    let payload = EntryPayload::Normal(Command(command));
+    Entry { log_id: log_id::<TypeConfig>(term, 1, index), payload }
+}
+
+async fn everything(log: &mut Log) -> (LogMetadata, Vec<Entry>) {
+    let metadata = LogMetadata {
+        vote: log.read_vote().await.unwrap(),
+        committed: log.read_committed().await.unwrap(),
+        purged: log.get_log_state().await.unwrap().last_purged_log_id,
+    };
+    (metadata, log.try_get_log_entries(..).await.unwrap())
+}
+
+fn size(dir: &Path) -> u64 {
+    fs::read_dir(dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum()
+}
+
+/// Creates a log of 12 MB in 40 entries.
+async fn large_log(dir: &Path) -> (Log, Vec<Entry>) {
+    let mut log = Log::create(dir).unwrap();
+    let entries: Vec<_> = (0..40).map(|i| entry(1, i, vec![i as u8; 300_000].into())).collect();
+    for some in entries.chunks(4) {
+        log.append(some.to_vec(), IOFlushed::noop()).await.unwrap();
+        log.save_vote(&Vote::new(1, 1)).await.unwrap();
+    }
+    (log, entries)
+}
+
+#[tokio::test]
+async fn old_entries_are_read_from_disk_in_batches_and_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, entries) = large_log(dir.path()).await;
+    assert!(log.state().unwrap().contents.cached <= MAX_CACHE_WEIGHT);
+    assert!(log.try_get_log_entries(..).await.unwrap() == entries);
+    assert!(log.limited_get_log_entries(1, 40).await.unwrap() == entries[1..4]);
+    let huge = [entry(1, 40, vec![1; 5 << 20].into())];
+    log.append(huge.clone(), IOFlushed::noop()).await.unwrap();
+    assert!(log.limited_get_log_entries(40, 41).await.unwrap() == huge);
+
+    let path = dir.path().join("log-00000001");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[1000] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    let error = log.try_get_log_entries(..).await.unwrap_err();
+    assert!(error.to_string().contains("log-00000001: the file is damaged"), "{error}");
+}
+
+#[tokio::test]
+async fn a_purge_gives_the_disk_back_and_keeps_the_vote_and_other_files() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("snapshot"), "").unwrap();
+    let (mut log, entries) = large_log(dir.path()).await;
+    log.purge(entries[38].log_id).await.unwrap();
+    log.save_committed(Some(entries[39].log_id)).await.unwrap();
+    assert_eq!(log.bytes(), 300_512);
+    let before = everything(&mut log).await;
+    log.close().await;
+    assert!(size(dir.path()) < 5 << 20);
+    assert!(dir.path().join("snapshot").exists());
+    assert!(everything(&mut Log::open(dir.path()).unwrap()).await == before);
+}
+
+#[tokio::test]
+async fn a_new_log_is_small_and_private_and_its_thread_ends_with_the_last_handle() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(Log::open(dir.path()).is_err());
+    let stopped = Log::create(dir.path()).unwrap().0.stopped.clone();
+    stopped.cancelled().await;
+    assert!(size(dir.path()) < 70_000);
+    #[cfg(unix)]
+    for file in fs::read_dir(dir.path()).unwrap() {
+        use std::os::unix::fs::PermissionsExt;
+        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}
+
+#[tokio::test]
+async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = Log::create(dir.path()).unwrap();
+    let only = entry(1, 0, Bytes::from_static(b"needle"));
+    log.append([only.clone()], IOFlushed::noop()).await.unwrap();
+    // A copy of the files is the state after a crash.
+    let crashed = |change: fn(&mut [u8])| {
+        let copy = tempfile::tempdir().unwrap();
+        fs::copy(dir.path().join("log"), copy.path().join("log")).unwrap();
+        let mut bytes = fs::read(dir.path().join("log-00000000")).unwrap();
+        change(&mut bytes);
+        fs::write(copy.path().join("log-00000000"), bytes).unwrap();
+        let disk = tombolo_platform::disk::disk();
+        super::Files::open(super::LogDirectory { disk, path: copy.path().to_owned() })
+    };
+    let damage = |bytes: &mut [u8]| {
+        if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {
+            bytes[at] = 0;
+        }
+    };
+    until(|| crashed(damage).is_err()).await;
+    log.save_committed(Some(only.log_id)).await.unwrap();
+    until(|| crashed(|_| {}).is_ok_and(|(_, contents)| contents.metadata.committed.is_some()))
+        .await;
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    for _ in 0..3000 {
+        if condition() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the condition did not come true in a minute");
+}
+
+// MERGED: The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
 
 type Model = (LogMetadata, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
@@ -307,4 +431,77 @@ async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
         disk.drive.cut_power(&mut StdRng::seed_from_u64(seed));
         assert_eq!(last(), opened, "seed {seed}");
     }
+}
+
+// MERGED: The tests that `openraft` has for every storage.
+
+/// A state machine without data.
+#[derive(Clone, Default)]
+struct EmptyStateMachine {
+    applied: SnapshotMeta,
+    snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for EmptyStateMachine {
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
+        *self.snapshot.lock() = Some(self.applied.clone());
+        Ok(Snapshot { meta: self.applied.clone(), snapshot: () })
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for EmptyStateMachine {
+    type SnapshotData = ();
+    type SnapshotBuilder = EmptyStateMachine;
+
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogId>, StoredMembershipOf<TypeConfig>)> {
+        Ok((self.applied.last_log_id, self.applied.last_membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.applied.last_log_id = Some(entry.log_id);
+            if let EntryPayload::Membership(members) = entry.payload {
+                self.applied.last_membership = StoredMembership::new(Some(entry.log_id), members);
+            }
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> EmptyStateMachine {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, (): ()) -> io::Result<()> {
+        self.applied = meta.clone();
+        self.build_snapshot().await.map(drop)
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, ()>>> {
+        Ok(self.snapshot.lock().clone().map(|meta| Snapshot { meta, snapshot: () }))
+    }
+}
+
+struct OnDisk;
+
+impl StoreBuilder<TypeConfig, Log, EmptyStateMachine, TempDir> for OnDisk {
+    async fn build(&self) -> Result<(TempDir, Log, EmptyStateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Log::create(dir.path()).unwrap();
+        Ok((dir, log, EmptyStateMachine::default()))
+    }
+}
+
+#[tokio::test]
+async fn the_log_passes_the_storage_suite_of_openraft() {
+    Suite::test_all(OnDisk).await.unwrap();
 }
