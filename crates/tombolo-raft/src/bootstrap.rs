@@ -1,4 +1,19 @@
-//! The rules by which a group is founded. They are pure.
+//! The rules for bootstrapping the Raft group without an operator. All functions here are pure.
+//!
+//! Raft needs an initial set of voters. If nodes chose that set independently, two groups could
+//! start, and each would accept writes. So a bootstrap needs a majority of the expected nodes. For
+//! example, n1, n2 and n3 are linked, and a client creates the first strict table on n2:
+//!
+//! 1. n2 sets `wants_group` in the [`NodeState`] that it sends to its peers.
+//! 2. Each node names a [`bootstrapper`]: the first node by name that can vote, here n1.
+//! 3. Once a majority [backs](is_backed) n1, it creates a [`ClusterId`] with the
+//!    [`initial_voters`], and *binds* itself to that id by saving it to disk.
+//! 4. n2 and n3 see n1's cluster id, [adopt](cluster_to_adopt) it, and bind themselves too.
+//! 5. Once a majority [is bound](is_agreed), an initial voter writes the first entry of the log.
+//!
+//! Invariant: a node is bound to one cluster id at a time, and a node that has log entries leaves
+//! its cluster id only for a recovery of the same group. So two groups cannot both get a majority
+//! of the same nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +22,41 @@ use serde::{Deserialize, Serialize};
 use crate::types::MemberId;
 use crate::voters;
 
-/// The identity of a group. A node is bound to one, on its disk, before the group takes a step.
+/// The identity of a Raft group. A node saves it to disk before it takes any part in that group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterId {
-    /// A random number, which recoveries keep.
+    /// A random number from the bootstrap. A recovery keeps it.
     pub(crate) id: u64,
+    /// Number of recoveries from a lost majority. For the same `id`, a higher number supersedes a
+    /// lower one.
     pub(crate) recoveries: u32,
-    /// The first voters, with their names.
+    /// The voters at the bootstrap or at the latest recovery, with their node names.
     pub(crate) initial_voters: BTreeMap<MemberId, String>,
 }
 
-/// The standing of a node, which it tells its peers.
+/// A node's relation to the Raft group, which it sends to its peers in each hello.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeState {
     pub(crate) member_id: MemberId,
+    /// The group that the node is bound to, if any.
     pub(crate) cluster_id: Option<ClusterId>,
-    /// True if the node has a data directory that works.
+    /// True if the node has a working data directory.
     pub(crate) can_vote: bool,
     /// True if the node has files that it cannot use, and so may have belonged to any group.
     pub(crate) has_fault: bool,
-    /// True if the node has entries of its group. Some node has seen a majority bound to it then.
+    /// True if the node has log entries of its group. That proves that the group has started,
+    /// because a majority was bound to it.
     pub(crate) has_entries: bool,
-    /// True while a request of the node waits for a group.
+    /// True while a request on the node is waiting for a group to be bootstrapped.
     pub(crate) wants_group: bool,
-    /// The node that may found a group for this one, while it has none: see [`bootstrapper`].
+    /// While the node has no group: the node that it wants to bootstrap one; see [`bootstrapper`].
     pub(crate) bootstrapper: Option<MemberId>,
 }
 
-/// The linked nodes that have told their standing, this one included, by their names.
+/// The states of this node and of the linked nodes that have sent a hello, by node name.
 pub(crate) type LinkedNodes = BTreeMap<String, NodeState>;
 
-/// Reason why no group can be founded now.
+/// Why no group can be bootstrapped now.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum BootstrapError {
     #[error(
@@ -55,7 +74,10 @@ pub(crate) enum BootstrapError {
     Fault(String),
 }
 
-/// Returns the first voters of a new group, for nodes of which none belongs to one.
+/// Returns the initial voters of a new group, given linked nodes of which none belongs to a group.
+///
+/// Fails if these are no majority of the `expected` nodes, or if too few have a disk. Also fails if
+/// a node cannot read its files, because those may belong to an existing group.
 pub(crate) fn initial_voters(
     present: &LinkedNodes,
     expected: usize,
@@ -77,25 +99,30 @@ pub(crate) fn initial_voters(
     Ok(initial_voters)
 }
 
-/// Returns the node that should found the group: the first that can vote.
+/// Returns the node that should bootstrap the group: the first by name that can vote.
 pub(crate) fn bootstrapper(present: &LinkedNodes) -> Option<MemberId> {
     present.values().find(|node| node.can_vote).map(|node| node.member_id)
 }
 
-/// Returns true if a majority backs `member_id` as the founder. Two founders that cannot see each other
-/// would divide the nodes between them, and neither group might ever begin.
+/// Returns true if a majority of the `expected` nodes names `member_id` as the bootstrapper.
+/// Without this check, two bootstrappers that cannot see each other could divide the nodes between
+/// them, and neither group might ever start.
 pub(crate) fn is_backed(member_id: MemberId, present: &LinkedNodes, expected: usize) -> bool {
     2 * present.values().filter(|node| node.bootstrapper == Some(member_id)).count() > expected
 }
 
-/// Returns true if a group may take its first step. Each node is bound to one group, so no second
-/// one can have a majority.
+/// Returns true if a majority of the `expected` nodes is bound to `cluster_id`, so the group may
+/// write its first entry. Each node is bound to only one group, so no second group can have a
+/// majority.
 pub(crate) fn is_agreed(cluster_id: &ClusterId, present: &LinkedNodes, expected: usize) -> bool {
     2 * present.values().filter(|node| node.cluster_id.as_ref() == Some(cluster_id)).count()
         > expected
 }
 
-/// Returns the group that a node must take in place of its own, if there is one.
+/// Returns the cluster id of a peer that this node must adopt, if there is one.
+///
+/// A node without a group adopts any. A node with a group adopts a later recovery of it. A node
+/// without log entries also gives way to another group that has entries.
 pub(crate) fn cluster_to_adopt<'p>(
     me: &NodeState,
     present: &'p LinkedNodes,

@@ -1,4 +1,15 @@
-//! The directory of the group on one node: a file `identity`, and a directory for its seat.
+//! The files of the Raft group on one node, and their format versions.
+//!
+//! ```text
+//! identity             this node's member id and its cluster id
+//! <member id>/log…     the Raft log and the vote; see `log/files.rs`
+//! <member id>/snapshot the latest snapshot
+//! ```
+//!
+//! A node gets a new member id whenever it starts over with an empty log, so each id has its own
+//! subdirectory. The file `identity` says which one is current. It is replaced atomically, and only
+//! after the new subdirectory is complete. So after a crash, the node has either its old log or its
+//! new one.
 
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -10,27 +21,31 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use crate::bootstrap::ClusterId;
 use crate::types::MemberId;
 
-/// Bytes that a disk must take before a node that could not write tries again.
+/// Number of bytes that a disk must accept before a node that could not write uses it again.
 const FREE_SPACE_PROBE_BYTES: usize = 1 << 20;
 
-/// A directory for the group alone, which is created once there is a group.
+/// The directory for the group's files. It is created only when the node is bound to a group.
 pub struct Directory {
     pub(crate) path: PathBuf,
     _lock: Box<dyn Send + Sync>,
 }
 
 impl Directory {
-    /// `lock` keeps other nodes away from `path`. It is dropped with the last user of the
-    /// directory: the group, or a thread that reads its log.
+    /// Uses `path`, which must serve no other purpose. `lock` keeps other processes away from it.
+    /// The lock is dropped with the last user of the directory: the group, or a thread that reads
+    /// its log.
     pub fn new(path: PathBuf, lock: Box<dyn Send + Sync>) -> Directory {
         Directory { path, _lock: lock }
     }
 
-    /// Reads the seat and the group of this node. `None` if it has never been bound to one.
+    /// Reads this node's member id and cluster id. Returns `None` if the node was never bound to a
+    /// group, and an error if the file is damaged or lost.
     pub(crate) fn identity(&self) -> io::Result<Option<(MemberId, ClusterId)>> {
         let bytes = match disk::read(&self.path.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // `create` leaves `identity.tmp`, so that a crash before `bind` is no loss.
+                // A log without `identity` normally means that the file was lost. But `create`
+                // leaves the marker `identity.tmp`, so that a crash between `create` and `bind` is
+                // not taken for a loss.
                 let is_lost = exists(&self.path)
                     && !exists(&self.path.join("identity.tmp"))
                     && disk().list(&self.path)?.iter().any(|path| exists(&path.join("log")));
@@ -45,15 +60,18 @@ impl Directory {
         identity.map(Some).ok_or_else(|| io::Error::other("the file `identity` is damaged"))
     }
 
-    /// Binds this node to a group, with a seat whose files are complete. The files of the previous
-    /// seat stay, for an operator who misses writes after a recovery. Older ones are removed.
+    /// Binds this node to a group by saving its identity. The files of `member_id` must be
+    /// complete.
+    ///
+    /// The files of the previous member id stay, for an operator who misses writes after a
+    /// recovery. Older ones are removed.
     pub(crate) fn bind(&self, member_id: MemberId, cluster_id: &ClusterId) -> io::Result<()> {
         let previous = self.identity()?.map(|(member_id, _)| self.of(member_id));
         let mut bytes = postcard::to_extend(&(member_id, cluster_id), IDENTITY.to_vec())
             .map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
         disk::save(&self.path.join("identity"), &bytes)?;
-        // Only a new seat has the marker.
+        // The marker may be missing, so ignore an error.
         let _ = disk().remove_file(&self.path.join("identity.tmp"));
         let Some(previous) = previous else { return Ok(()) };
         let mut older = disk().list(&self.path)?;
@@ -62,7 +80,7 @@ impl Directory {
         older.iter().try_for_each(|path| disk().remove_dir_all(path))
     }
 
-    /// Fails if the disk has no room for the log to go on.
+    /// Fails if the disk has too little free space for the log to continue.
     pub(crate) fn check_free_space(&self) -> io::Result<()> {
         disk::create_dir(&self.path, 0o700)?;
         let probe = self.path.join("room");
@@ -70,12 +88,12 @@ impl Directory {
         disk().remove_file(&probe)
     }
 
-    /// Returns the directory of a seat.
+    /// Returns the subdirectory of a member id.
     pub(crate) fn of(&self, member_id: MemberId) -> PathBuf {
         self.path.join(format!("{member_id:016x}"))
     }
 
-    /// Creates the directory of a new seat.
+    /// Creates the subdirectory of a new member id.
     pub(crate) fn create(&self, member_id: MemberId) -> io::Result<PathBuf> {
         let dir = self.of(member_id);
         disk::create_dir(&dir, 0o700)?;
@@ -83,7 +101,8 @@ impl Directory {
         Ok(dir)
     }
 
-    /// Returns the directory of a seat, without the snapshots that a crash has left unfinished.
+    /// Returns the subdirectory of a member id, after deleting any snapshots that a crash has left
+    /// unfinished.
     pub(crate) fn open(&self, member_id: MemberId) -> io::Result<PathBuf> {
         let dir = self.of(member_id);
         let is_unfinished = |path: &PathBuf| {
@@ -106,14 +125,18 @@ pub(crate) async fn blocking<R: Send + 'static>(
     task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-// MERGED: The versions of the group's files. Each begins with a line that names its version, and ends with
-// the XXH3 of all bytes before. Later versions must keep both, or they are taken for damage.
+// ---- Format versions ----------------------------------------------------------------------------
+//
+// Each of these files begins with a line that names its version, and ends with the XXH3 of all
+// bytes before. Later versions must keep both conventions, or this release takes their files for
+// damaged.
 
 pub(crate) const IDENTITY: &[u8] = b"tombolo identity 2\n";
 pub(crate) const LOG: &[u8] = b"tombolo log 2\n";
 pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 2\n";
 
-/// Returns the reason why a node must not start with a file that should begin with `known`.
+/// Returns why the node must refuse to start with `file`, if it must: the file is intact but does
+/// not begin with the version line `known`, or the process may not read it.
 pub(crate) fn startup_obstacle(file: &Path, known: &[u8]) -> Option<String> {
     match is_of_another_version(file, known) {
         Ok(true) => Some(format!(
@@ -123,7 +146,7 @@ pub(crate) fn startup_obstacle(file: &Path, known: &[u8]) -> Option<String> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             Some(format!("it cannot be read: {error}. Check the owner of the file"))
         }
-        // A damaged file or a failing disk only ends the node's voting.
+        // A damaged file or a failing disk does not prevent the start. The node only stops voting.
         Ok(false) | Err(_) => None,
     }
 }

@@ -1,4 +1,16 @@
-//! The group as its host uses it.
+//! [`Group`], the interface through which the host uses the Raft group.
+//!
+//! The host creates one `Group`, polls [`Group::run`], and passes incoming messages to
+//! [`Group::receive`]. Most clusters have no strict table, so the group is dormant at first. It
+//! becomes active in two steps: [`Group::need`] makes the nodes exchange their states, and
+//! [`Group::want`] bootstraps a group if none exists.
+//!
+//! The host then watches [`Group::leader`]. On the leader, it writes with [`Group::propose`], and
+//! calls [`Group::confirm`] before a linearizable read. Committed commands arrive at
+//! [`Host::apply`] on every node.
+//!
+//! Most other methods only set a field, or read one. The manager, which is the loop inside `run`,
+//! acts on those fields at its next tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,7 +35,8 @@ use crate::network::{Message, Network, RpcRequest};
 use crate::replica::Replica;
 use crate::types::{Command, MemberId};
 
-/// Error of a node that does not lead any more. Its command may be committed all the same.
+/// The error of a node that is not the leader, or is no longer. A command that it has proposed may
+/// still be committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this node is not the leader of the strict tables")]
 pub struct Deposed;
@@ -33,15 +46,15 @@ pub struct Deposed;
 pub struct Leader {
     /// Name of the node.
     pub name: String,
-    /// If that is this node: a value that changes with its term and with each new link. Messages
-    /// may have been lost before such a change.
+    /// `Some` if this node is the leader. The value changes with each term and with each new link.
+    /// Messages may have been lost before such a change.
     pub tenure: Option<[u64; 2]>,
 }
 
-/// The sender for the result of a recovery.
+/// The channel on which the manager returns the result of [`Group::recover`].
 pub(crate) type Recovery = oneshot::Sender<Result<String, String>>;
 
-/// One node's part in the group. It does nothing until [`Group::run`].
+/// This node's part in the Raft group. It does nothing until [`Group::run`] is polled.
 pub struct Group {
     pub(crate) name: String,
     // `network` and `replica` contain types of `openraft`. The `Arc`s keep the destructors of those
@@ -49,31 +62,33 @@ pub struct Group {
     pub(crate) network: Arc<Network>,
     pub(crate) replica: Mutex<Option<Arc<Replica>>>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
-    /// The last time at which this node had a leader, and kept up with its log.
+    /// The last time at which this node had a leader, and had caught up with the leader's log.
     pub(crate) followed: Mutex<Option<Instant>>,
     /// True once this node wants a successor, because it is about to stop.
     pub(crate) is_leaving: AtomicBool,
-    /// True until the manager has begun a snapshot that the host has asked for.
+    /// Set by [`Group::compact`], and cleared when the manager begins the snapshot.
     pub(crate) wants_snapshot: AtomicBool,
-    /// The absent members that an operator has given up on this node, with the time of that.
+    /// The absent nodes that an operator has [dismissed](Group::dismiss) on this node, each with
+    /// the time of its dismissal.
     pub(crate) dismissed: Mutex<BTreeMap<String, Instant>>,
     /// `None` until the group is needed.
     pub(crate) status: watch::Sender<Option<StrictStatus>>,
-    /// The reason why no group will be founded, however many nodes come.
+    /// Why no group can be bootstrapped although enough nodes are linked; see [`Group::refusal`].
     pub(crate) refusal: Mutex<Option<String>>,
-    /// True once this node or a peer has a use for a group.
+    /// True once this node or a peer has a use for a group. Until then, the manager does not tick.
     pub(crate) is_needed: AtomicBool,
-    /// True if a request has waited for a group since the manager's last look.
+    /// True if [`Group::want`] was called since the manager's last tick.
     pub(crate) is_wanted: AtomicBool,
     pub(crate) recovery: Mutex<Option<Recovery>>,
-    /// The time since which a change of the leader is expected.
+    /// The time of the latest call of `hurry`.
     pub(crate) hurried_at: Mutex<Instant>,
     /// Wakes the manager before its next tick.
     pub(crate) wakeup: Notify,
 }
 
 impl Group {
-    /// Creates the part of the node `name`.
+    /// Creates the part of the node `name`. `has_zone` selects longer election timeouts, because
+    /// nodes with zones may be far apart.
     pub fn new(name: String, has_zone: bool, host: Arc<dyn Host>) -> Group {
         Group {
             name,
@@ -94,8 +109,9 @@ impl Group {
         }
     }
 
-    /// Finds a file in `dir` that is of another release, or that this process must not read.
-    /// Returns it with the cause and the remedy. Damage is left to [`Group::run`].
+    /// Finds a file in `dir` that has the format of another release, or that this process may not
+    /// read. Returns its path, and a text with the cause and the remedy. A damaged file is not
+    /// reported here; [`Group::run`] handles that.
     pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
         let check =
             |file: PathBuf, magic| directory::startup_obstacle(&file, magic).map(|why| (file, why));
@@ -107,14 +123,16 @@ impl Group {
         })
     }
 
-    /// Makes this node and its peers tell each other where they stand. Until then they are silent.
+    /// Makes this node and its peers exchange their states. Until some node calls this or finds the
+    /// files of a group, no messages are sent.
     pub fn need(&self) {
         if !self.is_needed.swap(true, Relaxed) {
             self.wakeup.notify_one();
         }
     }
 
-    /// Has a group founded, if there is none. Call it again and again while a request waits.
+    /// Requests the bootstrap of a group, if there is none. The request expires after about a
+    /// second, so call this repeatedly for as long as a client is waiting.
     pub fn want(&self) {
         self.need();
         if !self.is_wanted.swap(true, Relaxed) && self.replica().is_none() {
@@ -122,8 +140,11 @@ impl Group {
         }
     }
 
-    /// Takes in a message that has come over the link with this number, on a thread of the runtime.
-    /// An empty one says that the node takes no part. Returns false if the bytes are no message.
+    /// Processes a message from the node `from`, which has arrived over the link with the number
+    /// `link`. Call this on a thread of the runtime.
+    ///
+    /// An empty message says that the sender takes no part in any group. Returns false if the
+    /// message cannot be decoded.
     pub fn receive(&self, from: &str, link: u64, message: &[u8]) -> bool {
         match Message::decode(message) {
             None if message.is_empty() => self.network.record_hello(from, link, None),
@@ -140,7 +161,7 @@ impl Group {
                 if matches!(call, RpcRequest::Transfer(_)) {
                     self.hurry();
                 }
-                // Calls would pile up before a disk that hangs.
+                // Fail the request while the disk hangs. Otherwise requests would pile up.
                 let replica =
                     self.replica().filter(|it| it.member_id == member_id && !it.log.hangs());
                 let network = Arc::clone(&self.network);
@@ -149,7 +170,8 @@ impl Group {
                     let result = async { replica?.serve(call).await }.await;
                     network.send(&from, &Message::RpcResponse(number, result));
                 });
-                // Tasks begin in any order. The first poll queues an append behind the one before.
+                // Spawned tasks start in any order, but pipelined appends must reach `openraft` in
+                // order. So poll the future once right here, which queues the append.
                 if unconstrained(&mut serving).now_or_never().is_none() {
                     task::spawn(serving);
                 }
@@ -158,7 +180,7 @@ impl Group {
         true
     }
 
-    /// Makes the manager look often for a while, because a leader is about to take over.
+    /// Makes the manager tick faster for a while, because a new leader is about to take over.
     pub(crate) fn hurry(&self) {
         *self.hurried_at.lock() = Instant::now();
         self.wakeup.notify_one();
@@ -168,53 +190,59 @@ impl Group {
         self.replica.lock().clone()
     }
 
-    /// Follows the leader that this node hears from, if that has a majority.
+    /// Returns a channel with the current leader. The value is `None` while this node has no recent
+    /// contact with a leader that has a majority.
     pub fn leader(&self) -> watch::Receiver<Option<Leader>> {
         self.leader.subscribe()
     }
 
-    /// Returns true if this node has had a leader, and has kept up with its log, within `span`.
-    /// A node whose disk hangs does not keep up.
+    /// Returns true if this node has had a leader, and has kept up with the leader's log, within
+    /// the last `span`. A node whose disk hangs does not keep up.
     pub fn has_followed_within(&self, span: Duration) -> bool {
         self.followed.lock().is_some_and(|at| at.elapsed() < span)
     }
 
-    /// Returns true if this node belongs to a group, and has started its part.
+    /// Returns true if this node belongs to a group, and its replica is running.
     pub fn is_bound(&self) -> bool {
         self.replica.lock().is_some()
     }
 
-    /// Returns true if a linked node has said that it takes no part.
+    /// Returns true if a linked node has said that it takes no part in any group, because it was
+    /// built without strict tables.
     pub fn abstains(&self, name: &str) -> bool {
         self.network.peers.lock().get(name).is_some_and(|peer| peer.hello.is_none())
     }
 
-    /// Returns the seat of this node, if it has one that does not vote.
+    /// Returns this node's member id if it is a learner.
     pub fn seat_as_learner(&self) -> Option<u64> {
         self.replica().map(|replica| replica.member_id).filter(|member_id| !self.votes(*member_id))
     }
 
-    /// Returns true if a seat votes, as far as this node knows. Until the loss of its vote is
-    /// committed, the others may need it.
+    /// Returns true if a member is a voter, as far as this node knows. A member whose demotion is
+    /// not committed yet still counts, because the others may need its vote.
     pub fn votes(&self, member_id: u64) -> bool {
         let Some(metrics) = self.replica().map(|replica| replica.metrics()) else { return false };
         let both = [metrics.membership_config, metrics.committed_membership_config];
         both.iter().any(|members| members.voter_ids().any(|it| it == member_id))
     }
 
-    /// Returns the seats of all voters and learners, with the names under which they joined.
+    /// Returns the member ids of all voters and learners, with the node names under which they
+    /// joined.
     pub fn seats(&self) -> BTreeMap<u64, String> {
         let members = self.replica().map(|replica| replica.metrics().membership_config);
         let all = members.iter().flat_map(|members| members.nodes());
         all.map(|(member_id, name)| (*member_id, name.clone())).collect()
     }
 
-    /// Returns the seats of a node, by which [`Surroundings`](crate::Surroundings) can retire it.
-    /// A seat belongs to one log, so a node gets a new one with an empty directory.
+    /// Returns the member ids of the node `name`, for
+    /// [`Surroundings::retired`](crate::Surroundings::retired). A node may have several, because it
+    /// gets a new one whenever it starts with an empty directory. The result never has this node's
+    /// own id.
     pub fn seats_of(&self, name: &str) -> BTreeSet<u64> {
         let own = self.seats().into_iter().filter(|(_, known)| known == name);
         let mut seats: BTreeSet<MemberId> = own.map(|(member_id, _)| member_id).collect();
-        // A directory may have been started under another name since.
+        // A data directory may have been restarted under another node name, so the hellos override
+        // the names in the membership.
         for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
             let Some(member_id) = hello.as_ref().map(|hello| hello.node_state.member_id) else {
                 continue;
@@ -225,7 +253,8 @@ impl Group {
         seats
     }
 
-    /// Returns true if the voters that remain without `seats` can have a majority now.
+    /// Returns true if the group can do without the members `seats`: enough other nodes are
+    /// available now to form a majority of the remaining voters.
     pub fn can_spare(&self, seats: &BTreeSet<u64>) -> bool {
         let Some(replica) = self.replica() else { return false };
         let members = replica.metrics().membership_config;
@@ -235,7 +264,8 @@ impl Group {
         2 * eligible.count() > members.voter_ids().filter(|it| !seats.contains(it)).count()
     }
 
-    /// Returns the seats of the linked nodes that could vote.
+    /// Returns the member ids of the linked nodes that are able to vote: each has a working disk,
+    /// and is not leaving.
     pub(crate) fn eligible_peers(&self) -> BTreeSet<MemberId> {
         let peers = self.network.peers.lock();
         let hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
@@ -243,25 +273,27 @@ impl Group {
         eligible.map(|hello| hello.node_state.member_id).collect()
     }
 
-    /// Takes the vote from an absent member, even if it has no successor. That lasts until the
-    /// member returns, or this process ends.
+    /// Makes the leader take the vote from an absent node, even if no learner can replace it. The
+    /// dismissal lasts until that node returns, or this process ends.
     pub fn dismiss(&self, name: &str) {
         self.dismissed.lock().insert(name.to_owned(), Instant::now());
         self.wakeup.notify_one();
     }
 
-    /// Has this node write a snapshot soon, and drop the entries before it.
+    /// Makes this node write a snapshot soon, and drop the log entries that it covers.
     pub fn compact(&self) {
         self.wants_snapshot.store(true, Relaxed);
     }
 
-    /// Returns the status as of a tenth of a second ago. `None` until the group is needed.
+    /// Returns the status as of the manager's last tick, about 100 ms ago at most. `None` until the
+    /// group is [needed](Group::need).
     pub fn status(&self) -> Option<StrictStatus> {
         self.status.borrow().clone()
     }
 
-    /// Returns the reason, with its remedy, why the linked nodes cannot found a group although they
-    /// are enough. Waits until they have told their standing.
+    /// Returns why no group can be bootstrapped although enough nodes are linked, with the remedy.
+    /// That happens if too few have a data directory. Waits until the linked nodes have sent their
+    /// states.
     pub fn refusal(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move {
             self.need();
@@ -272,12 +304,13 @@ impl Group {
         })
     }
 
-    /// Appends a command to the log. Returns its index once this node has applied it. Without a
-    /// majority that takes until another leader is heard.
+    /// Appends a command to the log, and returns its index once this node has applied it. Without a
+    /// majority, the call waits until this node learns of another leader.
     ///
     /// # Errors
     ///
-    /// [`Deposed`].
+    /// [`Deposed`] if this node is not the leader, or stops being it. The command may still be
+    /// committed.
     pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<u64, Deposed>> {
         Box::pin(async move {
             let replica = self.replica().ok_or(Deposed)?;
@@ -286,30 +319,34 @@ impl Group {
         })
     }
 
-    /// Has a majority confirm that this node leads. Returns an index that it has applied, and that
-    /// covers all commands which were committed before the call.
+    /// Confirms with a majority that this node is the leader, as Raft's ReadIndex does. Returns a
+    /// log index that this node has applied, and that covers all commands which were committed
+    /// before the call.
     ///
     /// # Errors
     ///
-    /// [`Deposed`].
+    /// [`Deposed`] if this node is not the leader.
     pub fn confirm(&self) -> BoxFuture<'_, Result<u64, Deposed>> {
         Box::pin(async move {
             let replica = self.replica().ok_or(Deposed)?;
             let was_monotonic = replica.is_clock_monotonic();
             match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
                 Ok(read) if was_monotonic && replica.is_clock_monotonic() => Ok(read.index()),
-                // Unlike a heartbeat, an entry has no time limit and needs no clock.
+                // The heartbeats have timed out, or the clock has gone backwards. Commit an empty
+                // entry instead, which has no time limit and needs no clock.
                 _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
             }
         })
     }
 
-    /// Makes this node the only voter of the group, with the state at the end of its log. The other
-    /// nodes take that state when they hear of it. Returns what may be lost.
+    /// Recovers from a lost majority: makes this node the only voter, with the state at the end of
+    /// its log. The other nodes adopt that state when they link. This can lose acknowledged writes,
+    /// and the returned text says which.
     ///
     /// # Errors
     ///
-    /// The reason for the refusal, with its remedy. Nothing has changed then.
+    /// Why the recovery was refused, with the remedy; nothing has changed then. Or why it has
+    /// failed.
     pub fn recover(&self) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             let (sender, result) = oneshot::channel();

@@ -1,74 +1,82 @@
-//! The node around the group.
+//! What the Raft group needs from its *host*, which is the node that runs it.
+//!
+//! This crate has no sockets, and does not know what a log entry means. The [`Host`] sends messages
+//! over the node's links, reports which nodes exist, and is the replicated state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
-/// Writes the state of one moment. It is called on a thread that may block.
+/// Writes a copy-on-write snapshot of the host's state. It is called on a thread that may block.
 pub type Capture = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// The cluster, as the host knows it.
+/// The host's current view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Surroundings {
     /// The names of the linked nodes, each with the number of its link. A newer link has a higher
-    /// one.
+    /// number.
     pub links: BTreeMap<String, u64>,
     /// Number of nodes that the cluster is known or expected to have, this one included.
     pub expected: usize,
-    /// True if this node is linked with every member, also with those that have said goodbye.
+    /// True if this node is linked with every known node, including those that have left cleanly.
     pub is_whole: bool,
-    /// The names of the members whose processes are known to have ended.
+    /// The names of the nodes whose processes are known to have ended.
     pub ended: BTreeSet<String>,
-    /// The zones of the members that have one, this node included.
+    /// The zone of each node that has one, including this node.
     pub zones: BTreeMap<String, String>,
-    /// The seats that must never vote again. See [`Group::seats_of`](crate::Group::seats_of).
+    /// The member ids of removed nodes, which must never vote again. See
+    /// [`Group::seats_of`](crate::Group::seats_of).
     pub retired: BTreeSet<u64>,
 }
 
-/// The age of the host's state, the oldest first.
+/// How up to date the host's state is. A greater value is more recent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Stage {
-    /// The state is about to be replaced by that of the files, which may be any earlier one.
+    /// The state is about to be replaced by the one in this node's files, which may be older.
     #[default]
     Loading,
-    /// The state has what the node's files know to be committed, if there are any.
+    /// The state has the snapshot and the entries that this node's files, if any, know to be
+    /// committed.
     Loaded,
-    /// The state has caught up with a leader's, and has only moved on since.
+    /// The state has caught up with a leader at some time since it was loaded.
     Current,
 }
 
-/// The links and the state machine of a node. An error of the state machine counts as a fault of
-/// the node's disk.
+/// The links and the state machine of a node. An error of the state machine is handled like a fault
+/// of the node's disk: the node stops voting, and copies the state from the leader.
 pub trait Host: Send + Sync + 'static {
     /// Returns the cluster as it is now.
     fn surroundings(&self) -> Surroundings;
 
-    /// Queues a message for the [`Group::receive`](crate::Group::receive) of a linked node. Small
-    /// messages that are `urgent` must not wait behind others.
+    /// Queues a message for the [`Group::receive`](crate::Group::receive) of a linked node. An
+    /// `urgent` message is small, and must not wait behind large ones. A message may be lost when
+    /// its link ends.
     fn send(&self, to: &str, urgent: bool, message: &[u8]);
 
-    /// Applies a committed command. Returns an error if it does not follow from the state.
+    /// Applies a committed command. Returns an error if the command does not fit the current state.
     fn apply(&self, command: &[u8]) -> io::Result<()>;
 
-    /// Returns true if a command asks to [retire](Surroundings::retired) a seat.
+    /// Returns true if applying `command` would [retire](Surroundings::retired) the member.
     fn retires(&self, command: &[u8], member_id: u64) -> bool;
 
-    /// Notes that all entries up to `index` are applied.
+    /// Reports that all entries up to `index` are applied.
     fn applied(&self, index: u64);
 
-    /// Notes the age of the state.
+    /// Reports that the state has reached another [`Stage`].
     fn reach(&self, stage: Stage);
 
-    /// Makes sure that no later command counts as one of those that a recovery has lost.
+    /// Called during a recovery, which may lose commands. The host must ensure that later commands
+    /// cannot be mistaken for lost ones. For example, it skips sequence numbers, so that no fencing
+    /// token is given out twice.
     fn skip_lost(&self) -> io::Result<()>;
 
-    /// Returns an estimate of the size of the state in bytes. It must not wait for a lock that a
-    /// command can hold for long.
+    /// Returns an estimate of the state's size in bytes. It must not wait for a lock that a long
+    /// command can hold.
     fn state_bytes(&self) -> u64;
 
-    /// Begins to capture the state after the last command.
+    /// Begins a copy-on-write snapshot of the state after the last applied command.
     fn capture(&self) -> Capture;
 
-    /// Replaces the state by a captured one, or with `None` by the state before the first command.
-    /// It is called on a thread that may block.
+    /// Replaces the state by the one that a [`Capture`] has written, or with `None` by the empty
+    /// state. It is called on a thread that may block.
     fn install(&self, captured: Option<&mut dyn Read>) -> io::Result<()>;
 }

@@ -1,9 +1,23 @@
-//! One Raft group that founds and manages itself, over the links of its host.
+//! The Raft group behind the strict tables. It bootstraps and manages itself, without an operator.
 //!
-//! Consensus is the work of `openraft`. This crate adds what that leaves to its user: the log and
-//! the snapshots on disk, the calls between nodes, the founding of the group, the choice of its
-//! voters, and the recovery from a lost majority. It does not know what the entries mean: see
-//! [`Host`].
+//! `openraft` implements the consensus. This crate adds what `openraft` leaves to its user: the log
+//! and the snapshots on disk, the messages between nodes, the bootstrap, the choice of the voters,
+//! and the recovery from a lost majority. It does not know what the entries mean. The node that
+//! runs the group implements [`Host`], and uses the group through [`Group`].
+//!
+//! A *member* is a voter or a learner of the group. Its *member id* is a random number that belongs
+//! to the node's log, so a node that loses its disk returns as a new member. The public API calls a
+//! member id a *seat*.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `group`, `host` | the interface to the node, in both directions |
+//! | `manager` | the loop that bootstraps, changes the voters, compacts and recovers |
+//! | `bootstrap`, `voters` | the manager's decisions, as pure functions |
+//! | `replica` | one running instance of `openraft` |
+//! | `log`, `state_machine`, `network` | the storage and the transport that `openraft` needs |
+//! | `directory` | the layout of the files |
+//! | `status`, `timeouts`, `types` | texts for operators, times, and type aliases |
 //!
 //! # `openraft` is compiled only in this crate
 //!

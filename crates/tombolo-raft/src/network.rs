@@ -1,4 +1,19 @@
-//! The messages between the nodes of a group, and the calls of `openraft` over them.
+//! The messages between the nodes of a Raft group, and the RPCs of `openraft` on top of them.
+//!
+//! The host provides only one-way messages to a node name. This module builds two things from them:
+//!
+//! - **Hellos.** Each node sends its peers a [`Hello`] with its member id, its group and its
+//!   health. Hellos work without any Raft group, so the bootstrap uses them. They also tell which
+//!   node currently has which member id.
+//! - **RPCs.** `openraft` addresses a member id. [`Network::call`] finds the node whose hello has
+//!   that id, and sends it a numbered request. The response has the same number. If the link ends,
+//!   its open calls fail.
+//!
+//! A request also names the member id that it is meant for. For example, n2 may have restarted with
+//! an empty disk and a new id. It then rejects the requests for its former self.
+//!
+//! All types that derive `Serialize` are encoded with `postcard`, so the order of their fields and
+//! variants is part of the protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -33,31 +48,34 @@ use crate::state_machine::Snapshot;
 use crate::timeouts::HELLO_MAX_AGE;
 use crate::types::{LogId, MemberId, TypeConfig, Vote};
 
-/// Bytes of a snapshot in one call.
+/// Number of bytes of a snapshot that one request carries.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Message {
     Hello(Box<Hello>),
-    /// A call with its number, for the node that has this seat.
+    /// A request, with its number and the member id that it is meant for.
     RpcRequest(u64, MemberId, RpcRequest),
-    /// The result of the call with this number. `None` if the node could not take it.
+    /// The response to the request with this number. `None` if the node could not execute the
+    /// request.
     RpcResponse(u64, Option<RpcResponse>),
 }
 
-/// The news of a node. It is sent on each new link, after a change, and by a leader all the time.
+/// The state of a node. It is sent on each new link and after each change, and by a leader on every
+/// tick.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) node_state: NodeState,
-    /// The members, if the node leads and has a majority.
+    /// The group's members, if the node is the leader and has a majority.
     pub(crate) leads: Option<Vec<MemberStatus>>,
     pub(crate) has_leader: bool,
-    /// The last entry of the node's log, while it hears from no leader.
+    /// The last entry of the node's log, but only while it has no leader. It tells which node is
+    /// best for a recovery.
     pub(crate) last_entry: Option<LogId>,
     pub(crate) condition: NodeCondition,
 }
 
-/// A member, as its leader lists it.
+/// One member in the leader's hello, so that followers can show its lag in their status.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct MemberStatus {
     pub(crate) name: String,
@@ -66,14 +84,15 @@ pub(crate) struct MemberStatus {
     pub(crate) lag: Option<u64>,
 }
 
-/// The part of a hello that says how fit the node is to lead.
+/// The part of a hello that the leader needs to choose voters, and followers to see whether they
+/// keep up.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeCondition {
-    /// True if the node is leaving, or its disk hangs.
+    /// True if the node should lose its vote to a learner, because it is leaving or its disk hangs.
     pub(crate) wants_successor: bool,
-    /// The absent members that an operator has given up on this node.
+    /// The absent nodes that an operator has dismissed on this node.
     pub(crate) dismissed: BTreeSet<String>,
-    /// The index of the last applied entry, if the node leads.
+    /// If the node is the leader: the index that a follower must reach to have caught up.
     pub(crate) applied: u64,
     /// True if the node has a zone.
     pub(crate) has_zone: bool,
@@ -95,9 +114,9 @@ pub(crate) enum RpcRequest {
     PreVote(WireVoteRequest),
     Vote(WireVoteRequest),
     Transfer(TransferLeaderRequest<TypeConfig>),
-    /// A piece of the snapshot with this random number, at this offset.
+    /// A chunk of a snapshot, with the random number of the transfer and the chunk's offset.
     Piece(u64, u64, Bytes),
-    /// The end of the snapshot with this number.
+    /// Ends the transfer with this number, and installs its snapshot.
     Install(u64, Vote),
 }
 
@@ -110,30 +129,33 @@ pub(crate) enum RpcResponse {
     Install(SnapshotResponse<TypeConfig>),
 }
 
-/// A linked node that has said hello.
+/// A linked node that has sent a hello.
 pub(crate) struct Peer {
     pub(crate) link: u64,
     /// `None` if the node is built without strict tables.
     pub(crate) hello: Option<Hello>,
     pub(crate) hello_time: Instant,
-    /// The callers that wait for the node. They fail with its link.
+    /// The open requests to the node, by number. They fail when the link ends, because this map is
+    /// dropped.
     pub(crate) callers: BTreeMap<u64, oneshot::Sender<Option<RpcResponse>>>,
 }
 
-/// The other nodes, by their names.
+/// This node's peers and its open requests.
 pub(crate) struct Network {
     pub(crate) host: Arc<dyn Host>,
     /// True if this node has a zone.
     pub(crate) has_zone: bool,
     pub(crate) peers: Mutex<BTreeMap<String, Peer>>,
-    /// True while this node makes no calls, so that the others elect another leader.
+    /// True while this node sends no requests. A leader whose disk hangs mutes itself, so that the
+    /// others elect another.
     pub(crate) is_muted: AtomicBool,
     calls: AtomicU64,
 }
 
 impl Network {
     pub(crate) fn new(host: Arc<dyn Host>, has_zone: bool) -> Network {
-        // A late result for the process before this one must not pass for that of a new call.
+        // Request numbers begin at random, so that a late response to a previous process of this
+        // node matches no new request.
         Network {
             host,
             has_zone,
@@ -143,12 +165,13 @@ impl Network {
         }
     }
 
-    /// Sends a message on the urgent lane.
+    /// Sends a small message that must not wait behind log entries.
     pub(crate) fn send(&self, to: &str, message: &Message) {
         self.host.send(to, true, &message.encode());
     }
 
-    /// Notes the hello that has come over a link.
+    /// Records a hello that has arrived over the link with this number. A hello from an older link
+    /// is ignored. A newer link fails the open requests of the older one.
     pub(crate) fn record_hello(&self, name: &str, link: u64, hello: Option<Hello>) {
         let mut peers = self.peers.lock();
         if peers.get(name).is_some_and(|known| known.link > link) {
@@ -161,13 +184,14 @@ impl Network {
 
     pub(crate) fn complete_call(&self, name: &str, number: u64, result: Option<RpcResponse>) {
         let caller = self.peers.lock().get_mut(name).and_then(|peer| peer.callers.remove(&number));
-        // The caller may have given up.
+        // The caller may have timed out.
         caller.into_iter().zip([result]).for_each(|(caller, result)| _ = caller.send(result));
     }
 
-    /// Forgets the nodes whose links have ended, and the callers that have given up.
+    /// Forgets the peers that are not in `links`, and the requests whose callers have timed out.
     pub(crate) fn keep_links(&self, links: &BTreeMap<String, u64>) {
-        // A link that is newer than `links` has a higher number.
+        // A hello may have arrived over a link that is newer than `links`. Keep that peer for a
+        // moment.
         let newest = links.values().copied().max().unwrap_or(0);
         self.peers.lock().retain(|name, peer| {
             peer.callers.retain(|_, caller| !caller.is_closed());
@@ -175,14 +199,15 @@ impl Network {
         });
     }
 
-    /// Returns true if the node with this seat has said that it has a zone.
+    /// Returns true if the node with this member id has a zone, according to its hello.
     pub(crate) fn is_in_zone(&self, member_id: MemberId) -> bool {
         let peers = self.peers.lock();
         let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
         hellos.any(|hello| hello.node_state.member_id == member_id && hello.condition.has_zone)
     }
 
-    /// Sends a call at once. The receiver of its result fails if the seat cannot be reached.
+    /// Sends a request to a member. The returned channel fails if the member is not linked, if its
+    /// link ends, or if this node is muted.
     pub(crate) fn call(
         &self,
         member_id: MemberId,
@@ -211,13 +236,13 @@ impl Network {
 }
 
 impl Peer {
-    /// Returns true if the last hello is so recent that a leader would not have sent the next.
+    /// Returns true if the peer's last hello is recent. A working leader sends one on every tick.
     pub(crate) fn is_fresh(&self) -> bool {
         self.hello_time.elapsed() < HELLO_MAX_AGE
     }
 }
 
-/// The calls to one seat.
+/// The connection to one member, as `openraft` sees it.
 pub(crate) struct Client(Arc<Network>, MemberId);
 
 pub(crate) struct Clients(pub(crate) Arc<Network>);
@@ -309,8 +334,8 @@ impl Client {
         self.0.call(self.1, is_urgent, call).await.ok()?
     }
 
-    /// Makes a call that `openraft` repeats without waiting for its end. Such calls must not pile
-    /// up before a node whose disk hangs.
+    /// Sends a request with the timeout in `option`. `openraft` repeats such requests without
+    /// waiting for earlier ones, so they would otherwise pile up at a node whose disk hangs.
     async fn call_within(&self, option: &RPCOption, call: RpcRequest) -> Option<RpcResponse> {
         timeout(option.hard_ttl(), self.call(call)).await.ok()?
     }
@@ -332,14 +357,16 @@ impl Client {
     }
 }
 
-// MERGED: Messages that `openraft` has in another form than the protocol, or in none that can be encoded.
+// ---- Wire forms of `openraft`'s messages --------------------------------------------------------
+//
+// These messages of `openraft` cannot be serialized, or have another form than Tombolo's protocol.
 
 /// A request for a vote, or for a pre-vote.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WireVoteRequest {
     vote: Vote,
     last_entry: Option<LogId>,
-    /// True if a leader has asked the candidate to take over.
+    /// True if a leader has requested that the candidate takes over.
     is_transfer: bool,
 }
 
@@ -355,23 +382,25 @@ impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
 }
 
 impl WireVoteRequest {
-    /// Returns the request for a voter whose own vote is `own`.
+    /// Converts the request for a voter whose current vote is `own`.
     ///
-    /// The protocol does not name the leader that hands over, so it counts as this voter's. A late
-    /// request can then depose a later leader. That costs an election, and no read: none relies on
-    /// a lease.
+    /// `openraft` wants to know which leader is handing over, but the protocol does not say. So
+    /// this assumes the voter's current leader. A delayed request can then depose a later leader.
+    /// That costs an election, but cannot make a read stale, because no read relies on the leader
+    /// lease.
     pub(crate) fn to(self, own: Vote) -> VoteRequest<TypeConfig> {
         let leadership_transfer_from = self.is_transfer.then_some(own);
         VoteRequest { vote: self.vote, last_log_id: self.last_entry, leadership_transfer_from }
     }
 }
 
-/// The entries that a request to append asks for.
+/// The range of entries in an append request. Both sides know it, so the response need not repeat
+/// it.
 #[derive(Clone, Copy)]
 pub(crate) struct AppendRange {
-    /// The entry that the follower must have.
+    /// The entry that the follower must already have.
     previous: Option<LogId>,
-    /// The last one that it has afterwards.
+    /// The last entry that the follower has if the append succeeds.
     pub(crate) last: Option<LogId>,
 }
 
@@ -385,11 +414,11 @@ impl AppendRange {
     }
 }
 
-/// The result of a request to append.
+/// The response to an append request.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum WireAppendResult {
     All,
-    /// The follower has the entries up to this one.
+    /// The follower has accepted only the entries up to this one.
     UpTo(Option<LogId>),
     /// The follower lacks the previous entry.
     Conflict,
@@ -409,7 +438,8 @@ impl WireAppendResult {
         }
     }
 
-    /// Reverses [`WireAppendResult::new`]. `None` for a conflict with no previous entry, which cannot be.
+    /// Reverses [`WireAppendResult::new`]. Returns `None` for a conflict although the request had
+    /// no previous entry, which a correct follower never sends.
     pub(crate) fn result(self, requested: AppendRange) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
             WireAppendResult::All => Ok(requested.last),
@@ -422,18 +452,19 @@ impl WireAppendResult {
     }
 }
 
-// MERGED: Appends to one follower that do not wait for each other.
+// ---- Pipelined appends --------------------------------------------------------------------------
 //
-// With one append at a time, a far follower hears of a commit a whole round trip late: the
-// append of the entry itself is still on its way.
+// With one append at a time, a distant follower learns of a commit a round trip late, because the
+// append of the entry itself is still unacknowledged. So the leader sends several appends without
+// waiting.
 
-/// Number of appends on their way from which no further one is sent.
+/// Maximum number of unacknowledged appends to one follower.
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
 
-/// Bytes of their commands from which none is.
+/// Size of the commands in unacknowledged appends from which no further append is sent, in bytes.
 const MAX_IN_FLIGHT_BYTES: usize = 256 << 10;
 
-/// An append that is on its way.
+/// An append that was sent, and has no response yet.
 struct InFlightAppend {
     requested: AppendRange,
     bytes: usize,
@@ -448,8 +479,8 @@ struct Pipeline<'n, S> {
     sent: VecDeque<InFlightAppend>,
 }
 
-/// Sends `requests` to a seat, and returns their results in the same order. The stream ends after
-/// the first request that the follower has not taken in whole.
+/// Sends `requests` to a member, and returns their results in the same order. The stream ends after
+/// the first request that the follower has not accepted entirely.
 pub(crate) fn append<S>(
     network: &Network,
     member_id: MemberId,
@@ -481,7 +512,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
         }
     }
 
-    /// Without zones an append returns at once, and what has gathered meanwhile shares a message.
+    /// Returns true if another append may be sent now.
+    ///
+    /// Only followers with a zone get pipelined appends. Others are assumed to be near. Their
+    /// responses come quickly, and the entries that gather meanwhile then share one message.
     fn may_send(&self) -> bool {
         let bytes: usize = self.sent.iter().map(|it| it.bytes).sum();
         let is_small = self.sent.len() < MAX_IN_FLIGHT_APPENDS && bytes < MAX_IN_FLIGHT_BYTES;
@@ -495,7 +529,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
         });
         let bytes = commands.sum();
         let requested = AppendRange::of(&request);
-        // On the urgent lane, a commit would overtake the entries that it follows.
+        // Only a heartbeat with no append ahead of it is urgent. Otherwise it would overtake the
+        // entries whose commit it announces.
         let is_urgent = request.entries.is_empty() && self.sent.is_empty();
         let result = self.network.call(self.member_id, is_urgent, RpcRequest::Append(request));
         self.sent.push_back(InFlightAppend { requested, bytes, result });

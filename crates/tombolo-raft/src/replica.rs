@@ -1,4 +1,9 @@
-//! One seat of the group while it runs: `openraft`, with its log and its state machine.
+//! A running member of the Raft group: an instance of `openraft`, with its log and state machine.
+//!
+//! A [`Replica`] belongs to one member id, and is not reused after it stops. The manager starts a
+//! new one when the node binds to another group, recovers, or moves between its files and memory
+//! after a disk fault. A replica without a directory keeps its log in memory, and is only ever a
+//! learner.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -26,33 +31,38 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: Log,
     pub(crate) state_machine: StateMachine,
-    /// The snapshot that is arriving, with its number.
+    /// The part of the leader's snapshot that has arrived so far, with the number of its transfer.
     arriving: Mutex<Option<(u64, Snapshot)>>,
-    /// The error of the disk that a snapshot has met on its arrival.
+    /// The disk error that occurred while a snapshot was arriving. The manager treats it as a
+    /// fault.
     failed: OnceLock<String>,
     /// The highest reading of the monotonic clock.
     latest: Mutex<TokioInstant>,
 }
 
-/// Times are in milliseconds. A follower waits for the lease and then for a random time, so a
-/// silent leader is replaced within about 1.4 s, or 1.9 s with zones.
+/// Returns the configuration of `openraft`, whose times are in milliseconds. The module `timeouts`
+/// explains them.
 fn config(has_zone: bool) -> Config {
     let leader_lease = leader_lease(has_zone).as_millis() as u64;
     Config {
         heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
         election_timeout_min: min_election_timeout(has_zone).as_millis() as u64,
         election_timeout_max: leader_lease,
-        // A leader that is heard, and hears nobody, falls silent so that the others elect another.
+        // A leader that can send but not receive would keep its followers from electing another.
+        // With this setting, it pauses its heartbeats.
         quorum_loss_probe_interval: Some(2 * leader_lease),
         enable_pre_vote: Some(true),
         // A leader that has restarted must be elected again.
         enable_leader_restore: Some(false),
-        // A follower whose files were put back from a copy would otherwise never catch up.
+        // Without this, a follower whose files were restored from an older copy would never catch
+        // up.
         allow_log_reversion: Some(true),
-        // The followers flush while the leader does.
+        // Send entries before the leader's own flush has finished, so that all nodes flush in
+        // parallel.
         broadcast_submitted_on_append: Some(true),
         backoff: Some("50ms ...200ms".to_owned()),
-        // The manager compacts the log, by its bytes.
+        // `openraft` would count entries. The manager compacts the log by its size in bytes
+        // instead.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
         ..Config::default()
@@ -60,7 +70,7 @@ fn config(has_zone: bool) -> Config {
 }
 
 impl Replica {
-    /// Starts a seat from its files in `directory`, or with an empty log in memory.
+    /// Starts the member `member_id` from its files in `directory`, or with an empty log in memory.
     pub(crate) async fn start(
         network: &Arc<Network>,
         directory: Option<Arc<Directory>>,
@@ -93,7 +103,7 @@ impl Replica {
     }
 
     /// Returns false while the monotonic clock is behind an earlier reading, as on a faulty virtual
-    /// machine. `openraft` would take an old acknowledgement for a new one then.
+    /// machine. `openraft` would then take an old acknowledgement for a new one.
     pub(crate) fn is_clock_monotonic(&self) -> bool {
         let acked = self.raft.metrics().borrow_watched().last_quorum_acked;
         let mut latest = self.latest.lock();
@@ -102,21 +112,22 @@ impl Replica {
         *latest == now
     }
 
-    /// Returns the error that has ended the replica's use, if there is one.
+    /// Returns the error that has made the replica unusable, if there is one.
     pub(crate) fn fault(&self) -> Option<String> {
         let running = self.raft.metrics().borrow_watched().running_state.clone();
         running.err().map(|error| error.to_string()).or_else(|| self.failed.get().cloned())
     }
 
-    /// Stops the replica. Returns the place of the host's state, which stays as it is.
+    /// Stops the replica and closes its log. The host keeps its state. Returns the log position of
+    /// that state, or `None` if the replica was stopped before.
     pub(crate) async fn stop(&self) -> Option<SnapshotMeta> {
-        // An error means that it has stopped before.
+        // An error only means that `openraft` has stopped already.
         let _ = self.raft.shutdown().await;
         self.log.close().await;
         self.state_machine.release().await
     }
 
-    /// Executes the call of another node.
+    /// Executes the request of another node. Returns `None` if that fails.
     pub(crate) async fn serve(&self, call: RpcRequest) -> Option<RpcResponse> {
         let raft = &self.raft;
         Some(match call {
@@ -166,8 +177,8 @@ impl Replica {
         self.arriving.lock().take_if(|(known, _)| *known == number).map(|(_, snapshot)| snapshot)
     }
 
-    /// Returns true if this seat is retired, or its log has an entry for that which may be
-    /// committed.
+    /// Returns true if this member is retired, or if its log has an unapplied entry that would
+    /// retire it. Such an entry may have been committed elsewhere.
     pub(crate) async fn may_be_retired(&self, host: &dyn Host) -> io::Result<bool> {
         let metrics = self.metrics();
         let first = metrics.last_applied.map_or(0, |last| last.index + 1);
@@ -184,7 +195,8 @@ impl Replica {
         Ok(host.surroundings().retired.contains(&self.member_id))
     }
 
-    /// Stops the replica, and applies the rest of its log: a leader may have acknowledged that.
+    /// Stops the replica, and applies the rest of its log for a recovery. This node does not know
+    /// these entries to be committed, but a leader may have acknowledged them to clients.
     pub(crate) async fn stop_at_the_end(&self, host: &dyn Host) -> io::Result<()> {
         let position = self.stop().await.and_then(|position| position.last_log_id);
         let dir = self.state_machine.dir().expect("only a voter recovers").to_owned();
@@ -202,8 +214,10 @@ impl Replica {
     }
 }
 
-/// Creates the files of a new seat, and binds the node to it. With a `host`, the seat is the only
-/// voter of its group, whose log begins with the host's state.
+/// Creates the files of a new member id, and binds the node to `cluster_id`.
+///
+/// Without a `host`, the log is empty. With one, this is a recovery: the member is the only voter,
+/// and begins with a snapshot of the host's state.
 pub(crate) async fn create_member_files(
     directory: Arc<Directory>,
     member_id: MemberId,

@@ -1,4 +1,18 @@
-//! The host's state machine, as `openraft` sees it.
+//! Connects `openraft` to the host's state, and stores snapshots of that state.
+//!
+//! [`StateMachine`] passes committed commands to the host, and tracks the log position that the
+//! host's state has reached. It also decides when a snapshot [is due](StateMachine::is_due). The
+//! host's state lives in memory, so after a restart it is rebuilt from the snapshot and the log.
+//!
+//! A snapshot file is laid out as follows. A leader sends the same bytes to a follower that is too
+//! far behind.
+//!
+//! ```text
+//! version line | the host's state | SnapshotMeta | u64 end of the state | u64 checksum
+//! ```
+//!
+//! Invariant: entries are applied once each and in order, and the saved snapshot is never replaced
+//! by an older one.
 
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -20,41 +34,45 @@ use crate::host::{Capture, Host};
 use crate::types::{Entry, LogId, SnapshotMeta, TypeConfig};
 
 /// Size of a command from which it is applied on a thread that may block.
-const MIN_BLOCKING_COMMAND_BYTES: usize = 256 << 10;
+const LARGE_COMMAND_BYTES: usize = 256 << 10;
 
-/// Bytes of the log that an entry takes beside its command, or about that.
+/// Approximate number of bytes that a log entry takes besides its command.
 const ENTRY_OVERHEAD: u64 = 512;
 
-/// Bytes of entries that call for a snapshot, however small the state is.
+/// Growth of the log, in bytes, below which a busy group takes no snapshot, however small its state
+/// is.
 const MIN_GROWTH: u64 = 16 << 20;
 
-/// The same when a snapshot costs next to nothing, or has no writes to compete with.
+/// Replaces [`MIN_GROWTH`] when a snapshot is cheap: in an idle group, and on a node without a
+/// directory.
 const MIN_IDLE_GROWTH: u64 = 256 << 10;
 
-/// Factor by which the log may exceed the size of the state before it is worth a snapshot, even if
-/// the last snapshot was larger.
+/// A snapshot is due once the log has grown to this multiple of the state's size, even if the last
+/// snapshot was larger than that.
 const MAX_LOG_TO_STATE: u64 = 8;
 
-/// The host, and the place of its state in the log. Clones share them.
+/// The host's state machine, with its position in the log. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct StateMachine(Arc<StateMachineInner>);
 
 struct StateMachineInner {
     host: Arc<dyn Host>,
-    /// The directory of the seat. `None` if the log is in memory.
+    /// The directory of the member id. `None` if the log is in memory.
     dir: Option<PathBuf>,
-    /// The place of the host's state. Locked while the state changes, and `None` once another
-    /// machine has the host.
+    /// The log position and the membership of the host's state. Locked while the state changes.
+    /// `None` after [`StateMachine::release`], when another replica may own the host.
     position: Mutex<Option<SnapshotMeta>>,
-    /// The place of the snapshot that is kept. Locked while that is replaced.
+    /// The log position of the saved snapshot. Locked while that snapshot is replaced.
     kept: Mutex<Option<LogId>>,
-    /// Bytes of the entries since the last snapshot, and of that snapshot.
+    /// Size of the entries that were applied since the last snapshot, in bytes.
     grown: AtomicU64,
+    /// Size of the state in the last snapshot, in bytes.
     saved: AtomicU64,
 }
 
 impl StateMachine {
-    /// Gives the host the state of the snapshot in `dir`, or the empty one. It blocks.
+    /// Replaces the host's state by that of the snapshot in `dir`, or by the empty state if there
+    /// is none. Blocks.
     pub(crate) fn open(host: &Arc<dyn Host>, dir: Option<PathBuf>) -> io::Result<StateMachine> {
         let found = dir.as_deref().map(Snapshot::open).transpose()?.flatten();
         let state_machine = StateMachine(Arc::new(StateMachineInner {
@@ -83,8 +101,8 @@ impl StateMachine {
     /// after `FLUSHALL` of 1 GB the log could otherwise stay at 1 GB for ever, with an index of 300
     /// MB. So a snapshot is also due if the state is much smaller than the log.
     ///
-    /// A node without a directory has whole entries in memory, and its snapshots are empty. It
-    /// takes them often.
+    /// A node without a directory keeps its entire log in memory, and its snapshots are empty. So
+    /// it takes them often.
     pub(crate) fn is_due(&self, is_idle: bool) -> bool {
         let grown = self.0.grown.load(Relaxed);
         if self.dir().is_none() {
@@ -100,18 +118,20 @@ impl StateMachine {
         self.0.grown.store(self.allowed_growth() + 1, Relaxed);
     }
 
+    /// Returns the growth of the log, in bytes, beyond which a snapshot is always due.
     pub(crate) fn allowed_growth(&self) -> u64 {
         self.0.saved.load(Relaxed).max(MIN_GROWTH)
     }
 
-    /// Returns true if a restart would lack the state up to `id`, because no snapshot on disk has
-    /// it. Returns false while the snapshot is replaced, because a disk that hangs must not hold up
-    /// the caller.
+    /// Returns true if no snapshot on disk has the state up to `id`, so that a restart would lack
+    /// it. Returns false while the snapshot is being replaced, because a hanging disk must not
+    /// block the caller.
     pub(crate) fn lacks_snapshot_of(&self, id: LogId) -> bool {
         self.dir().is_some() && self.0.kept.try_lock().is_ok_and(|kept| *kept < Some(id))
     }
 
-    /// Ends the changes of the host's state, and returns its place.
+    /// Stops changing the host's state, and returns its log position. Later entries and snapshots
+    /// fail.
     pub(crate) async fn release(&self) -> Option<SnapshotMeta> {
         self.0.position.lock().await.take()
     }
@@ -127,7 +147,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Keeps a snapshot, unless a later one was installed while it was written.
+    /// Saves a snapshot as the current one, unless a later one was installed while it was being
+    /// written.
     fn keep(&self, snapshot: &mut Snapshot, meta: &SnapshotMeta) -> io::Result<()> {
         let mut kept = block_on(self.0.kept.lock());
         if meta.last_log_id >= *kept {
@@ -183,13 +204,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.next().await.transpose()? {
-            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= MIN_BLOCKING_COMMAND_BYTES)
+            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE_COMMAND_BYTES)
             {
                 let state_machine = self.clone();
                 blocking(move || block_on(state_machine.apply_one(entry))).await?;
             } else {
                 self.apply_one(entry).await?;
-                // A long log must not keep the thread from its links.
+                // Yield now and then, so that replaying a long log does not starve the thread's
+                // links.
                 tokio::task::coop::consume_budget().await;
             }
             responder.into_iter().for_each(|responder| responder.send(()));
@@ -224,7 +246,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// A snapshot that has begun.
+/// A snapshot that has begun, and whose state is not written yet.
 pub(crate) struct PendingSnapshot {
     state_machine: StateMachine,
     meta: SnapshotMeta,
@@ -250,15 +272,16 @@ impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
     }
 }
 
-// MERGED: Snapshots: a version, the host's state, its place in the log, and a checksum of all.
+// ---- Snapshot files -----------------------------------------------------------------------------
 
-/// Bytes at the end of a snapshot: the end of the state, and the checksum of all before.
+/// Number of bytes at the end of a snapshot: the offset at which the state ends, and the checksum
+/// of all bytes before the checksum.
 const TRAILER: u64 = 16;
 
 /// Offset of the state.
 const START: u64 = SNAPSHOT.len() as u64;
 
-/// A file, or memory in its place.
+/// The storage of a snapshot: a file, or memory on a node without a directory.
 trait Medium: Read + Write + Seek + Send + Sync {}
 
 impl<T: Read + Write + Seek + Send + Sync> Medium for T {}
@@ -266,7 +289,7 @@ impl<T: Read + Write + Seek + Send + Sync> Medium for T {}
 /// The bytes of a snapshot.
 pub(crate) struct Snapshot {
     bytes: Box<dyn Medium>,
-    /// The file, until it is kept.
+    /// The temporary file, until [`Snapshot::keep`] gives it its final name.
     temporary: Option<NewFile>,
 }
 
@@ -297,7 +320,7 @@ impl Snapshot {
         Ok(Snapshot { bytes, temporary })
     }
 
-    /// Opens the snapshot that is kept in `dir`, if there is one, and checks all of it.
+    /// Opens the snapshot in `dir`, if there is one, and verifies its checksum.
     pub(crate) fn open(dir: &Path) -> io::Result<Option<(Snapshot, SnapshotMeta)>> {
         let mut snapshot = match disk().open(&dir.join("snapshot")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -307,7 +330,7 @@ impl Snapshot {
         Ok(Some((snapshot, meta)))
     }
 
-    /// Fills an empty snapshot. Returns the length of the state in bytes.
+    /// Writes the content of an empty snapshot. Returns the length of the state in bytes.
     pub(crate) fn fill(
         &mut self,
         meta: &SnapshotMeta,
@@ -323,7 +346,7 @@ impl Snapshot {
         out.flush().map(|()| length - START)
     }
 
-    /// Appends a piece of another node's snapshot.
+    /// Appends a chunk of the leader's snapshot.
     pub(crate) fn append(&mut self, piece: &[u8]) -> io::Result<()> {
         self.bytes.write_all(piece)
     }
@@ -344,7 +367,7 @@ impl Snapshot {
         Ok((u64::from_le_bytes(*length), end, u64::from_le_bytes(*checksum)))
     }
 
-    /// Verifies the checksum, and returns the snapshot's place in the log.
+    /// Verifies the checksum, and returns the snapshot's log position and membership.
     pub(crate) fn check(&mut self) -> io::Result<SnapshotMeta> {
         let (length, end, checksum) = self.trailer()?;
         let mut hashed = Hashing(io::sink(), Xxh3::new(), 0);
@@ -363,7 +386,8 @@ impl Snapshot {
         Ok((length, BufReader::new((&mut self.bytes).take(length))))
     }
 
-    /// Makes this the snapshot of its directory, if it has one.
+    /// Durably replaces the directory's snapshot by this one. Does nothing for a snapshot that is
+    /// in memory or saved already.
     pub(crate) fn keep(&mut self) -> io::Result<()> {
         self.temporary.take().map_or(Ok(()), NewFile::keep)
     }

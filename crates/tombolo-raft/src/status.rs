@@ -1,4 +1,7 @@
-//! The texts by which a node explains the state of its group.
+//! The alarms and explanations in the status of the strict tables.
+//!
+//! An operator acts on these texts, and some actions lose data. So each text says what is wrong and
+//! what to do, and advises a recovery only if nothing safer can help.
 
 use std::path::Path;
 
@@ -48,7 +51,7 @@ pub(crate) fn without_leader(
     )
 }
 
-/// The reason of a node that is new or has lost its files, and has not met a leader since.
+/// Why a node has no leader if it is new or has lost its files, and has not reached a leader since.
 const NOT_ADDED: &str = "this node has no copy of the strict tables yet, and reaches no leader to \
                          get one from; try again, and if this lasts, see the status of a voter";
 
@@ -66,10 +69,11 @@ pub(crate) fn fault(dir: &Path, error: &str) -> String {
 pub(crate) const HANGING: &str =
     "this node does not serve strict tables, because a write to its disk hangs; check the disk";
 
-/// The reason of a node that hears a leader, and lacks its entries.
+/// Why the strict tables are unavailable on a node that has a leader, but lacks some of its
+/// entries.
 pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
 
-/// Names the zone whose loss would take the majority, if there is one.
+/// Returns a warning if the loss of one zone would leave the voters without a majority.
 pub(crate) fn critical_zone(members: &[StrictNode]) -> Option<String> {
     let voters = members.iter().filter(|member| member.votes);
     let zones: Vec<_> = voters.map(|member| member.zone.as_deref()).collect();
@@ -99,7 +103,7 @@ pub(crate) fn of_peer(name: &str, theirs: &NodeState, mine: &NodeState) -> Optio
     })
 }
 
-/// The result of a recovery.
+/// Returns the text that reports a recovery, and the writes that it may have lost.
 pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
     let lost = members.iter().filter(|member| member.votes && !member.up);
     let lost: Vec<&str> = lost.map(|member| &*member.name).collect();

@@ -1,4 +1,4 @@
-//! The types that `openraft` is instantiated with.
+//! The types and the async runtime that `openraft` is instantiated with.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -12,8 +12,10 @@ use tombolo_platform::{random, task};
 
 use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 
-/// The id of a node in the group. It belongs to the node's log: a node that loses its log gets a
-/// new seat, so that it cannot vote as if it remembered.
+/// The id of a member of the Raft group: a random number, which the public API calls a *seat*.
+///
+/// The id belongs to the node's log, not to its name. A node that has lost its log has forgotten
+/// its votes and entries, so it must not act as the same member again. It gets a new id instead.
 pub(crate) type MemberId = u64;
 
 /// The content of an entry, which only the host understands.
@@ -27,7 +29,8 @@ impl fmt::Display for Command {
 }
 
 openraft::declare_raft_types!(
-    pub(crate) TypeConfig: D = Command, R = (), NodeId = MemberId, Node = String, AsyncRuntime = PlatformRuntime
+    pub(crate) TypeConfig:
+        D = Command, R = (), NodeId = MemberId, Node = String, AsyncRuntime = PlatformRuntime
 );
 
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
@@ -36,8 +39,10 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
-// MERGED: The runtime of `openraft`: that of Tokio, with the tasks and the randomness of the platform.
+// ---- The runtime --------------------------------------------------------------------------------
 
+/// Tokio's runtime, but with the tasks and random numbers of `tombolo-platform`, so that the
+/// simulator controls them.
 #[derive(Debug)]
 pub(crate) struct PlatformRuntime(TokioRuntime);
 
@@ -83,7 +88,9 @@ impl AsyncRuntime for PlatformRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
-        // `openraft` gives a heartbeat only its interval, which a long round trip exceeds.
+        // `openraft` uses the heartbeat interval as the timeout of a heartbeat, which a round trip
+        // between continents exceeds. It has no setting for that, so recognise the timeout by its
+        // value.
         TokioRuntime::timeout(
             if limit == HEARTBEAT_INTERVAL { HEARTBEAT_TIMEOUT } else { limit },
             future,

@@ -1,25 +1,44 @@
-//! The choice of the voters: a pure function from the members to the set that should vote.
+//! Chooses the voters: a pure function from the group's members to the set that should vote.
+//!
+//! Every node with strict tables is a member, but at most seven vote, and the others are learners.
+//! On each tick, the leader calls [`wanted`], and changes the membership if the result differs from
+//! the current voters.
+//!
+//! For example, n1, n2 and n3 vote, and n4 is a learner. If n3 stops replying, it is first
+//! `Missed`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If there
+//! were no learner, n3 would stay a voter.
+//!
+//! The choice follows these rules:
+//!
+//! - The number of voters is 1, 2, 3, 5 or 7, and as high as the fit members allow.
+//! - Voters are spread over sites and zones. If fewer voters survive the loss of a zone where more
+//!   would not, the group has fewer.
+//! - Absence alone never lowers the number of voters.
+//!
+//! Invariant: after any change, a majority of the voters is fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::MemberId;
 
-/// Largest number of voters. Up to eight nodes, every majority of the nodes then has a majority of
-/// the voters.
+/// Maximum number of voters. With up to eight nodes, every majority of the nodes then includes a
+/// majority of the voters.
 const MAX_VOTERS: usize = 7;
 
-/// The worth of a member as a voter, the best first.
+/// How suitable a member is as a voter. A smaller value is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fitness {
-    /// Fit for so long that it may take the place of a fit voter.
+    /// Fit, and linked for so long that it may replace a fit voter to improve the spread over
+    /// zones.
     Stable,
     /// Linked, with a disk that works and a log that has caught up.
     Fit,
-    /// Absent for so short a time that it is not replaced yet.
+    /// Absent, but too briefly to be replaced.
     Missed,
-    /// Absent, leaving, or unable to vote. It keeps its vote while it has no successor.
+    /// Absent, leaving, lagging or unable to vote. A voter keeps its vote until a learner can
+    /// replace it.
     Unfit,
-    /// Given up by an operator. It loses its vote also without a successor.
+    /// Dismissed or removed by an operator. It loses its vote even if no learner can replace it.
     Dismissed,
 }
 
@@ -28,20 +47,21 @@ pub(crate) enum Fitness {
 pub(crate) struct Member {
     pub(crate) votes: bool,
     pub(crate) fitness: Fitness,
-    /// `site` or `site/zone`. A member without one shares its zone with no other.
+    /// The zone, as `site` or `site/zone`. A member without one counts as alone in its zone.
     pub(crate) zone: Option<String>,
 }
 
 pub(crate) type Members = BTreeMap<MemberId, Member>;
 
-/// Returns the number of voters for so many nodes. An even number survives no more failures than
-/// the odd one below. Two nodes vote both, so that each write is on two disks.
+/// Returns the number of voters for this number of nodes. It is odd, because an even number
+/// tolerates no more failures than the odd number below it. The exception is two nodes, which both
+/// vote, so that each write is on two disks.
 pub(crate) fn size_for(nodes: usize) -> usize {
     if nodes <= 2 { nodes } else { (nodes.min(MAX_VOTERS) - 1) | 1 }
 }
 
-/// Returns the number of further voters that may fail, or `None` if too few work. A joint
-/// configuration has two sets of voters, and needs a majority of each.
+/// Returns how many more voters may fail, or `None` if the `working` ones are no majority. A joint
+/// configuration has two `sets` of voters, and needs a majority of each.
 pub(crate) fn failure_tolerance(
     sets: &[BTreeSet<MemberId>],
     working: &BTreeSet<MemberId>,
@@ -51,8 +71,8 @@ pub(crate) fn failure_tolerance(
     sets.iter().map(of).min()?
 }
 
-/// Returns the voters that the group should have. They are the present ones if the fit members
-/// would be no majority of the others. `is_healthy` is true if no member of the cluster is absent.
+/// Returns the voters that the group should have. Keeps the current voters if the new ones would
+/// lack a fit majority. `is_healthy` is true if all nodes of the cluster are linked.
 pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> {
     let voters: BTreeSet<MemberId> =
         members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
@@ -65,7 +85,8 @@ pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> 
         let has_vacancy = size != voters.len() || !is_sound;
         choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Stable })
     };
-    // Fewer voters can be spread better. But absence alone never lowers their number.
+    // Try smaller sets too, because fewer voters may survive the loss of a zone. But never go below
+    // the current number while a node is absent.
     let min_size = if is_healthy { 3 } else { voters.len().max(3) };
     let mut choices = (min_size..=largest).rev().step_by(2).map(of_size);
     let is_spread = |member_ids: &BTreeSet<MemberId>| {
@@ -77,8 +98,9 @@ pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> 
     if 2 * wanted.iter().filter(is_fit).count() > wanted.len() { wanted } else { voters }
 }
 
-/// Picks `size` members, each from the site and the zone that have the fewest so far. A learner
-/// must have the fitness `needed`.
+/// Picks `size` voters, one at a time. Each comes from the site, and then the zone, with the fewest
+/// voters so far. Unfit voters come last, and current voters win ties. A learner is eligible only
+/// with at least the fitness `needed`.
 fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::new();
     for _ in 0..size {
@@ -107,8 +129,8 @@ fn site(zone: &str) -> &str {
     zone.split_once('/').map_or(zone, |(site, _)| site)
 }
 
-/// Returns a site or a zone without which the other voters would be no majority, given the zone of
-/// each voter. Sites count only if there are three: of two, one is always vital.
+/// Returns a zone or site whose loss would leave no majority, given the zone of each voter. Sites
+/// count only if there are at least three, because one of two sites is always critical.
 pub(crate) fn critical_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
     let named: Vec<&str> = zones.iter().flatten().copied().collect();
     let sites: Vec<&str> = named.iter().map(|zone| site(zone)).collect();
@@ -125,8 +147,8 @@ mod tests {
     use super::Fitness::*;
     use super::*;
 
-    /// Members from words such as `V`, `l:a` and `U:eu/a`. Capitals vote. `v` is steady, `l` fit,
-    /// `m` missed, `u` unfit and `d` dismissed.
+    /// Parses members from a text such as `V l:a U:eu/a`. A capital letter is a voter. `v` is
+    /// stable, `l` fit, `m` missed, `u` unfit and `d` dismissed. The zone follows the colon.
     fn members(words: &str) -> Members {
         let member = |word: &str| {
             let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));

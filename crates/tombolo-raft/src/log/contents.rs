@@ -1,4 +1,13 @@
-//! The log as it is in memory: an index of all entries, and the recent entries themselves.
+//! The in-memory part of the log: an index of all entries, and a cache of the recent ones.
+//!
+//! An appended entry is in memory only. The writer thread takes it with the next [`Batch`], writes
+//! it, and reports its location. From then on, the entry may leave the cache, and is read from its
+//! file when needed.
+//!
+//! Sizes are measured as *weight*: the bytes of an entry's command, plus one sector for its
+//! overhead.
+//!
+//! Invariant: every entry is in memory, or has a location on disk, or both.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,10 +19,10 @@ use crate::types::{Entry, LogId, Vote};
 
 /// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
 pub(super) const SECTOR: u64 = 512;
-/// Weight of the written entries that stay in memory.
+/// Maximum weight of the cached entries. Entries that are not written yet may exceed it.
 pub(super) const MAX_CACHE_WEIGHT: u64 = 4 << 20;
 
-/// Everything that the log holds besides entries.
+/// Everything that the log stores besides entries. Each frame has a full copy.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct LogMetadata {
     pub(super) vote: Option<Vote>,
@@ -30,7 +39,7 @@ pub(super) struct EntryLocation {
     pub(super) checksum: u64,
 }
 
-/// The changes since the last batch. A batch becomes durable as a whole or not at all.
+/// The changes since the previous batch. A batch becomes durable entirely or not at all.
 pub(super) struct Batch {
     pub(super) metadata: LogMetadata,
     /// The index after the last entry of the log. Entries from here on were truncated.
@@ -40,7 +49,7 @@ pub(super) struct Batch {
     pub(super) oldest: Option<u64>,
 }
 
-/// An entry, or the way to it.
+/// An entry from the cache, or the location from which to read it.
 pub(super) enum EntrySource {
     Cached(Entry),
     Stored(EntryLocation),
@@ -62,7 +71,9 @@ impl EntrySource {
     }
 }
 
-/// Has a place, an entry, or both.
+/// One entry in the index.
+///
+/// Invariant: `location` or `entry` is `Some`.
 struct Slot {
     id: LogId,
     weight: u64,
@@ -77,10 +88,12 @@ pub(super) struct Contents {
     /// Weight of all entries.
     pub(super) weight: u64,
     /// Weight of the entries in memory, written or not.
+    ///
+    /// Invariant: `cached <= weight`.
     pub(super) cached: u64,
     /// No entry before this index is in memory.
     cached_from: u64,
-    /// The first index that was appended since the last batch.
+    /// The lowest index that was appended since the last batch was taken.
     unwritten: Option<u64>,
     /// True from taking a batch until it is written.
     is_writing: bool,
@@ -91,7 +104,7 @@ impl Contents {
         self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.metadata.purged)
     }
 
-    /// Appends an entry, in place of all entries from its index on.
+    /// Appends an entry. Any entries from its index on are removed first.
     pub(super) fn append(&mut self, entry: Entry) {
         let id = entry.log_id;
         self.truncate(id.index);
@@ -133,7 +146,8 @@ impl Contents {
         assert_eq!(self.weight == 0, self.slots.is_empty(), "every entry is counted once");
     }
 
-    /// Finds the entries of `range` up to a weight of `limit`, and at least one.
+    /// Finds the first entries of `range`, up to a total weight of `limit`. Returns the first entry
+    /// even if it alone exceeds the limit.
     pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut weight = 0;
@@ -152,7 +166,7 @@ impl Contents {
         found
     }
 
-    /// Takes the next batch. The one before must have been reported as `written`.
+    /// Takes the next batch. The previous one must have been passed to [`Contents::written`].
     pub(super) fn batch(&mut self) -> Batch {
         assert!(!self.is_writing, "one batch is written at a time");
         self.is_writing = true;
@@ -169,7 +183,7 @@ impl Contents {
         }
     }
 
-    /// Notes the places of a batch's entries, and drops old entries from memory.
+    /// Records where a batch's entries were written, and drops old entries from the cache.
     pub(super) fn written(&mut self, batch: &Batch, locations: &[EntryLocation]) {
         assert!(self.is_writing, "only a batch that was taken is written");
         self.is_writing = false;
@@ -184,7 +198,8 @@ impl Contents {
         assert_eq!(batch.entries.len(), locations.len(), "every entry of a batch has a place");
         for (entry, location) in batch.entries.iter().zip(locations) {
             let index = entry.log_id.index;
-            // Another entry may have taken the index while the batch was being written.
+            // While the batch was being written, a new leader's entry may have replaced the one at
+            // this index. The location does not belong to that entry.
             let is_replaced = self.unwritten.is_some_and(|first| first <= index);
             if !is_replaced && let Some(slot) = self.slots.get_mut(&index) {
                 slot.location = Some(*location);

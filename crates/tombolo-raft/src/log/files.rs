@@ -1,10 +1,14 @@
-//! The log as it is on disk: a head, and segments that hold one frame for each batch.
+//! The files of the log: a *head*, and *segments* that contain one *frame* for each batch.
+//!
+//! The format must tell two cases apart. A power cut may leave the last write incomplete. That
+//! *torn end* was never acknowledged, so the node drops it and starts normally. But if a flushed
+//! frame is damaged, the node has lost entries or a vote that others rely on, and must stop voting.
 //!
 //! ```text
 //! log           "tombolo log 2\n", Head, u64 checksum of both
 //! log-00000000  frames, then zeros up to the size that the head names
 //! frame         u64 frame length, u64 checksum of the body, u64 checksum of the header, body
-//! body          Marks, end of the log, number of entries, the entries, zeros to a multiple of 512
+//! body          LogMetadata, end index, number of entries, entries, zeros to a multiple of 512
 //! ```
 //!
 //! A `u64` is little-endian, the other fields are postcard, and checksums are XXH3. The head is
@@ -30,12 +34,15 @@ const HEAD: &str = "log";
 const NEW_HEAD: &str = "log.new";
 const HEADER: usize = 24;
 const MIN_SEGMENT: u64 = 64 << 10;
-/// Appends wait while a new segment is filled with zeros, so segments stay small.
+/// Maximum size of a segment, unless one frame is larger. Appends wait while a new segment is
+/// filled with zeros, so segments stay small.
 const MAX_SEGMENT: u64 = 4 << 20;
 
+/// The content of the file `log`, which lists the segments.
 #[derive(Serialize, Deserialize)]
 struct Head {
-    /// Secret part of the headers' checksums, so that no stored value can pose as a header.
+    /// A random seed for the checksums of frame headers. Clients do not know it, so a stored value
+    /// cannot pose as a header.
     salt: u64,
     /// Oldest first, and never empty on disk.
     segments: Vec<Segment>,
@@ -45,7 +52,8 @@ struct Head {
 struct Segment {
     number: u64,
     size: u64,
-    /// The end of the flushed frames. In the last segment, more may follow than the head knows.
+    /// The end of the flushed frames. The head on disk is not rewritten for each frame, so the last
+    /// segment may have more frames than it says.
     used: u64,
 }
 
@@ -67,7 +75,8 @@ impl Files {
         Ok(files)
     }
 
-    /// Reads and checks all files. Nothing is changed unless all are sound.
+    /// Reads and checks all files, and returns the log's contents. No file is changed unless all
+    /// are intact.
     pub(super) fn open(dir: LogDirectory) -> io::Result<(Files, Contents)> {
         let read = |path: &Path| read_at(&mut *dir.disk.open(path)?, 0, u64::MAX);
         let mut head = dir.on(HEAD, |path| read_head(&read(path)?))?;
@@ -79,14 +88,15 @@ impl Files {
         }
         let last = name(head.last().number);
         let mut file = dir.on(&last, |path| dir.disk.open_to_write(path))?;
-        // A process that was killed may have left its last writes in the page cache.
+        // A process that was killed may have left its last writes in the page cache. Flush them, so
+        // that a power cut cannot take back what was just read.
         dir.on(&last, |_| file.sync().and_then(|()| dir.sync()))?;
         let files = Files { dir, head, file };
         files.remove_unlisted()?;
         Ok((files, contents))
     }
 
-    /// Makes a batch durable, and returns the places of its entries.
+    /// Makes a batch durable, and returns the locations of its entries.
     pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<EntryLocation>> {
         let (mut frame, mut locations) = encode(batch).map_err(io::Error::other)?;
         let len = frame.len() as u64;
@@ -109,8 +119,8 @@ impl Files {
             let file = &mut *self.file;
             let flushed = write_at(file, segment.used, &frame).and_then(|()| file.sync());
             if flushed.is_err() {
-                // The page cache may keep a frame that the disk lacks. The next open must not see
-                // it.
+                // The page cache may keep a frame that the disk lacks. Erase its header, so that
+                // the next `open` does not take it for durable.
                 let _ = write_at(file, segment.used, &[0; HEADER]);
             }
             flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;
@@ -128,7 +138,7 @@ impl Files {
         Ok(locations)
     }
 
-    /// Deletes the segments before `oldest`, or all but the last.
+    /// Deletes the segments before `oldest`. With `None`, deletes all but the last.
     pub(super) fn release(&mut self, oldest: Option<u64>) -> io::Result<()> {
         let oldest = oldest.unwrap_or(self.head.last().number);
         let is_listed = self.head.segments.iter().any(|segment| segment.number == oldest);
@@ -141,7 +151,8 @@ impl Files {
         self.remove_unlisted()
     }
 
-    /// Replaces the head. From then on, the loss of any frame so far is noticed.
+    /// Atomically replaces the head. The head records the end of the flushed frames, so from now on
+    /// the loss of any of them is detected.
     pub(super) fn write_head(&self) -> io::Result<()> {
         self.dir.on(HEAD, |path| {
             let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
@@ -174,7 +185,7 @@ impl Head {
     }
 }
 
-/// Turns everything that was found into entries. Blocks.
+/// Returns the entries for `found`, and reads those that are not cached from their files. Blocks.
 pub(super) fn fetch(dir: &LogDirectory, found: Vec<EntrySource>) -> io::Result<Vec<Entry>> {
     let mut open: Option<(u64, Box<dyn File>)> = None;
     let mut read = |path: &Path, location: EntryLocation| {
@@ -205,7 +216,8 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the file is damaged: {damage}"))
 }
 
-/// Writes a whole segment, so that later flushes need not change the file's size or its blocks.
+/// Writes an entire segment: `frame`, and then zeros. Later flushes then change neither the file's
+/// size nor its blocks, which makes them cheaper.
 fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
     dir.on(&name(segment.number), |path| {
@@ -229,7 +241,8 @@ fn read_head(bytes: &[u8]) -> io::Result<Head> {
     postcard::from_bytes(head).map_err(damaged)
 }
 
-/// Builds the header of a frame. It is valid only at this position of this log.
+/// Builds the header of a frame. Its checksum covers the salt, the segment and the offset, so it is
+/// valid only at this position of this log.
 fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEADER] {
     let covered = [segment, at, len, checksum].map(u64::to_le_bytes);
     let own = xxh3_64_with_seed(covered.as_flattened(), salt);
@@ -237,7 +250,8 @@ fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEA
     words.as_flattened().try_into().expect("three words")
 }
 
-/// Returns a frame with an empty header, and the places of the entries in that frame.
+/// Returns a frame whose header is still zero, and the locations of the entries relative to the
+/// frame.
 fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<EntryLocation>)> {
     let mut frame = Vec::with_capacity(4096);
     frame.resize(HEADER, 0);
@@ -275,7 +289,8 @@ fn location(segment: u64, at: u64, entry: &[u8]) -> EntryLocation {
     EntryLocation { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
 }
 
-/// Applies the frames of a segment to `contents`, and returns their end.
+/// Applies the frames of a segment to `contents`, and returns the offset after the last valid one.
+/// Fails if a frame that was flushed is damaged.
 fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) -> io::Result<u64> {
     if bytes.len() as u64 != segment.size {
         return Err(damaged(format!("it has {} bytes instead of {}", bytes.len(), segment.size)));
@@ -309,7 +324,7 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
     Ok(at)
 }
 
-// MERGED: The directory of the log, and reads and writes at a position.
+// ---- File access --------------------------------------------------------------------------------
 
 #[derive(Clone)]
 pub(super) struct LogDirectory {
@@ -328,7 +343,7 @@ impl LogDirectory {
         work(&path).map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))
     }
 
-    /// Flushes the names.
+    /// Flushes the directory, which makes new and renamed files durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.disk.sync_dir(&self.path)
     }

@@ -1,7 +1,15 @@
-//! The storage of the Raft log: entries, the vote and the committed id.
+//! The storage of the Raft log: the entries, the vote and the committed id.
 //!
-//! An operation changes the [`contents`] in memory at once. The [`writer`] thread takes all
-//! changes since its last flush as one batch, and adds it to the [`files`] as one frame.
+//! Every write to a strict table waits for a flush of this log, so flushes are shared (group
+//! commit). An operation changes the [`contents`] in memory at once, and leaves a callback. A
+//! writer thread takes all changes since its last flush as one batch, appends the batch to the
+//! [`files`] as one frame, flushes it, and calls the callbacks. For example, 100 appends that
+//! arrive during one flush all go out with the next.
+//!
+//! Invariant: a callback reports success only when its change and all earlier ones are on disk.
+//!
+//! After a failed write or flush, every operation fails. Nothing is retried, because the kernel may
+//! have dropped the data, and would report success for a second flush.
 
 mod contents;
 mod files;
@@ -24,9 +32,10 @@ use tombolo_platform::{current, task};
 use crate::timeouts::{DISK_HANG_TIMEOUT, IDLE_FRAME_DELAY};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Weight of the entries that one limited read returns, unless a single entry has more.
+/// Maximum weight of the entries that one limited read returns, unless a single entry has more. See
+/// [`contents`] for the term *weight*.
 const MAX_READ_WEIGHT: u64 = 1 << 20;
-/// Weight of unwritten entries from which an append waits for the disk.
+/// Weight of the entries in memory from which an append first waits for a flush.
 const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
@@ -55,7 +64,7 @@ impl Log {
         Log::new(Some(dir), Contents::default()).start(files)
     }
 
-    /// Opens a log, without its torn end if it has one. Blocks.
+    /// Opens a log. A last frame that a crash has left incomplete is dropped. Blocks.
     ///
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
@@ -80,7 +89,8 @@ impl Log {
         self.0.shared.state.lock().contents.shrink_cache(0);
     }
 
-    /// Returns true if one write to the disk has taken seconds, and has not ended.
+    /// Returns true if the current write to the disk has been running for [`DISK_HANG_TIMEOUT`] or
+    /// longer.
     pub(crate) fn hangs(&self) -> bool {
         let since = self.0.shared.state.lock().writing;
         since.is_some_and(|since| current().steady().saturating_sub(since) >= DISK_HANG_TIMEOUT)
@@ -153,7 +163,8 @@ impl Log {
             let dir = self.0.dir.clone().expect("only a log on disk has segments");
             let fetched = task::spawn_blocking(move || files::fetch(&dir, found)).await?;
             let Err(error) = fetched else { return fetched };
-            // A purge may have deleted the segment meanwhile.
+            // A purge may have deleted the segment during the read. Look the entries up again, and
+            // fail only if they are still in that segment.
             found = self.state()?.contents.find(range.clone(), limit);
             if found.iter().find_map(EntrySource::segment) == Some(segment) {
                 return Err(error);
@@ -243,8 +254,9 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 }
 
-// MERGED: The thread that writes: everything that waits goes out with one write and one flush.
+// ---- The writer thread --------------------------------------------------------------------------
 
+/// The state that the handles of a log share with its writer thread.
 #[derive(Default)]
 struct WriterShared {
     state: Mutex<WriterState>,
@@ -254,14 +266,16 @@ struct WriterShared {
 #[derive(Default)]
 struct WriterState {
     contents: Contents,
-    /// Callbacks of the changes that the next batch will hold.
+    /// The callbacks of the changes that the next batch will contain.
     waiting: Vec<IOFlushed<TypeConfig>>,
-    /// A frame is due even if nobody waits. It saves the committed id, and proves that the frame
-    /// before it was complete, so that damage to that frame cannot pass for a torn end.
+    /// True if a frame should be written even if nobody waits for one. It saves the committed id.
+    /// It also proves that the previous frame was complete, so damage to that frame is not mistaken
+    /// for a write that a crash has interrupted.
     is_frame_due: bool,
     /// The reason why every operation fails: the first error, or that the log is closed.
     ended: Option<io::Error>,
-    /// The time by the steady clock at which the write began that is under way.
+    /// The time at which the current write began, by the monotonic clock. `None` while the thread
+    /// is idle.
     writing: Option<Duration>,
 }
 
@@ -289,6 +303,8 @@ impl WriterShared {
         files.write_head()
     }
 
+    /// Waits until there is something to write, and takes it. Returns `None` once the log is closed
+    /// and everything is written.
     fn next_batch(&self) -> Option<PendingBatch> {
         let mut is_idle = false;
         loop {
@@ -322,8 +338,7 @@ impl WriterShared {
         files.release(batch.oldest).map_err(|error| self.fail(error, Vec::new()))
     }
 
-    /// Fails all pending and later operations. After a failed flush the kernel may have dropped
-    /// the data, and a second flush would report success for it.
+    /// Fails all pending and later operations, and returns `error`.
     fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<TypeConfig>>) -> io::Error {
         let mut state = self.state.lock();
         state.ended = Some(copy_error(&error));
@@ -335,7 +350,7 @@ impl WriterShared {
         error
     }
 
-    /// Refuses later operations, and lets the thread end once it has written everything.
+    /// Rejects later operations, and lets the thread end once it has written everything.
     fn close(&self) {
         self.state.lock().ended.get_or_insert_with(|| io::Error::other("the log is closed"));
         self.wake.notify_one();

@@ -1,4 +1,5 @@
-//! Tests of the log. Those in this file use real files and the writer thread.
+//! Tests of the log: on real files with the writer thread, on a simulated faulty disk, and with the
+//! storage suite of `openraft`.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -143,7 +144,9 @@ async fn until(condition: impl Fn() -> bool) {
     panic!("the condition did not come true in a minute");
 }
 
-// MERGED: The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
+// ---- The log on a faulty disk -------------------------------------------------------------------
+//
+// The tests do the work of the writer thread themselves, so that a seed always gives the same run.
 
 type Model = (LogMetadata, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
@@ -433,7 +436,7 @@ async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
     }
 }
 
-// MERGED: The tests that `openraft` has for every storage.
+// ---- The storage suite of `openraft` ------------------------------------------------------------
 
 /// A state machine without data.
 #[derive(Clone, Default)]

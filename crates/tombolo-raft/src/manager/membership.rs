@@ -1,4 +1,17 @@
-//! Changes of the members and the voters, and the handing over of the lead.
+//! Changes the group's members and voters, and hands over the leadership.
+//!
+//! Only the leader changes the membership, one step at a time. On each tick, `Manager::next_change`
+//! picks the first of these that applies:
+//!
+//! 1. Finish a joint configuration that an earlier leader has left.
+//! 2. Add a linked node of this group as a learner.
+//! 3. Change the voters to those that [`voters::wanted`] chooses.
+//! 4. Remove a learner that is gone.
+//!
+//! A node that stops cleanly calls [`Group::hand_over`] first. For example, voter n1 announces in
+//! its hello that it is leaving, and the leader gives its vote to the learner n4. If n1 is the
+//! leader, it then requests that another voter takes over, so clients need not wait for an election
+//! timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,12 +33,12 @@ use crate::timeouts::{
 use crate::types::{MemberId, Metrics};
 use crate::voters::{self, Fitness, Member};
 
-/// Number of entries that a learner may lack when it becomes a voter.
+/// Maximum number of entries that a learner may lack when it becomes a voter.
 const MAX_VOTER_CANDIDATE_LAG: u64 = 256;
 
 impl Group {
-    /// Gives this node's vote to a learner if there is one, and then its lead to another voter.
-    /// Returns when that is done or cannot be, after 5 s at most.
+    /// Prepares this node's shutdown. Gives its vote to a learner, if there is one, and then its
+    /// leadership to another voter. Returns when that is done or is impossible, after 5 s at most.
     pub fn hand_over(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.is_leaving.store(true, Relaxed);
@@ -45,16 +58,18 @@ impl Group {
                     drop(leader.wait_for(is_other).await);
                 }
             };
-            // After the timeout the others elect a leader as they do after a crash.
+            // After the timeout, the others elect a leader as they do after a crash.
             let _ = timeout(LEADER_TRANSFER_TIMEOUT, transfer).await;
         })
     }
 
-    /// Returns true if the other voters still need this node for a change that can be made.
+    /// Returns true if this node should stay a little longer, because a membership change that
+    /// needs it is under way or possible.
     fn awaits_successor(&self, replica: &Replica) -> bool {
         let metrics = replica.metrics();
         let members = metrics.membership_config;
-        // The nodes that stay may lack this entry, and would then still need the former voters.
+        // Wait for the change to be committed. The nodes that stay may lack its entry, and would
+        // then still need the former voters.
         let is_uncommitted = metrics.committed_membership_config.log_id() != members.log_id();
         let voters: BTreeSet<MemberId> = members.voter_ids().collect();
         let is_changing = members.membership().get_joint_config().len() > 1;
@@ -65,7 +80,9 @@ impl Group {
                 || voters.contains(&replica.member_id) && (is_changing || has_successor))
     }
 
-    /// Asks the best voter to lead, if this node does. Returns true if it has asked.
+    /// If this node is the leader, requests that the best other voter takes over: preferably one
+    /// that is able to vote, and then the one with the longest log. Returns true if the request was
+    /// made.
     async fn transfer(&self, replica: &Replica) -> bool {
         let metrics = replica.metrics();
         let eligible = self.eligible_peers();
@@ -89,7 +106,8 @@ impl Group {
 }
 
 impl Manager {
-    /// Begins the next change of the members, if this node leads and none is under way.
+    /// If this node is the leader and no change is under way, begins the next change of the
+    /// membership. A leader that is no longer a voter hands over instead.
     pub(super) fn change_members(&mut self, replica: &Arc<Replica>, metrics: &Metrics) {
         self.update_presence(metrics);
         if !self.leads(metrics) || self.changing.as_ref().is_some_and(|task| !task.is_finished()) {
@@ -98,7 +116,7 @@ impl Manager {
         let replica = Arc::clone(replica);
         if let Some(change) = self.next_change(metrics) {
             self.group.hurry();
-            // After an error a later tick decides anew.
+            // Ignore an error: a later tick decides again.
             let change = async move { _ = replica.raft.change_membership(change, true).await };
             self.changing = Some(task::spawn(change));
         } else if metrics
@@ -114,13 +132,16 @@ impl Manager {
         }
     }
 
-    /// Returns the nodes of this node's group, by their seats.
+    /// Returns the names of this node and of the linked nodes that are bound to the same group, by
+    /// member id.
     fn linked_members(&self) -> BTreeMap<MemberId, &String> {
         let own =
             self.present.iter().filter(|(_, node)| node.cluster_id == self.node_state.cluster_id);
         own.map(|(name, node)| (node.member_id, name)).collect()
     }
 
+    /// Records since when each member has been present or absent, and drops the dismissals that
+    /// have ended.
     fn update_presence(&mut self, metrics: &Metrics) {
         let linked_members = self.linked_members();
         let members = &metrics.membership_config;
@@ -130,7 +151,8 @@ impl Manager {
             (*member_id, known.unwrap_or((is_here, Instant::now())))
         };
         self.presence = members.nodes().map(|(member_id, _)| now(member_id)).collect();
-        // The link with a member that has said goodbye lasts a moment longer.
+        // A dismissal ends when its node returns. But the link with a node that has just left lasts
+        // a moment longer, so a recent dismissal stays.
         let is_absent_member = |name: &String, since: &mut Instant| {
             (!self.present.contains_key(name) || since.elapsed() < PRESENCE_STABLE_AFTER)
                 && members.nodes().any(|(_, known)| known == name)
@@ -138,7 +160,7 @@ impl Manager {
         self.group.dismissed.lock().retain(is_absent_member);
     }
 
-    /// Returns the conditions of this node and the linked ones, by their names.
+    /// Returns the conditions of this node and of the linked nodes, by name.
     fn conditions(&self) -> BTreeMap<String, NodeCondition> {
         let own = (self.group.name.clone(), self.condition());
         let peers = self.group.network.peers.lock();
@@ -160,7 +182,8 @@ impl Manager {
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();
         let voters = configs.last().cloned().unwrap_or_default();
-        // An earlier leader may have ended in the middle of a change.
+        // An earlier leader may have failed in the middle of a change, and left a joint
+        // configuration.
         if configs.len() > 1 {
             return Some(ChangeMembers::ReplaceAllVoters(voters));
         }
@@ -206,6 +229,7 @@ impl Manager {
             .map(|(member_id, _)| ChangeMembers::RemoveNodes([*member_id].into()))
     }
 
+    /// Rates a member as a voter. `is_behind` is true for a learner that lacks too many entries.
     fn fitness(
         &self,
         member_id: MemberId,
@@ -221,7 +245,8 @@ impl Manager {
         }
         let node = self.present.get(name);
         if !is_here {
-            // A node of this name with another seat has lost its files.
+            // If a node of this name is linked with another member id, it has lost its files, so
+            // the old id will not return.
             let is_gone = is_settled || node.is_some() || self.surroundings.ended.contains(name);
             return if is_gone { Fitness::Unfit } else { Fitness::Missed };
         }

@@ -1,5 +1,26 @@
-//! The task that founds the group, starts and stops this node's seat, changes the voters, and
-//! compacts the log.
+//! The manager: the loop that does everything for the Raft group that an operator would otherwise
+//! do.
+//!
+//! [`Group::run`] calls `Manager::tick` every 100 ms, and sooner after an event. Each tick compares
+//! the state of this node with the hellos of its peers, and takes the next step:
+//!
+//! 1. It returns to the node's files if their fault has ended.
+//! 2. It binds the node to the group of its peers, or [bootstraps](crate::bootstrap) one.
+//! 3. On the leader, it changes the [membership].
+//! 4. It takes a snapshot if one is due, and purges the log.
+//! 5. It sends this node's hello, and publishes the leader and the status to the host.
+//! 6. It recovers from a lost majority, if an operator has requested that, or if nothing can be
+//!    lost.
+//!
+//! # Disk faults
+//!
+//! A node whose disk fails must stop voting, but can still serve clients. For example, n2's disk is
+//! full, and a flush fails. The manager stops the replica, and starts another with a new member id
+//! and a log in memory. The leader adds that as a learner, and sends it a snapshot. Once the disk
+//! accepts writes again, the manager returns to the old files and the old member id.
+//!
+//! Invariant: at most one replica runs at a time, and `node_state` has its member id.
+//! `node_state.can_vote` is true only if that replica's log is on disk.
 
 mod membership;
 
@@ -33,43 +54,45 @@ use crate::timeouts::{
 use crate::types::{LogId, MemberId, Metrics};
 use crate::{status, voters};
 
-// MERGED: The state of the manager, and its view of the other nodes.
-
 struct Manager {
     group: Arc<Group>,
-    /// `None` without a data directory, and while that has a fault.
+    /// The node's files. `None` without a data directory, and during a fault.
     directory: Option<Arc<Directory>>,
     node_state: NodeState,
     fault: Option<Fault>,
-    /// The seat whose files could not be created. The charter may name it as a founder.
+    /// A member id whose files could not be created. It has never voted, so it is safe to use
+    /// again, and the cluster id may name it as an initial voter.
     unused_member_id: Option<MemberId>,
-    /// The time at which this node has last gone back to its files, and its wait before that.
+    /// When this node last returned to its files after a fault, and how long it had waited before
+    /// that.
     last_file_retry: Option<(Instant, Duration)>,
     surroundings: Surroundings,
-    /// The nodes that take part, this one included.
+    /// The states of this node and of the linked nodes that have sent a hello.
     present: LinkedNodes,
     /// The time of the latest new link, and the number of that link.
     linked: (Instant, u64),
-    /// The last hello, with the links that it was sent on, and its time.
+    /// The last hello that was sent, the links that have got it, and the last time at which a hello
+    /// went to all peers.
     last_hello: (Hello, BTreeMap<String, u64>, Instant),
-    /// For each member: true if it is present, and the time since which that is so.
+    /// For each member: whether it is linked, and since when that has been so.
     presence: BTreeMap<MemberId, (bool, Instant)>,
-    /// The change of the members that is under way.
+    /// The task that is changing the membership, or transferring the leadership.
     changing: Option<JoinHandle<()>>,
     stage: Stage,
-    /// An index that the leader has applied, and that this node is to reach next.
+    /// The log index that this node must reach next to count as keeping up; see `Manager::follow`.
     catch_up_index: Option<u64>,
     /// The index of the last entry of the log, and the time of the first tick that saw it.
     last_append: (Option<u64>, Instant),
 }
 
-/// Files that this node cannot use.
+/// A fault of this node's files, during which the node runs from memory.
 struct Fault {
     alarm: String,
     directory: Arc<Directory>,
-    /// The task that ends once the files can be used. `None` if they must not be.
+    /// The task that ends once the files are usable again. `None` if they must never be used again,
+    /// because another node runs with a copy of them.
     check: Option<JoinHandle<()>>,
-    /// The time for which that task waits before it first looks.
+    /// The time for which `check` waits before its first attempt.
     pause: Duration,
 }
 
@@ -104,6 +127,8 @@ impl Manager {
         }
     }
 
+    /// Updates the view of the cluster from the host's links and the peers' hellos, and this node's
+    /// part in a bootstrap.
     fn refresh_peers(&mut self) {
         let network = &self.group.network;
         self.surroundings = network.host.surroundings();
@@ -128,7 +153,8 @@ impl Manager {
         self.present.insert(self.group.name.clone(), self.node_state.clone());
     }
 
-    /// Returns true while a new link has not brought its hello.
+    /// Returns true while a recent link has not delivered its hello yet. That peer may belong to an
+    /// existing group, so a bootstrap waits for it.
     fn awaits_hellos(&self) -> bool {
         let peers = self.group.network.peers.lock();
         self.linked.0.elapsed() < HELLO_TIMEOUT
@@ -153,7 +179,7 @@ impl Manager {
         members
     }
 
-    /// Returns true if this node leads, and a majority has acknowledged that lately.
+    /// Returns true if this node is the leader, and a majority has acknowledged that recently.
     fn leads(&self, metrics: &Metrics) -> bool {
         let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
         let now = TokioInstant::now();
@@ -169,16 +195,17 @@ fn failure_tolerance(metrics: &Metrics, working: &BTreeSet<MemberId>) -> Option<
     voters::failure_tolerance(metrics.membership_config.membership().get_joint_config(), working)
 }
 
-/// Returns the number of a leader's entries that a member lacks.
+/// On the leader, returns the number of entries that a member lacks. `None` if that is unknown.
 fn lag(metrics: &Metrics, member_id: MemberId) -> Option<u64> {
     let matched = (*metrics.replication.as_ref()?.get(&member_id)?)?;
     Some(metrics.last_log_index?.saturating_sub(matched.index))
 }
 
-// MERGED: The manager's loop, and the work of a tick.
+// ---- The loop, and the work of a tick -----------------------------------------------------------
 
 impl Group {
-    /// Runs this node's part until `stop`, and then closes the files.
+    /// Runs this node's part in the group until `stop` completes, and then closes the files.
+    /// Without a `dir`, the node keeps its log in memory, and never votes.
     pub fn run(
         self: Arc<Self>,
         dir: Option<Directory>,
@@ -228,7 +255,7 @@ impl Manager {
             last_entry = replica.log.clone().get_log_state().await?.last_log_id;
             self.node_state.has_entries |= metrics.last_log_index.is_some();
             self.change_members(replica, metrics);
-            // Behind a disk that hangs, the calls could wait too.
+            // Skip these while the disk hangs, because their calls to `openraft` could hang too.
             if !replica.log.hangs() {
                 self.initialize_group(replica, metrics).await;
                 self.compact(replica, metrics).await;
@@ -255,7 +282,7 @@ impl Manager {
             (Ok(()), Ok(lost)) => tracing::warn!("{lost}"),
             (Ok(()), Err(_)) => {}
         }
-        // The operator may have gone.
+        // The operator may have disconnected.
         let _ = recovery.send(result);
         done
     }
@@ -269,7 +296,8 @@ impl Manager {
         }
     }
 
-    /// Joins the group of a peer, founds one, or begins anew after a fault.
+    /// Binds this node to the group of a peer, restarts the replica after a fault, or bootstraps a
+    /// new group. Fails if another node has the same member id.
     async fn bind_or_bootstrap(&mut self) -> io::Result<()> {
         let member_id = self.node_state.member_id;
         if self.present.values().filter(|node| node.member_id == member_id).count() > 1 {
@@ -304,15 +332,16 @@ impl Manager {
         if metrics.last_log_index.is_none()
             && cluster_id.initial_voters.contains_key(&replica.member_id)
             && bootstrap::is_agreed(cluster_id, &self.present, self.surroundings.expected)
-            // It is refused if another founder was first.
+            // This fails if another initial voter was first, which is fine.
             && replica.raft.initialize(cluster_id.initial_voters.clone()).await.is_ok()
         {
             tracing::info!("bootstrapped the Raft group of the strict tables");
         }
     }
 
-    /// Begins a snapshot when one is due, and drops the entries that the last one covers. Those
-    /// that a linked member lacks stay, while the log has room for them.
+    /// Begins a snapshot when one is due, and purges the entries that the last snapshot covers.
+    /// Entries that a linked member still lacks are kept, which saves sending it a snapshot, unless
+    /// the log has grown too large.
     async fn compact(&mut self, replica: &Replica, metrics: &Metrics) {
         if self.last_append.0 != metrics.last_log_index {
             self.last_append = (metrics.last_log_index, Instant::now());
@@ -321,7 +350,8 @@ impl Manager {
         if is_idle {
             replica.log.empty_cache();
         }
-        // An error of a trigger is a fault, which the next tick finds.
+        // The results of these triggers can be ignored: an error is a fault of the replica, which
+        // the next tick finds.
         if self.group.wants_snapshot.swap(false, Relaxed) {
             replica.state_machine.make_due();
         }
@@ -342,10 +372,10 @@ impl Manager {
     }
 }
 
-// MERGED: This node's seat: its start and its stop, faults of its files, and recoveries.
+// ---- Starting and stopping the replica, disk faults, and recoveries -----------------------------
 
 impl Manager {
-    /// Takes up the seat that the files name, if there are any.
+    /// Starts the replica with the member id and the group in this node's files, if there are any.
     async fn resume(&mut self) -> io::Result<()> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let Some((member_id, cluster_id)) = blocking(move || directory.identity()).await? else {
@@ -363,7 +393,8 @@ impl Manager {
             "a node is bound before its seat takes a step"
         );
         assert!(self.group.replica().is_none(), "a node has one seat at a time");
-        // A seat that has run on disk may have voted.
+        // Once a member id has run on disk, it may have voted, and must never be used with new
+        // files.
         self.unused_member_id.take_if(|_| self.directory.is_some());
         self.set_stage(Stage::Loading);
         let replica =
@@ -390,8 +421,9 @@ impl Manager {
         }
     }
 
-    /// Goes on as a learner in memory, if a step has failed. The files stay as they are, and
-    /// are taken up again once they can be used.
+    /// If `step` has failed, stops the replica, and takes a new member id. The next tick starts a
+    /// learner with its log in memory. The files stay as they are, and are used again once that is
+    /// possible.
     async fn handle_fault(&mut self, step: io::Result<()>) {
         let Err(error) = step else { return };
         self.group.need();
@@ -400,14 +432,16 @@ impl Manager {
             Some(directory) => {
                 let alarm = status::fault(&directory.path, &error.to_string());
                 tracing::error!("{alarm}");
-                // Each try costs a copy of the tables, so a fault that keeps coming back waits.
+                // Each return to the files costs a copy of the tables, so back off if the fault
+                // keeps coming back.
                 let relapse =
                     self.last_file_retry.filter(|(at, _)| at.elapsed() < MAX_DISK_RETRY_INTERVAL);
                 let pause = relapse.map_or(DISK_RETRY_INTERVAL, |(_, pause)| {
                     MAX_DISK_RETRY_INTERVAL.min(2 * pause)
                 });
                 let checked = Arc::clone(&directory);
-                // Two nodes with one seat would vote twice.
+                // `AddrInUse` means that another node has a copy of these files. Never return to
+                // them, because two nodes with one member id could vote twice.
                 let check = (error.kind() != io::ErrorKind::AddrInUse).then(|| {
                     task::spawn(async move {
                         sleep(pause).await;
@@ -422,14 +456,14 @@ impl Manager {
                 sleep(REBUILD_DELAY).await;
             }
         }
-        // It may have had entries, and so must not give way to another group.
+        // The files may have entries, so this node must not give way to another group.
         self.node_state.has_entries = self.node_state.cluster_id.is_some();
         self.node_state.member_id = random();
         self.node_state.can_vote = false;
         self.node_state.has_fault = self.fault.is_some();
     }
 
-    /// Goes back from memory to the files, if their fault has ended.
+    /// Returns from the log in memory to the files, if their fault has ended.
     async fn retry_files(&mut self) -> io::Result<()> {
         let has_ended = |it: &mut Fault| it.check.as_ref().is_some_and(JoinHandle::is_finished);
         let Some(Fault { directory, pause, .. }) = self.fault.take_if(has_ended) else {
@@ -443,7 +477,8 @@ impl Manager {
         self.node_state.has_fault = false;
         let cluster_id = self.node_state.cluster_id.clone();
         self.resume().await?;
-        // The fault has come before the first file, or an operator has removed the files.
+        // There are no files: the fault came before they were created, or an operator has removed
+        // them. Create new ones for the same group.
         if let Some(cluster_id) = cluster_id.filter(|_| self.group.replica().is_none()) {
             self.node_state.member_id = self.unused_member_id.unwrap_or_else(random);
             self.node_state.cluster_id = None;
@@ -453,7 +488,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Binds this node to a group, with an empty log.
+    /// Binds this node to a group, and starts a replica with an empty log. A node that was bound to
+    /// another cluster id gets a new member id.
     async fn bind(&mut self, cluster_id: ClusterId) -> io::Result<()> {
         self.stop_replica().await;
         if self.node_state.cluster_id.replace(cluster_id.clone()).is_some() {
@@ -471,7 +507,8 @@ impl Manager {
         self.start_replica().await
     }
 
-    /// Returns the reason against a recovery on this node.
+    /// Checks that a recovery on this node is necessary, and that no linked node has a longer log.
+    /// Otherwise returns the reason against it.
     fn may_recover(&self, metrics: Option<&Metrics>) -> Result<(), String> {
         if let Some(leader) = &*self.group.leader.borrow() {
             return Err(format!(
@@ -479,7 +516,8 @@ impl Manager {
                 leader.name
             ));
         }
-        // The hello of a peer that has just ended stays until the next look around.
+        // Use the host's current links. The hello of a peer that has just ended stays in `peers`
+        // until the next tick.
         let links = self.group.network.host.surroundings().links;
         let peers = self.group.network.peers.lock();
         let linked = peers.iter().filter(|(name, _)| links.contains_key(*name));
@@ -520,8 +558,11 @@ impl Manager {
         Ok(())
     }
 
-    /// Returns true if this node is one of two voters, and the other has come back with an empty
-    /// disk, and no entry can have been committed without this node. A recovery loses nothing then.
+    /// Returns true if an automatic recovery is safe.
+    ///
+    /// With two voters, every committed entry is on both. If the other voter comes back with an
+    /// empty disk, the group has no majority, but this node still has all writes. A recovery then
+    /// loses nothing, unless the voters have changed without this node's knowledge.
     async fn can_recover_without_loss(
         &self,
         replica: &Replica,
@@ -547,12 +588,15 @@ impl Manager {
             && voters.contains(&self.node_state.member_id)
             && voters.iter().any(is_lost)
             && self.may_recover(Some(metrics)).is_ok()
-            // Two voters become three, or one, by a single entry that does not need this node.
+            // The other voter may have changed the group to three voters or to one, with a single
+            // entry that this node lacks. So no learner may be ahead of this node, and this node
+            // must not be retired.
             && membership.non_write_voter_ids().all(is_not_ahead)
             && !replica.may_be_retired(&*self.group.network.host).await?)
     }
 
-    /// Makes this node the only voter, with the state at the end of its log.
+    /// Makes this node the only voter, with the state at the end of its log. It gets a new member
+    /// id, and a cluster id with one more recovery, which the other nodes then adopt.
     async fn recover(&mut self) -> io::Result<()> {
         let replica = self.take_replica().expect("the node has entries");
         let directory = self.directory.clone().expect("the node can vote");
@@ -570,7 +614,7 @@ impl Manager {
     }
 }
 
-/// Returns once the disk has room, and the files can be read.
+/// Returns once the disk has free space, and the files can be read.
 async fn usable(directory: Arc<Directory>) {
     loop {
         let checked = Arc::clone(&directory);
@@ -584,7 +628,7 @@ async fn usable(directory: Arc<Directory>) {
     }
 }
 
-/// Reads the files of the seat, if there are any.
+/// Verifies the snapshot and the log of this node's member id, if there are any.
 async fn read(directory: Arc<Directory>) -> io::Result<()> {
     let log = blocking(move || {
         let Some((member_id, _)) = directory.identity()? else { return Ok(None) };
@@ -597,18 +641,19 @@ async fn read(directory: Arc<Directory>) -> io::Result<()> {
     Ok(())
 }
 
-// MERGED: The state of this node, as its host and its peers are told it.
+// ---- Publishing this node's state to its host and its peers -------------------------------------
 
-/// A leader, with what it tells.
+/// The current leader, with the facts from its hello.
 struct KnownLeader {
     leader: Leader,
     members: Vec<MemberStatus>,
-    /// The index of its last applied entry.
+    /// The index that a follower must reach to have caught up. Usually that is the leader's last
+    /// applied entry.
     applied: u64,
 }
 
 impl Manager {
-    /// Returns the leader that this node hears from.
+    /// Returns the leader that has a majority: this node, or a peer with a recent hello.
     fn leader(&self, metrics: &Metrics) -> Option<KnownLeader> {
         if self.leads(metrics) {
             let tenure = Some([metrics.current_term ^ metrics.id, self.linked.1]);
@@ -617,7 +662,8 @@ impl Manager {
             return Some(KnownLeader {
                 leader: Leader { name: self.group.name.clone(), tenure },
                 members: self.members(metrics).into_iter().map(listed).collect(),
-                // A new leader knows what is committed only once an entry of its own is.
+                // A new leader knows what is committed only once it has applied an entry of its own
+                // term. Until then, its entire log may be committed.
                 applied: match metrics.last_applied {
                     Some(id) if id.leader_id.term == metrics.current_term => id.index,
                     _ => metrics.last_log_index.unwrap_or(0),
@@ -638,12 +684,15 @@ impl Manager {
         })
     }
 
-    /// Notes if this node keeps up with a leader that has applied the entry `theirs`. Under load it
-    /// never has the latest one, so it must reach one that the leader had at an earlier look.
+    /// Records whether this node keeps up with a leader that has applied the entry `theirs`.
+    ///
+    /// Under load, a follower never has the leader's latest entry. So it keeps up if it reaches an
+    /// index that the leader had at an earlier tick, which then moves on.
     fn follow(&mut self, metrics: &Metrics, theirs: u64) {
         let catch_up_index =
             self.catch_up_index.map_or(theirs, |catch_up_index| catch_up_index.min(theirs));
-        // A large entry takes seconds to apply, on the leader too.
+        // Once this node has caught up, having an entry in the log is enough. A large entry takes
+        // seconds to apply, on the leader too.
         let reached = match self.stage {
             Stage::Current => metrics.last_log_index,
             _ => metrics.last_applied.map(|id| id.index),
@@ -656,13 +705,15 @@ impl Manager {
         }
     }
 
-    /// Makes a leader whose disk hangs fall silent, if the other voters can elect one of them.
+    /// Stops this node's requests while its disk hangs, provided that the other voters are a
+    /// majority. If this node is the leader, they then elect another.
     fn mute(&self, metrics: &Metrics, hangs: bool) {
         let is_replaceable = || failure_tolerance(metrics, &self.group.eligible_peers()).is_some();
         self.group.network.is_muted.store(hangs && is_replaceable(), Relaxed);
     }
 
-    /// Tells the host and the peers the state of this node.
+    /// Sends this node's hello to its peers, and updates the status and the leader for the host.
+    /// `last` is the last entry of this node's log.
     fn publish(&mut self, running: Option<(&Replica, &Metrics)>, last: Option<LogId>) {
         let metrics = running.map(|(_, metrics)| metrics);
         let hangs = running.is_some_and(|(replica, _)| replica.log.hangs());
@@ -699,14 +750,14 @@ impl Manager {
         }
     }
 
-    /// Returns the number of further voters that may fail. `None` if too few work.
+    /// Returns how many more voters may fail. `None` if the working ones are no majority.
     fn survives(&self, metrics: &Metrics, hangs: bool) -> Option<u32> {
         let mut eligible = self.group.eligible_peers();
         eligible.extend((!hangs).then_some(self.node_state.member_id));
         failure_tolerance(metrics, &eligible).map(|failure_tolerance| failure_tolerance as u32)
     }
 
-    /// Assembles the status, and notes a lasting reason against founding a group.
+    /// Assembles the status. Also updates `Group::refusal`, the lasting reason against a bootstrap.
     fn status(
         &self,
         running: Option<(&Replica, &Metrics)>,
@@ -762,10 +813,11 @@ impl Manager {
         }
     }
 
-    /// Sends a hello to the peers that lack it.
+    /// Sends the hello to all peers if it has changed, and otherwise only over new links.
     fn send_hello(&mut self, hello: Hello) {
         let (before, links, at) = &self.last_hello;
-        // A leader's figures change all the time, and go out with each tick.
+        // A leader's indexes and lags change all the time, so they do not count as a change. They
+        // go out once for each `TICK`.
         let lasting = |hello: &Hello| Hello {
             leads: hello.leads.as_ref().map(|_| Vec::new()),
             condition: NodeCondition { applied: 0, ..hello.condition.clone() },
