@@ -56,8 +56,8 @@ impl CommandTable {
     pub fn new(server: impl IntoIterator<Item = Spec>) -> CommandTable {
         let empty = Slot { digest: [0; 2], number: EMPTY_SLOT, unique_length: None };
         let mut table = CommandTable { specs: Vec::new(), index: [empty; INDEX_SLOTS] };
-        for (group, rows) in GROUPS {
-            for mut spec in rows.iter().copied() {
+        for (group, specs) in GROUPS {
+            for mut spec in specs.iter().copied() {
                 spec.group = *group;
                 table.add(spec);
             }

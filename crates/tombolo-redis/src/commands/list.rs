@@ -284,11 +284,11 @@ fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit
         return Ok(None);
     }
     let trim = |start, stop| with_ranks("ltrim", args.at(1), start, stop);
-    let portion = REMOVAL_CHUNK_LEN as i64;
-    let head = if start < 0 { start + len as i64 } else { start }.min(portion);
+    let chunk_len = REMOVAL_CHUNK_LEN as i64;
+    let head = if start < 0 { start + len as i64 } else { start }.min(chunk_len);
     if head <= 0 {
-        let moved = |rank| if rank < 0 { rank + portion } else { rank };
-        return Ok(Some([trim(0, -portion - 1), trim(moved(start), moved(stop))]));
+        let moved = |rank| if rank < 0 { rank + chunk_len } else { rank };
+        return Ok(Some([trim(0, -chunk_len - 1), trim(moved(start), moved(stop))]));
     }
     let moved = |rank| if rank < 0 { rank } else { rank - head };
     let keeps_nothing = (0..head).contains(&stop);

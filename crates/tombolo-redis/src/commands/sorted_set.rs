@@ -863,16 +863,16 @@ fn split_range_removal(
         return Ok(None);
     }
     let remove = |start, stop| with_ranks("zremrangebyrank", args.at(1), start, stop);
-    let portion = REMOVAL_CHUNK_LEN as i64;
-    let first = remove(ranks.start as i64, ranks.start as i64 + portion - 1);
+    let chunk_len = REMOVAL_CHUNK_LEN as i64;
+    let first = remove(ranks.start as i64, ranks.start as i64 + chunk_len - 1);
     if by != RangeBy::Rank {
         return Ok(Some([first, args.from(0).collect()]));
     }
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
     let rest = remove(
-        if start < 0 { start + portion } else { start },
-        if stop < 0 { stop } else { stop - portion },
+        if start < 0 { start + chunk_len } else { start },
+        if stop < 0 { stop } else { stop - chunk_len },
     );
     Ok(Some([first, rest]))
 }

@@ -139,13 +139,13 @@ impl CallExecution<'_> {
     /// between them singly.
     fn run_all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
         let part = |start, end: usize| commands.get(start..end.min(commands.len())).unwrap_or(&[]);
-        let mut done = 0;
+        let mut position = 0;
         for exec in &self.executor.header.execs {
-            self.run_singly(transaction, part(done, exec.start))?;
+            self.run_singly(transaction, part(position, exec.start))?;
             self.step(transaction, true, |this, txn| this.exec(txn, part(exec.start, exec.end)))?;
-            done = exec.end;
+            position = exec.end;
         }
-        self.run_singly(transaction, part(done, usize::MAX))
+        self.run_singly(transaction, part(position, usize::MAX))
     }
 
     fn run_singly(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
@@ -168,7 +168,7 @@ impl CallExecution<'_> {
         self.executor.is_exec = is_exec;
         self.executor.begin_step();
         self.may_write = false;
-        let done = transaction.attempt(|txn| {
+        let result = transaction.attempt(|txn| {
             let executed = run(self, txn);
             // A step must not write if it has read a key with an unresolved conflict. If this
             // transaction may call the conflict function, check that now, so that only this step
@@ -179,7 +179,7 @@ impl CallExecution<'_> {
                 _ => executed,
             }
         });
-        match done {
+        match result {
             Ok(Executed::Replied) if self.reply.len() <= MAX_PIPELINE_REPLY_BYTES => Ok(()),
             Ok(_) => Err(None),
             Err(failure) => {

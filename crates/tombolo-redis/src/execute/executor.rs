@@ -239,7 +239,7 @@ impl<'e> Executor<'e> {
         // has an overseer, so test for that first.
         let borrows = transaction.meter().and_then(Meter::overseer).is_some()
             && self.begin_removal(transaction, spec, args);
-        let done = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
+        let result = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
             // The reply of a single command may stay in borrowed memory until it is sent. Inside
             // `EXEC` or a script, the reply counts against the client's own memory. A script counts
@@ -248,11 +248,11 @@ impl<'e> Executor<'e> {
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
             overseer.end_removal(copies * (reply.len() - start));
         }
-        if done.is_err() {
+        if result.is_err() {
             reply.truncate(start);
             self.side_effects.messages.truncate(messages);
         }
-        done
+        result
     }
 
     /// Executes a command whose reply has [begun](Reply::begin). After an error, the caller must
@@ -587,14 +587,14 @@ impl<'e> Executor<'e> {
         let began = self.side_effects.mark();
         self.script_began = began;
         self.is_script = true;
-        let done = limits.with_growing_memory(|| {
+        let result = limits.with_growing_memory(|| {
             reply.truncate(start);
             self.side_effects.rewind(began);
             transaction.attempt(|txn| self.run_script(txn, &script, only_reads, &limits, reply))
         });
         self.is_script = false;
         self.limits = Some(limits);
-        done
+        result
     }
 
     /// Runs a script once, and executes the commands that it calls.
@@ -617,16 +617,16 @@ impl<'e> Executor<'e> {
             // A long script is bounded by its time limit instead of the meter, so each command gets
             // a fresh allowance.
             transaction.renew_allowance();
-            let done = match kind {
+            let result = match kind {
                 CallKind::Permission => self.reply_permission(args, reply),
                 CallKind::Run => self.run_for_script(transaction, args, only_reads, reply),
             };
             let written = transaction.written().saturating_sub(before);
-            limits.note_command(
+            limits.record_command(
                 args.get(1).filter(|_| transaction.hits_and_misses().0 > hits),
                 written,
             );
-            let Err(failure) = done else { return };
+            let Err(failure) = result else { return };
             reply.error(&failure.to_string());
             if failure.ends_call() {
                 fatal = Some(failure);

@@ -81,7 +81,7 @@ pub(super) fn compile(
     lua.gc_restart();
     let (function, failure) = loaded?;
     let compiled = function.ok_or_else(|| text(&failure));
-    compiled.as_ref().err().inspect(|text| limit::note_failure(text));
+    compiled.as_ref().err().inspect(|text| limit::inspect_failure(text));
     limit::spend(0).map(|()| compiled)
 }
 

@@ -120,7 +120,7 @@ pub(super) fn with_engine<R>(
             result
         };
         let failed = |error: Error| format!("ERR {}", text_of(&error));
-        run().map_err(failed).inspect_err(|text| limit::note_failure(text))
+        run().map_err(failed).inspect_err(|text| limit::inspect_failure(text))
     })
 }
 
@@ -359,7 +359,7 @@ impl Engine {
             })?;
         if !succeeded {
             let (text, line) = failure_text(&result);
-            limit::note_failure(&text);
+            limit::inspect_failure(&text);
             return Ok(ScriptOutcome::Failed(text, line));
         }
         let protocol = self.state.protocol.get();
@@ -406,7 +406,7 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     let caught = |_: &Lua, failure: Value| {
         // Do not convert a table to text: its `__tostring` could run code of the script.
         if !failure.is_table() {
-            limit::note_failure(&text(&failure));
+            limit::inspect_failure(&text(&failure));
         }
         limit::check()
     };

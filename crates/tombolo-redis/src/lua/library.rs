@@ -88,7 +88,7 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
     let (succeeded, result): (bool, Value) = engine.load_library.call(body)?;
     let Some(table) = result.as_table().filter(|_| succeeded) else {
         let (text, _) = failure_text(&result);
-        limit::note_failure(&text);
+        limit::inspect_failure(&text);
         return Ok(Err(format!("ERR Error registering functions: {text}")));
     };
     if table.raw_len() > MAX_FUNCTIONS {

@@ -172,7 +172,7 @@ impl<'a> Limits<'a> {
 
     /// Records a command's progress: the `key` that it has found, if any, and the number of records
     /// that it has `written`.
-    pub(crate) fn note_command(&self, key: Option<&[u8]>, written: usize) {
+    pub(crate) fn record_command(&self, key: Option<&[u8]>, written: usize) {
         let progress = &mut *self.progress.borrow_mut();
         progress.commands += 1;
         progress.written += written;
@@ -385,7 +385,7 @@ pub(super) fn check_output(length: usize) -> mlua::Result<()> {
 
 /// Inspects the text of an error in the running script. If Lua has run out of memory, and another
 /// attempt can get more, this stops the script, so that it cannot catch the error.
-pub(super) fn note_failure(text: &str) {
+pub(super) fn inspect_failure(text: &str) {
     if !text.contains("not enough memory") && !text.contains(NO_MEMORY) {
         return;
     }
@@ -419,7 +419,7 @@ mod tests {
     fn a_script_gains_time_for_new_keys_and_records_only() {
         let seconds = |key: fn(usize) -> usize, written: usize| {
             let limits = Limits::new(None, Some(Duration::from_secs(4)), &|| false);
-            (0..41_000).for_each(|at| limits.note_command(Some(&key(at).to_le_bytes()), written));
+            (0..41_000).for_each(|at| limits.record_command(Some(&key(at).to_le_bytes()), written));
             limits.allowed_time().unwrap().as_secs()
         };
         assert_eq!(

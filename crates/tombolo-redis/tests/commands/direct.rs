@@ -57,7 +57,8 @@ const UNORDERED: [&str; 3] = ["hgetall", "smembers", "scan"];
 /// Number of members that make a collection large.
 const MANY: usize = 600;
 
-/// Calls the commands in its arguments, each after its number of arguments, and catches their errors.
+/// Calls the commands in its arguments, each after its number of arguments, and catches their
+/// errors.
 const SCRIPT: &str = "local replies, at = {}, 1
     while at <= #ARGV do
         replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at]))
