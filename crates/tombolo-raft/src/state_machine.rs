@@ -34,7 +34,7 @@ use crate::host::{Capture, Host};
 use crate::types::{Entry, LogId, SnapshotMeta, TypeConfig};
 
 /// Size of a command from which it is applied on a thread that may block.
-const LARGE_COMMAND_BYTES: usize = 256 << 10;
+const LARGE_COMMAND_LEN: usize = 256 << 10;
 
 /// Approximate number of bytes that a log entry takes besides its command.
 const ENTRY_OVERHEAD: u64 = 512;
@@ -204,7 +204,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.next().await.transpose()? {
-            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE_COMMAND_BYTES)
+            if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE_COMMAND_LEN)
             {
                 let state_machine = self.clone();
                 blocking(move || block_on(state_machine.apply_one(entry))).await?;
