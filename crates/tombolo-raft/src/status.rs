@@ -1,9 +1,14 @@
-//! The texts by which a node explains the state of its group.
+//! The alarms and explanations in the status of the strict tables.
+//!
+//! An operator acts on these texts, and some actions lose data. So each text says what is wrong and
+//! what to do, and advises a recovery only if nothing safer can help.
 
-use crate::rules::{Present, Standing};
-use crate::voters;
 use std::path::Path;
+
 use tombolo_status::StrictNode;
+
+use crate::bootstrap::{LinkedNodes, NodeState};
+use crate::voters;
 
 /// Explains why a node that belongs to a group has no leader.
 ///
@@ -12,7 +17,7 @@ use tombolo_status::StrictNode;
 /// again without their files that the others are no majority.
 pub(crate) fn without_leader(
     members: &[StrictNode],
-    present: &Present,
+    present: &LinkedNodes,
     has_majority: bool,
 ) -> String {
     let voters = members.iter().filter(|member| member.votes);
@@ -46,7 +51,7 @@ pub(crate) fn without_leader(
     )
 }
 
-/// The reason of a node that is new or has lost its files, and has not met a leader since.
+/// Why a node has no leader if it is new or has lost its files, and has not reached a leader since.
 const NOT_ADDED: &str = "this node has no copy of the strict tables yet, and reaches no leader to \
                          get one from; try again, and if this lasts, see the status of a voter";
 
@@ -64,14 +69,15 @@ pub(crate) fn fault(dir: &Path, error: &str) -> String {
 pub(crate) const HANGING: &str =
     "this node does not serve strict tables, because a write to its disk hangs; check the disk";
 
-/// The reason of a node that hears a leader, and lacks its entries.
+/// Why the strict tables are unavailable on a node that has a leader, but lacks some of its
+/// entries.
 pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
 
-/// Names the zone whose loss would take the majority, if there is one.
-pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
+/// Returns a warning if the loss of one zone would leave the voters without a majority.
+pub(crate) fn critical_zone(members: &[StrictNode]) -> Option<String> {
     let voters = members.iter().filter(|member| member.votes);
     let zones: Vec<_> = voters.map(|member| member.zone.as_deref()).collect();
-    voters::vital_zone(&zones).map(|zone| {
+    voters::critical_zone(&zones).map(|zone| {
         format!(
             "the loss of the zone {zone} would leave the voters without a majority; run nodes \
              with a data directory in three zones"
@@ -80,13 +86,13 @@ pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
 }
 
 /// The alarm about a linked node that has a fault, or belongs to another group.
-pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<String> {
+pub(crate) fn of_peer(name: &str, theirs: &NodeState, mine: &NodeState) -> Option<String> {
     if theirs.has_fault {
         return Some(format!(
             "{name} does not vote, because it cannot use its files; see the status of that node"
         ));
     }
-    let (own, other) = mine.charter.as_ref().zip(theirs.charter.as_ref())?;
+    let (own, other) = mine.cluster_id.as_ref().zip(theirs.cluster_id.as_ref())?;
     let is_recovery = own.id == other.id && own.recoveries != other.recoveries;
     (own != other && !is_recovery).then(|| {
         format!(
@@ -97,7 +103,7 @@ pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<
     })
 }
 
-/// The result of a recovery.
+/// Returns the text that reports a recovery, and the writes that it may have lost.
 pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
     let lost = members.iter().filter(|member| member.votes && !member.up);
     let lost: Vec<&str> = lost.map(|member| &*member.name).collect();
@@ -112,7 +118,7 @@ pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::Unfounded;
+    use crate::bootstrap::BootstrapError;
 
     /// Returns the reason of n1, which reaches neither of the voters n2 and n3 with their files.
     fn reason(linked: &[(&str, bool)]) -> String {
@@ -123,8 +129,8 @@ mod tests {
             up: name == "n1",
             lag: None,
         });
-        let standing = |has_fault| Standing { has_fault, ..Standing::default() };
-        let present = linked.iter().map(|(name, fault)| ((*name).to_owned(), standing(*fault)));
+        let node_state = |has_fault| NodeState { has_fault, ..NodeState::default() };
+        let present = linked.iter().map(|(name, fault)| ((*name).to_owned(), node_state(*fault)));
         without_leader(&voters, &present.collect(), false)
     }
 
@@ -136,8 +142,8 @@ mod tests {
             reason(&[("n2", false)]),
             // A full disk can be fixed.
             reason(&[("n2", true), ("n3", true)]),
-            without_leader(&[], &Present::new(), false),
-            Unfounded::Minority { here: 1, expected: 3 }.to_string(),
+            without_leader(&[], &LinkedNodes::new(), false),
+            BootstrapError::Minority { here: 1, expected: 3 }.to_string(),
         ];
         for text in texts {
             assert!(!text.contains("recover") && !text.contains("forget"), "{text}");

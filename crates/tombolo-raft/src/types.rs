@@ -1,13 +1,22 @@
-//! The types that `openraft` is instantiated with.
+//! The types and the async runtime that `openraft` is instantiated with.
 
-use crate::runtime::OnPlatform;
+use std::time::Duration;
+use std::{fmt, io};
+
 use bytes::Bytes;
+use openraft::{AsyncRuntime, TokioRuntime};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use tombolo_platform::{random, task};
 
-/// The id of a node in the group. It belongs to the node's log: a node that loses its log gets a
-/// new seat, so that it cannot vote as if it remembered.
-pub(crate) type Seat = u64;
+use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
+
+/// The id of a member of the Raft group: a random number, which the public API calls a *seat*.
+///
+/// The id belongs to the node's log, not to its name. A node that has lost its log has forgotten
+/// its votes and entries, so it must not act as the same member again. It gets a new id instead.
+pub(crate) type MemberId = u64;
 
 /// The content of an entry, which only the host understands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,11 +29,90 @@ impl fmt::Display for Command {
 }
 
 openraft::declare_raft_types!(
-    pub(crate) Types: D = Command, R = (), NodeId = Seat, Node = String, AsyncRuntime = OnPlatform
+    pub(crate) TypeConfig:
+        D = Command, R = (), NodeId = MemberId, Node = String, AsyncRuntime = PlatformRuntime
 );
 
-pub(crate) type Entry = openraft::type_config::alias::EntryOf<Types>;
-pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
-pub(crate) type Vote = openraft::type_config::alias::VoteOf<Types>;
-pub(crate) type Meta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-pub(crate) type Metrics = openraft::RaftMetrics<Types>;
+pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
+pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
+pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+// ---- The runtime --------------------------------------------------------------------------------
+
+/// Tokio's runtime, but with the tasks and random numbers of `tombolo-platform`, so that the
+/// simulator controls them.
+#[derive(Debug)]
+pub(crate) struct PlatformRuntime(TokioRuntime);
+
+impl AsyncRuntime for PlatformRuntime {
+    type JoinError = tokio::task::JoinError;
+    type JoinHandle<T: Send + 'static> = tokio::task::JoinHandle<T>;
+    type Sleep = tokio::time::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = tokio::time::error::Elapsed;
+    type Timeout<R, T: Future<Output = R> + Send> = tokio::time::Timeout<T>;
+    type ThreadLocalRng = StdRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future<Output: Send + 'static> + Send + 'static,
+    {
+        task::spawn(future)
+    }
+
+    fn spawn_blocking<F, T>(work: F) -> impl Future<Output = io::Result<T>> + Send
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        let running = task::spawn_blocking(work);
+        async { running.await.map_err(io::Error::other) }
+    }
+
+    fn thread_rng() -> StdRng {
+        StdRng::seed_from_u64(random())
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
+        // `openraft` uses the heartbeat interval as the timeout of a heartbeat, which a round trip
+        // between continents exceeds. It has no setting for that, so recognise the timeout by its
+        // value.
+        TokioRuntime::timeout(
+            if limit == HEARTBEAT_INTERVAL { HEARTBEAT_TIMEOUT } else { limit },
+            future,
+        )
+    }
+
+    fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
+    where
+        F: Future<Output = R> + Send,
+    {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        error.is_panic()
+    }
+
+    fn new(threads: usize) -> Self {
+        PlatformRuntime(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}

@@ -1,24 +1,44 @@
-//! The choice of the voters: a pure function from the members to the set that should vote.
+//! Chooses the voters: a pure function from the group's members to the set that should vote.
+//!
+//! Every node with strict tables is a member, but at most seven vote, and the others are learners.
+//! On each tick, the leader calls [`wanted`], and changes the membership if the result differs from
+//! the current voters.
+//!
+//! For example, n1, n2 and n3 vote, and n4 is a learner. If n3 stops replying, it is first
+//! `Missed`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If there
+//! were no learner, n3 would stay a voter.
+//!
+//! The choice follows these rules:
+//!
+//! - The number of voters is 1, 2, 3, 5 or 7, and as high as the fit members allow.
+//! - Voters are spread over sites and zones. If fewer voters survive the loss of a zone where more
+//!   would not, the group has fewer.
+//! - Absence alone never lowers the number of voters.
+//!
+//! Invariant: after any change, a majority of the voters is fit.
 
-use crate::types::Seat;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Largest number of voters. Up to eight nodes, every majority of the nodes then has a majority of
-/// the voters.
-const MOST: usize = 7;
+use crate::types::MemberId;
 
-/// The worth of a member as a voter, the best first.
+/// Maximum number of voters. With up to eight nodes, every majority of the nodes then includes a
+/// majority of the voters.
+const MAX_VOTERS: usize = 7;
+
+/// How suitable a member is as a voter. A smaller value is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fitness {
-    /// Fit for so long that it may take the place of a fit voter.
-    Steady,
+    /// Fit, and linked for so long that it may replace a fit voter to improve the spread over
+    /// zones.
+    Stable,
     /// Linked, with a disk that works and a log that has caught up.
     Fit,
-    /// Absent for so short a time that it is not replaced yet.
+    /// Absent, but too briefly to be replaced.
     Missed,
-    /// Absent, leaving, or unable to vote. It keeps its vote while it has no successor.
+    /// Absent, leaving, lagging or unable to vote. A voter keeps its vote until a learner can
+    /// replace it.
     Unfit,
-    /// Given up by an operator. It loses its vote also without a successor.
+    /// Dismissed or removed by an operator. It loses its vote even if no learner can replace it.
     Dismissed,
 }
 
@@ -27,69 +47,79 @@ pub(crate) enum Fitness {
 pub(crate) struct Member {
     pub(crate) votes: bool,
     pub(crate) fitness: Fitness,
-    /// `site` or `site/zone`. A member without one shares its zone with no other.
+    /// The zone, as `site` or `site/zone`. A member without one counts as alone in its zone.
     pub(crate) zone: Option<String>,
 }
 
-pub(crate) type Members = BTreeMap<Seat, Member>;
+pub(crate) type Members = BTreeMap<MemberId, Member>;
 
-/// Returns the number of voters for so many nodes. An even number survives no more failures than
-/// the odd one below. Two nodes vote both, so that each write is on two disks.
+/// Returns the number of voters for this number of nodes. It is odd, because an even number
+/// tolerates no more failures than the odd number below it. The exception is two nodes, which both
+/// vote, so that each write is on two disks.
 pub(crate) fn size_for(nodes: usize) -> usize {
-    if nodes <= 2 { nodes } else { (nodes.min(MOST) - 1) | 1 }
+    if nodes <= 2 { nodes } else { (nodes.min(MAX_VOTERS) - 1) | 1 }
 }
 
-/// Returns the number of further voters that may fail, or `None` if too few work. A joint
-/// configuration has two sets of voters, and needs a majority of each.
-pub(crate) fn spare(sets: &[BTreeSet<Seat>], working: &BTreeSet<Seat>) -> Option<usize> {
+/// Returns how many more voters may fail, or `None` if the `working` ones are no majority. A joint
+/// configuration has two `sets` of voters, and needs a majority of each.
+pub(crate) fn failure_tolerance(
+    sets: &[BTreeSet<MemberId>],
+    working: &BTreeSet<MemberId>,
+) -> Option<usize> {
     let of =
-        |set: &BTreeSet<Seat>| set.intersection(working).count().checked_sub(set.len() / 2 + 1);
+        |set: &BTreeSet<MemberId>| set.intersection(working).count().checked_sub(set.len() / 2 + 1);
     sets.iter().map(of).min()?
 }
 
-/// Returns the voters that the group should have. They are the present ones if the fit members
-/// would be no majority of the others. `is_whole` is true if no member of the cluster is absent.
-pub(crate) fn wanted(members: &Members, is_whole: bool) -> BTreeSet<Seat> {
-    let voters: BTreeSet<Seat> = members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
-    let is_fit = |seat: &&Seat| members[seat].fitness <= Fitness::Fit;
-    let staying = voters.iter().filter(|seat| members[seat].fitness < Fitness::Dismissed);
+/// Returns the voters that the group should have. Keeps the current voters if the new ones would
+/// lack a fit majority. `is_healthy` is true if all nodes of the cluster are linked.
+pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> {
+    let voters: BTreeSet<MemberId> =
+        members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
+    let is_fit = |member_id: &&MemberId| members[member_id].fitness <= Fitness::Fit;
+    let staying = voters.iter().filter(|member_id| members[member_id].fitness < Fitness::Dismissed);
     let largest = size_for(staying.count().max(members.keys().filter(is_fit).count()));
-    let is_whole = is_whole && voters.iter().all(|seat| is_fit(&seat));
+    let is_healthy = is_healthy && voters.iter().all(|member_id| is_fit(&member_id));
     let of_size = |size| {
-        let is_sound = voters.iter().all(|seat| members[seat].fitness <= Fitness::Missed);
+        let is_sound = voters.iter().all(|member_id| members[member_id].fitness <= Fitness::Missed);
         let has_vacancy = size != voters.len() || !is_sound;
-        choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Steady })
+        choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Stable })
     };
-    // Fewer voters can be spread better. But absence alone never lowers their number.
-    let least = if is_whole { 3 } else { voters.len().max(3) };
-    let mut choices = (least..=largest).rev().step_by(2).map(of_size);
-    let is_spread = |seats: &BTreeSet<Seat>| {
-        let zones: Vec<_> = seats.iter().map(|seat| members[seat].zone.as_deref()).collect();
-        vital_zone(&zones).is_none()
+    // Try smaller sets too, because fewer voters may survive the loss of a zone. But never go below
+    // the current number while a node is absent.
+    let min_size = if is_healthy { 3 } else { voters.len().max(3) };
+    let mut choices = (min_size..=largest).rev().step_by(2).map(of_size);
+    let is_spread = |member_ids: &BTreeSet<MemberId>| {
+        let zones: Vec<_> =
+            member_ids.iter().map(|member_id| members[member_id].zone.as_deref()).collect();
+        critical_zone(&zones).is_none()
     };
     let wanted = choices.find(is_spread).unwrap_or_else(|| of_size(largest));
     if 2 * wanted.iter().filter(is_fit).count() > wanted.len() { wanted } else { voters }
 }
 
-/// Picks `size` members, each from the site and the zone that have the fewest so far. A learner
-/// must have the fitness `needed`.
-fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<Seat> {
+/// Picks `size` voters, one at a time. Each comes from the site, and then the zone, with the fewest
+/// voters so far. Unfit voters come last, and current voters win ties. A learner is eligible only
+/// with at least the fitness `needed`.
+fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::new();
     for _ in 0..size {
         let beside = |member: &Member, part: fn(&str) -> &str| {
             let own = member.zone.as_deref().map(part);
-            let others = chosen.iter().map(|seat| members[seat].zone.as_deref().map(part));
+            let others =
+                chosen.iter().map(|member_id| members[member_id].zone.as_deref().map(part));
             others.filter(|other| other.is_some() && *other == own).count()
         };
         let may_vote = |member: &Member| {
             member.fitness <= needed || member.votes && member.fitness < Fitness::Dismissed
         };
-        let open = members.iter().filter(|(seat, it)| may_vote(it) && !chosen.contains(*seat));
+        let open =
+            members.iter().filter(|(member_id, it)| may_vote(it) && !chosen.contains(*member_id));
         let best = open.min_by_key(|(_, it)| {
             let is_unfit = it.fitness == Fitness::Unfit;
             (is_unfit, beside(it, site), beside(it, |zone| zone), !it.votes, it.fitness)
         });
-        let best = best.map(|(seat, _)| *seat);
+        let best = best.map(|(member_id, _)| *member_id);
         chosen.extend(best);
     }
     chosen
@@ -99,17 +129,17 @@ fn site(zone: &str) -> &str {
     zone.split_once('/').map_or(zone, |(site, _)| site)
 }
 
-/// Returns a site or a zone without which the other voters would be no majority, given the zone of
-/// each voter. Sites count only if there are three: of two, one is always vital.
-pub(crate) fn vital_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
+/// Returns a zone or site whose loss would leave no majority, given the zone of each voter. Sites
+/// count only if there are at least three, because one of two sites is always critical.
+pub(crate) fn critical_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
     let named: Vec<&str> = zones.iter().flatten().copied().collect();
     let sites: Vec<&str> = named.iter().map(|zone| site(zone)).collect();
-    let vital = |all: &[&'z str]| {
+    let critical = |all: &[&'z str]| {
         let count = |one: &str| all.iter().filter(|other| **other == one).count();
         all.iter().copied().find(|one| 2 * count(one) >= zones.len())
     };
     let has_three_sites = sites.iter().collect::<BTreeSet<_>>().len() >= 3;
-    vital(&named).or_else(|| vital(&sites).filter(|_| has_three_sites))
+    critical(&named).or_else(|| critical(&sites).filter(|_| has_three_sites))
 }
 
 #[cfg(test)]
@@ -117,40 +147,40 @@ mod tests {
     use super::Fitness::*;
     use super::*;
 
-    /// Members from words such as `V`, `l:a` and `U:eu/a`. Capitals vote. `v` is steady, `l` fit,
-    /// `m` missed, `u` unfit and `d` dismissed.
+    /// Parses members from a text such as `V l:a U:eu/a`. A capital letter is a voter. `v` is
+    /// stable, `l` fit, `m` missed, `u` unfit and `d` dismissed. The zone follows the colon.
     fn members(words: &str) -> Members {
         let member = |word: &str| {
             let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));
             let at = "vlmud".find(&letter.to_lowercase()).unwrap();
-            let fitness = [Steady, Fit, Missed, Unfit, Dismissed][at];
+            let fitness = [Stable, Fit, Missed, Unfit, Dismissed][at];
             Member { votes: letter != letter.to_lowercase(), fitness, zone: zone.map(Into::into) }
         };
         (1..).zip(words.split(' ').map(member)).collect()
     }
 
-    fn after(words: &str) -> Vec<Seat> {
+    fn after(words: &str) -> Vec<MemberId> {
         wanted(&members(words), true).into_iter().collect()
     }
 
     #[test]
     fn a_change_of_the_voters_needs_a_majority_of_the_old_and_of_the_new_ones() {
         let joint = [[1, 2, 3].into(), [1, 2, 3, 4, 5].into()];
-        assert_eq!(spare(&joint, &[3, 4, 5].into()), None);
-        assert_eq!(spare(&joint, &[1, 2].into()), None);
-        assert_eq!(spare(&joint, &[1, 2, 3, 4, 5].into()), Some(1));
-        assert_eq!(spare(&joint[1..], &[3, 4, 5].into()), Some(0));
-        assert_eq!(spare(&[], &[1].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[3, 4, 5].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[1, 2].into()), None);
+        assert_eq!(failure_tolerance(&joint, &[1, 2, 3, 4, 5].into()), Some(1));
+        assert_eq!(failure_tolerance(&joint[1..], &[3, 4, 5].into()), Some(0));
+        assert_eq!(failure_tolerance(&[], &[1].into()), None);
     }
 
     /// Makes the changes until there is none, and returns the zones of the voters.
     fn settled(mut members: Members) -> Vec<Option<String>> {
         for _ in 0..3 {
             let voters = wanted(&members, true);
-            if members.iter().all(|(seat, it)| it.votes == voters.contains(seat)) {
-                return voters.iter().map(|seat| members[seat].zone.clone()).collect();
+            if members.iter().all(|(member_id, it)| it.votes == voters.contains(member_id)) {
+                return voters.iter().map(|member_id| members[member_id].zone.clone()).collect();
             }
-            members.iter_mut().for_each(|(seat, it)| it.votes = voters.contains(seat));
+            members.iter_mut().for_each(|(member_id, it)| it.votes = voters.contains(member_id));
         }
         panic!("the voters keep changing: {members:?}");
     }
@@ -174,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_steady_learner_takes_the_place_of_a_fit_voter() {
+    fn only_a_stable_learner_replaces_a_fit_voter() {
         assert_eq!(after("V:a V:a V:b l:c"), [1, 2, 3]);
         assert_eq!(after("V:a V:a V:b v:c"), [1, 3, 4]);
     }
@@ -192,10 +222,10 @@ mod tests {
                 let words = words.collect::<Vec<_>>().join(" ");
                 let members = members(&words);
                 let wanted = wanted(&members, false);
-                if members.iter().all(|(seat, it)| it.votes == wanted.contains(seat)) {
+                if members.iter().all(|(member_id, it)| it.votes == wanted.contains(member_id)) {
                     continue;
                 }
-                let chosen = || wanted.iter().map(|seat| &members[seat]);
+                let chosen = || wanted.iter().map(|member_id| &members[member_id]);
                 let staying = members.values().filter(|it| it.votes && it.fitness != Dismissed);
                 assert!(wanted.len() >= size_for(staying.count()), "{words}");
                 assert!(2 * chosen().filter(|it| it.fitness <= Fit).count() > wanted.len());

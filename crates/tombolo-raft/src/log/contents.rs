@@ -1,19 +1,30 @@
-//! The log as it is in memory: an index of all entries, and the recent entries themselves.
+//! The in-memory part of the log: an index of all entries, and a cache of the recent ones.
+//!
+//! An appended entry is in memory only. The writer thread takes it with the next [`Batch`], writes
+//! it, and reports its location. From then on, the entry may leave the cache, and is read from its
+//! file when needed.
+//!
+//! Sizes are measured as *weight*: the bytes of an entry's command, plus one sector for its
+//! overhead.
+//!
+//! Invariant: every entry is in memory, or has a location on disk, or both.
 
-use crate::types::{Entry, LogId, Vote};
-use openraft::EntryPayload;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use openraft::EntryPayload;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Entry, LogId, Vote};
+
 /// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
 pub(super) const SECTOR: u64 = 512;
-/// Weight of the written entries that stay in memory.
-pub(super) const CACHE: u64 = 4 << 20;
+/// Maximum weight of the cached entries. Entries that are not written yet may exceed it.
+pub(super) const MAX_CACHE_WEIGHT: u64 = 4 << 20;
 
-/// Everything that the log holds besides entries.
+/// Everything that the log stores besides entries. Each frame has a full copy.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct Marks {
+pub(super) struct LogMetadata {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
@@ -21,16 +32,16 @@ pub(super) struct Marks {
 
 /// The position of an entry on disk, and its checksum.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct EntryLocation {
     pub(super) segment: u64,
     pub(super) at: u64,
     pub(super) len: u64,
     pub(super) checksum: u64,
 }
 
-/// The changes since the last batch. A batch becomes durable as a whole or not at all.
+/// The changes since the previous batch. A batch becomes durable entirely or not at all.
 pub(super) struct Batch {
-    pub(super) marks: Marks,
+    pub(super) metadata: LogMetadata,
     /// The index after the last entry of the log. Entries from here on were truncated.
     pub(super) end: u64,
     pub(super) entries: Vec<Entry>,
@@ -38,47 +49,51 @@ pub(super) struct Batch {
     pub(super) oldest: Option<u64>,
 }
 
-/// An entry, or the way to it.
-pub(super) enum Found {
+/// An entry from the cache, or the location from which to read it.
+pub(super) enum EntrySource {
     Cached(Entry),
-    Stored(Place),
+    Stored(EntryLocation),
 }
 
-impl Found {
+impl EntrySource {
     pub(super) fn cached(self) -> Option<Entry> {
         match self {
-            Found::Cached(entry) => Some(entry),
-            Found::Stored(_) => None,
+            EntrySource::Cached(entry) => Some(entry),
+            EntrySource::Stored(_) => None,
         }
     }
 
     pub(super) fn segment(&self) -> Option<u64> {
         match self {
-            Found::Cached(_) => None,
-            Found::Stored(place) => Some(place.segment),
+            EntrySource::Cached(_) => None,
+            EntrySource::Stored(location) => Some(location.segment),
         }
     }
 }
 
-/// Has a place, an entry, or both.
+/// One entry in the index.
+///
+/// Invariant: `location` or `entry` is `Some`.
 struct Slot {
     id: LogId,
     weight: u64,
-    place: Option<Place>,
+    location: Option<EntryLocation>,
     entry: Option<Box<Entry>>,
 }
 
 #[derive(Default)]
 pub(super) struct Contents {
-    pub(super) marks: Marks,
+    pub(super) metadata: LogMetadata,
     slots: BTreeMap<u64, Slot>,
     /// Weight of all entries.
     pub(super) weight: u64,
     /// Weight of the entries in memory, written or not.
+    ///
+    /// Invariant: `cached <= weight`.
     pub(super) cached: u64,
     /// No entry before this index is in memory.
     cached_from: u64,
-    /// The first index that was appended since the last batch.
+    /// The lowest index that was appended since the last batch was taken.
     unwritten: Option<u64>,
     /// True from taking a batch until it is written.
     is_writing: bool,
@@ -86,10 +101,10 @@ pub(super) struct Contents {
 
 impl Contents {
     pub(super) fn last(&self) -> Option<LogId> {
-        self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.marks.purged)
+        self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.metadata.purged)
     }
 
-    /// Appends an entry, in place of all entries from its index on.
+    /// Appends an entry. Any entries from its index on are removed first.
     pub(super) fn append(&mut self, entry: Entry) {
         let id = entry.log_id;
         self.truncate(id.index);
@@ -101,7 +116,8 @@ impl Contents {
         self.cached += weight;
         self.cached_from = self.cached_from.min(id.index);
         self.unwritten = Some(self.unwritten.map_or(id.index, |first| first.min(id.index)));
-        self.slots.insert(id.index, Slot { id, weight, place: None, entry: Some(Box::new(entry)) });
+        self.slots
+            .insert(id.index, Slot { id, weight, location: None, entry: Some(Box::new(entry)) });
     }
 
     /// Removes the entries from the index `end` on.
@@ -112,9 +128,9 @@ impl Contents {
         }
     }
 
-    /// Removes the entries that `marks.purged` covers.
+    /// Removes the entries that `metadata.purged` covers.
     pub(super) fn purge(&mut self) {
-        let Some(purged) = self.marks.purged else { return };
+        let Some(purged) = self.metadata.purged else { return };
         while let Some(first) = self.slots.first_entry().filter(|e| *e.key() <= purged.index) {
             let slot = first.remove();
             self.forget(&slot);
@@ -130,8 +146,9 @@ impl Contents {
         assert_eq!(self.weight == 0, self.slots.is_empty(), "every entry is counted once");
     }
 
-    /// Finds the entries of `range` up to a weight of `limit`, and at least one.
-    pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<Found> {
+    /// Finds the first entries of `range`, up to a total weight of `limit`. Returns the first entry
+    /// even if it alone exceeds the limit.
+    pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut weight = 0;
         for (_, slot) in self.slots.range(range.start..range.end.max(range.start)) {
@@ -140,59 +157,62 @@ impl Contents {
                 break;
             }
             found.push(match &slot.entry {
-                Some(entry) => Found::Cached(Entry::clone(entry)),
-                None => Found::Stored(slot.place.expect("only written entries leave the cache")),
+                Some(entry) => EntrySource::Cached(Entry::clone(entry)),
+                None => EntrySource::Stored(
+                    slot.location.expect("only written entries leave the cache"),
+                ),
             });
         }
         found
     }
 
-    /// Takes the next batch. The one before must have been reported as `written`.
+    /// Takes the next batch. The previous one must have been passed to [`Contents::written`].
     pub(super) fn batch(&mut self) -> Batch {
         assert!(!self.is_writing, "one batch is written at a time");
         self.is_writing = true;
         let unwritten = self.slots.range(self.unwritten.take().unwrap_or(u64::MAX)..);
         let entry = |(_, slot): (_, &Slot)| {
-            assert!(slot.place.is_none(), "an entry is written once");
+            assert!(slot.location.is_none(), "an entry is written once");
             slot.entry.as_deref().expect("only written entries leave the cache").clone()
         };
         Batch {
-            marks: self.marks.clone(),
+            metadata: self.metadata.clone(),
             end: self.last().map_or(0, |last| last.index + 1),
             entries: unwritten.map(entry).collect(),
-            oldest: self.slots.values().next().and_then(|slot| Some(slot.place?.segment)),
+            oldest: self.slots.values().next().and_then(|slot| Some(slot.location?.segment)),
         }
     }
 
-    /// Notes the places of a batch's entries, and drops old entries from memory.
-    pub(super) fn written(&mut self, batch: &Batch, places: &[Place]) {
+    /// Records where a batch's entries were written, and drops old entries from the cache.
+    pub(super) fn written(&mut self, batch: &Batch, locations: &[EntryLocation]) {
         assert!(self.is_writing, "only a batch that was taken is written");
         self.is_writing = false;
-        self.note_places(batch, places);
+        self.record_locations(batch, locations);
         // The callbacks of the batch are about to report these entries as flushed.
         let mut flushed = self.slots.range(..self.unwritten.unwrap_or(u64::MAX));
-        let is_on_disk = flushed.next_back().is_none_or(|(_, last)| last.place.is_some());
+        let is_on_disk = flushed.next_back().is_none_or(|(_, last)| last.location.is_some());
         assert!(is_on_disk, "no entry counts as flushed before it is written");
     }
 
-    fn note_places(&mut self, batch: &Batch, places: &[Place]) {
-        assert_eq!(batch.entries.len(), places.len(), "every entry of a batch has a place");
-        for (entry, place) in batch.entries.iter().zip(places) {
+    fn record_locations(&mut self, batch: &Batch, locations: &[EntryLocation]) {
+        assert_eq!(batch.entries.len(), locations.len(), "every entry of a batch has a place");
+        for (entry, location) in batch.entries.iter().zip(locations) {
             let index = entry.log_id.index;
-            // Another entry may have taken the index while the batch was being written.
+            // While the batch was being written, a new leader's entry may have replaced the one at
+            // this index. The location does not belong to that entry.
             let is_replaced = self.unwritten.is_some_and(|first| first <= index);
             if !is_replaced && let Some(slot) = self.slots.get_mut(&index) {
-                slot.place = Some(*place);
+                slot.location = Some(*location);
             }
         }
-        self.shrink_cache(CACHE);
+        self.shrink_cache(MAX_CACHE_WEIGHT);
     }
 
     /// Drops the oldest entries from memory until the rest weighs at most `limit`. Entries that are
     /// not on disk yet stay.
     pub(super) fn shrink_cache(&mut self, limit: u64) {
         for (index, slot) in self.slots.range_mut(self.cached_from..) {
-            if self.cached <= limit || slot.place.is_none() {
+            if self.cached <= limit || slot.location.is_none() {
                 break;
             }
             if slot.entry.take().is_some() {
@@ -203,14 +223,14 @@ impl Contents {
     }
 
     /// Applies a batch that was read from disk.
-    pub(super) fn replay(&mut self, batch: &Batch, places: &[Place]) {
+    pub(super) fn replay(&mut self, batch: &Batch, locations: &[EntryLocation]) {
         for entry in &batch.entries {
             self.append(entry.clone());
         }
         self.truncate(batch.end);
-        self.marks = batch.marks.clone();
+        self.metadata = batch.metadata.clone();
         self.purge();
         self.unwritten = None;
-        self.note_places(batch, places);
+        self.record_locations(batch, locations);
     }
 }

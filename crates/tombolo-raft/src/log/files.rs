@@ -1,10 +1,14 @@
-//! The log as it is on disk: a head, and segments that hold one frame for each batch.
+//! The files of the log: a *head*, and *segments* that contain one *frame* for each batch.
+//!
+//! The format must tell two cases apart. A power cut may leave the last write incomplete. That
+//! *torn end* was never acknowledged, so the node drops it and starts normally. But if a flushed
+//! frame is damaged, the node has lost entries or a vote that others rely on, and must stop voting.
 //!
 //! ```text
 //! log           "tombolo log 2\n", Head, u64 checksum of both
 //! log-00000000  frames, then zeros up to the size that the head names
 //! frame         u64 frame length, u64 checksum of the body, u64 checksum of the header, body
-//! body          Marks, end of the log, number of entries, the entries, zeros to a multiple of 512
+//! body          LogMetadata, end index, number of entries, entries, zeros to a multiple of 512
 //! ```
 //!
 //! A `u64` is little-endian, the other fields are postcard, and checksums are XXH3. The head is
@@ -13,27 +17,32 @@
 //! A frame is written only after the one before it was flushed. So a bad frame is a torn end if
 //! nothing follows it, and damage if the head or a later frame says that it was complete.
 
-use super::contents::{Batch, Contents, Found, Place, SECTOR};
-use super::disk::{Directory, read_at, write_at};
-use crate::types::Entry;
-use crate::versions::LOG;
+use std::io::{self, Read, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::path::Path;
-use tombolo_platform::disk::File;
+use tombolo_platform::disk::{Disk, File};
 use tombolo_platform::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::contents::{Batch, Contents, EntryLocation, EntrySource, SECTOR};
+use crate::directory::LOG;
+use crate::types::Entry;
 
 const HEAD: &str = "log";
 const NEW_HEAD: &str = "log.new";
 const HEADER: usize = 24;
 const MIN_SEGMENT: u64 = 64 << 10;
-/// Appends wait while a new segment is filled with zeros, so segments stay small.
+/// Maximum size of a segment, unless one frame is larger. Appends wait while a new segment is
+/// filled with zeros, so segments stay small.
 const MAX_SEGMENT: u64 = 4 << 20;
 
+/// The content of the file `log`, which lists the segments.
 #[derive(Serialize, Deserialize)]
 struct Head {
-    /// Secret part of the headers' checksums, so that no stored value can pose as a header.
+    /// A random seed for the checksums of frame headers. Clients do not know it, so a stored value
+    /// cannot pose as a header.
     salt: u64,
     /// Oldest first, and never empty on disk.
     segments: Vec<Segment>,
@@ -43,20 +52,21 @@ struct Head {
 struct Segment {
     number: u64,
     size: u64,
-    /// The end of the flushed frames. In the last segment, more may follow than the head knows.
+    /// The end of the flushed frames. The head on disk is not rewritten for each frame, so the last
+    /// segment may have more frames than it says.
     used: u64,
 }
 
 /// The writing side of the files. It must not be used after an error.
 pub(super) struct Files {
-    dir: Directory,
+    dir: LogDirectory,
     head: Head,
     /// The last segment.
     file: Box<dyn File>,
 }
 
 impl Files {
-    pub(super) fn create(dir: Directory) -> io::Result<Files> {
+    pub(super) fn create(dir: LogDirectory) -> io::Result<Files> {
         let first = Segment { number: 0, size: MIN_SEGMENT, used: 0 };
         let file = create_segment(&dir, first, &[])?;
         let head = Head { salt: random(), segments: vec![first] };
@@ -65,8 +75,9 @@ impl Files {
         Ok(files)
     }
 
-    /// Reads and checks all files. Nothing is changed unless all are sound.
-    pub(super) fn open(dir: Directory) -> io::Result<(Files, Contents)> {
+    /// Reads and checks all files, and returns the log's contents. No file is changed unless all
+    /// are intact.
+    pub(super) fn open(dir: LogDirectory) -> io::Result<(Files, Contents)> {
         let read = |path: &Path| read_at(&mut *dir.disk.open(path)?, 0, u64::MAX);
         let mut head = dir.on(HEAD, |path| read_head(&read(path)?))?;
         let mut contents = Contents::default();
@@ -77,16 +88,17 @@ impl Files {
         }
         let last = name(head.last().number);
         let mut file = dir.on(&last, |path| dir.disk.open_to_write(path))?;
-        // A process that was killed may have left its last writes in the page cache.
+        // A process that was killed may have left its last writes in the page cache. Flush them, so
+        // that a power cut cannot take back what was just read.
         dir.on(&last, |_| file.sync().and_then(|()| dir.sync()))?;
         let files = Files { dir, head, file };
         files.remove_unlisted()?;
         Ok((files, contents))
     }
 
-    /// Makes a batch durable, and returns the places of its entries.
-    pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<Place>> {
-        let (mut frame, mut places) = encode(batch).map_err(io::Error::other)?;
+    /// Makes a batch durable, and returns the locations of its entries.
+    pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<EntryLocation>> {
+        let (mut frame, mut locations) = encode(batch).map_err(io::Error::other)?;
         let len = frame.len() as u64;
         let mut segment = self.head.last();
         let is_new = segment.used + len > segment.size;
@@ -107,26 +119,26 @@ impl Files {
             let file = &mut *self.file;
             let flushed = write_at(file, segment.used, &frame).and_then(|()| file.sync());
             if flushed.is_err() {
-                // The page cache may keep a frame that the disk lacks. The next open must not see
-                // it.
+                // The page cache may keep a frame that the disk lacks. Erase its header, so that
+                // the next `open` does not take it for durable.
                 let _ = write_at(file, segment.used, &[0; HEADER]);
             }
             flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;
             self.head.segments.pop();
         }
-        for place in &mut places {
-            place.segment = segment.number;
-            place.at += segment.used;
+        for location in &mut locations {
+            location.segment = segment.number;
+            location.at += segment.used;
         }
         segment.used += len;
         self.head.segments.push(segment);
         if is_new {
             self.write_head()?;
         }
-        Ok(places)
+        Ok(locations)
     }
 
-    /// Deletes the segments before `oldest`, or all but the last.
+    /// Deletes the segments before `oldest`. With `None`, deletes all but the last.
     pub(super) fn release(&mut self, oldest: Option<u64>) -> io::Result<()> {
         let oldest = oldest.unwrap_or(self.head.last().number);
         let is_listed = self.head.segments.iter().any(|segment| segment.number == oldest);
@@ -139,7 +151,8 @@ impl Files {
         self.remove_unlisted()
     }
 
-    /// Replaces the head. From then on, the loss of any frame so far is noticed.
+    /// Atomically replaces the head. The head records the end of the flushed frames, so from now on
+    /// the loss of any of them is detected.
     pub(super) fn write_head(&self) -> io::Result<()> {
         self.dir.on(HEAD, |path| {
             let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
@@ -172,23 +185,25 @@ impl Head {
     }
 }
 
-/// Turns everything that was found into entries. Blocks.
-pub(super) fn fetch(dir: &Directory, found: Vec<Found>) -> io::Result<Vec<Entry>> {
+/// Returns the entries for `found`, and reads those that are not cached from their files. Blocks.
+pub(super) fn fetch(dir: &LogDirectory, found: Vec<EntrySource>) -> io::Result<Vec<Entry>> {
     let mut open: Option<(u64, Box<dyn File>)> = None;
-    let mut read = |path: &Path, place: Place| {
+    let mut read = |path: &Path, location: EntryLocation| {
         let file = match &mut open {
-            Some((segment, file)) if *segment == place.segment => file,
-            other => &mut other.insert((place.segment, dir.disk.open(path)?)).1,
+            Some((segment, file)) if *segment == location.segment => file,
+            other => &mut other.insert((location.segment, dir.disk.open(path)?)).1,
         };
-        let bytes = read_at(&mut **file, place.at, place.len)?;
-        if xxh3_64(&bytes) != place.checksum {
-            return Err(damaged(format!("the entry at byte {} has a wrong checksum", place.at)));
+        let bytes = read_at(&mut **file, location.at, location.len)?;
+        if xxh3_64(&bytes) != location.checksum {
+            return Err(damaged(format!("the entry at byte {} has a wrong checksum", location.at)));
         }
         postcard::from_bytes(&bytes).map_err(damaged)
     };
     let entries = found.into_iter().map(|found| match found {
-        Found::Cached(entry) => Ok(entry),
-        Found::Stored(place) => dir.on(&name(place.segment), |path| read(path, place)),
+        EntrySource::Cached(entry) => Ok(entry),
+        EntrySource::Stored(location) => {
+            dir.on(&name(location.segment), |path| read(path, location))
+        }
     });
     entries.collect()
 }
@@ -201,8 +216,9 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the file is damaged: {damage}"))
 }
 
-/// Writes a whole segment, so that later flushes need not change the file's size or its blocks.
-fn create_segment(dir: &Directory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
+/// Writes an entire segment: `frame`, and then zeros. Later flushes then change neither the file's
+/// size nor its blocks, which makes them cheaper.
+fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
     dir.on(&name(segment.number), |path| {
         let mut file = dir.disk.create(path)?;
@@ -225,7 +241,8 @@ fn read_head(bytes: &[u8]) -> io::Result<Head> {
     postcard::from_bytes(head).map_err(damaged)
 }
 
-/// Builds the header of a frame. It is valid only at this position of this log.
+/// Builds the header of a frame. Its checksum covers the salt, the segment and the offset, so it is
+/// valid only at this position of this log.
 fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEADER] {
     let covered = [segment, at, len, checksum].map(u64::to_le_bytes);
     let own = xxh3_64_with_seed(covered.as_flattened(), salt);
@@ -233,41 +250,47 @@ fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEA
     words.as_flattened().try_into().expect("three words")
 }
 
-/// Returns a frame with an empty header, and the places of the entries in that frame.
-fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<Place>)> {
+/// Returns a frame whose header is still zero, and the locations of the entries relative to the
+/// frame.
+fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<EntryLocation>)> {
     let mut frame = Vec::with_capacity(4096);
     frame.resize(HEADER, 0);
-    postcard::to_io(&(&batch.marks, batch.end, batch.entries.len()), &mut frame)?;
-    let mut places = Vec::with_capacity(batch.entries.len());
+    postcard::to_io(&(&batch.metadata, batch.end, batch.entries.len()), &mut frame)?;
+    let mut locations = Vec::with_capacity(batch.entries.len());
     for entry in &batch.entries {
         let at = frame.len();
         postcard::to_io(entry, &mut frame)?;
-        places.push(place(0, at as u64, &frame[at..]));
+        locations.push(location(0, at as u64, &frame[at..]));
     }
     frame.resize(frame.len().next_multiple_of(SECTOR as usize), 0);
-    Ok((frame, places))
+    Ok((frame, locations))
 }
 
 /// Decodes the body of a frame that ends at the byte `frame_end` of `segment`.
-fn decode(segment: u64, frame_end: u64, body: &[u8]) -> postcard::Result<(Batch, Vec<Place>)> {
-    let ((marks, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
-    let mut batch = Batch { marks, end, entries: Vec::new(), oldest: None };
-    let mut places = Vec::new();
+fn decode(
+    segment: u64,
+    frame_end: u64,
+    body: &[u8],
+) -> postcard::Result<(Batch, Vec<EntryLocation>)> {
+    let ((metadata, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
+    let mut batch = Batch { metadata, end, entries: Vec::new(), oldest: None };
+    let mut locations = Vec::new();
     for _ in 0..count {
         let (entry, after) = postcard::take_from_bytes(rest)?;
         let at = frame_end - rest.len() as u64;
-        places.push(place(segment, at, &rest[..rest.len() - after.len()]));
+        locations.push(location(segment, at, &rest[..rest.len() - after.len()]));
         batch.entries.push(entry);
         rest = after;
     }
-    Ok((batch, places))
+    Ok((batch, locations))
 }
 
-fn place(segment: u64, at: u64, entry: &[u8]) -> Place {
-    Place { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
+fn location(segment: u64, at: u64, entry: &[u8]) -> EntryLocation {
+    EntryLocation { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
 }
 
-/// Applies the frames of a segment to `contents`, and returns their end.
+/// Applies the frames of a segment to `contents`, and returns the offset after the last valid one.
+/// Fails if a frame that was flushed is damaged.
 fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) -> io::Result<u64> {
     if bytes.len() as u64 != segment.size {
         return Err(damaged(format!("it has {} bytes instead of {}", bytes.len(), segment.size)));
@@ -285,8 +308,8 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
         && xxh3_64(body) == checksum
     {
         at += len;
-        let (batch, places) = decode(segment.number, at, body).map_err(damaged)?;
-        contents.replay(&batch, &places);
+        let (batch, locations) = decode(segment.number, at, body).map_err(damaged)?;
+        contents.replay(&batch, &locations);
     }
     let mut later = (at + SECTOR..segment.size).step_by(SECTOR as usize);
     if at < segment.used || later.any(|at| header_at(at).is_some()) {
@@ -299,4 +322,42 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
         );
     }
     Ok(at)
+}
+
+// ---- File access --------------------------------------------------------------------------------
+
+#[derive(Clone)]
+pub(super) struct LogDirectory {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) path: PathBuf,
+}
+
+impl LogDirectory {
+    /// Runs `work` with the path of the file `name`, and adds that path to its error.
+    pub(super) fn on<T>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let path = self.path.join(name);
+        work(&path).map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))
+    }
+
+    /// Flushes the directory, which makes new and renamed files durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.disk.sync_dir(&self.path)
+    }
+}
+
+/// Reads `len` bytes, or fewer at the end of the file.
+pub(super) fn read_at(file: &mut dyn File, at: u64, len: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(len.min(file.seek(SeekFrom::End(0))?) as usize);
+    file.seek(SeekFrom::Start(at))?;
+    Read::take(file, len).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn write_at(file: &mut dyn File, at: u64, bytes: &[u8]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(at))?;
+    file.write_all(bytes)
 }

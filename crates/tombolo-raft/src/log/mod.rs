@@ -1,46 +1,51 @@
-//! The storage of the Raft log: entries, the vote and the committed id.
+//! The storage of the Raft log: the entries, the vote and the committed id.
 //!
-//! An operation changes the [`contents`] in memory at once. The [`writer`] thread takes all
-//! changes since its last flush as one batch, and adds it to the [`files`] as one frame.
+//! Every write to a strict table waits for a flush of this log, so flushes are shared (group
+//! commit). An operation changes the [`contents`] in memory at once, and leaves a callback. A
+//! writer thread takes all changes since its last flush as one batch, appends the batch to the
+//! [`files`] as one frame, flushes it, and calls the callbacks. For example, 100 appends that
+//! arrive during one flush all go out with the next.
+//!
+//! Invariant: a callback reports success only when its change and all earlier ones are on disk.
+//!
+//! After a failed write or flush, every operation fails. Nothing is retried, because the kernel may
+//! have dropped the data, and would report success for a second flush.
 
 mod contents;
-mod disk;
 mod files;
-#[cfg(test)]
-mod tests;
-mod writer;
 
-use crate::types::{Entry, LogId, Types, Vote};
-use contents::{Contents, Found};
-use disk::Directory;
-use files::Files;
-use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::type_config::TypeConfigExt;
-use parking_lot::MutexGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
+
+use contents::{Batch, Contents, EntrySource};
+use files::{Files, LogDirectory};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_platform::{current, task};
-use writer::{Shared, State};
 
-/// Weight of the entries that one limited read returns, unless a single entry has more.
-const READ_LIMIT: u64 = 1 << 20;
-/// Weight of unwritten entries from which an append waits for the disk.
-const BACKLOG: u64 = 1 << 30;
-/// Time from which a write counts as hanging.
-const HANGING: Duration = Duration::from_millis(2_500);
+use crate::timeouts::{DISK_HANG_TIMEOUT, IDLE_FRAME_DELAY};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
+
+/// Maximum weight of the entries that one limited read returns, unless a single entry has more. See
+/// [`contents`] for the term *weight*.
+const MAX_READ_WEIGHT: u64 = 1 << 20;
+/// Weight of the entries in memory from which an append first waits for a flush.
+const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
 #[derive(Clone)]
 pub(crate) struct Log(Arc<Handle>);
 
 struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<WriterShared>,
     /// `None` for a log in memory.
-    dir: Option<Directory>,
+    dir: Option<LogDirectory>,
     /// Cancelled when the thread has ended.
     stopped: CancellationToken,
 }
@@ -54,16 +59,16 @@ impl Drop for Handle {
 impl Log {
     /// Creates an empty log in an existing directory, durably. Blocks.
     pub(crate) fn create(dir: &Path) -> io::Result<Log> {
-        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
         let files = Files::create(dir.clone())?;
         Log::new(Some(dir), Contents::default()).start(files)
     }
 
-    /// Opens a log, without its torn end if it has one. Blocks.
+    /// Opens a log. A last frame that a crash has left incomplete is dropped. Blocks.
     ///
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
-        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
         let (files, contents) = Files::open(dir.clone())?;
         Log::new(Some(dir), contents).start(files)
     }
@@ -84,10 +89,11 @@ impl Log {
         self.0.shared.state.lock().contents.shrink_cache(0);
     }
 
-    /// Returns true if one write to the disk has taken seconds, and has not ended.
+    /// Returns true if the current write to the disk has been running for [`DISK_HANG_TIMEOUT`] or
+    /// longer.
     pub(crate) fn hangs(&self) -> bool {
         let since = self.0.shared.state.lock().writing;
-        since.is_some_and(|since| current().steady().saturating_sub(since) >= HANGING)
+        since.is_some_and(|since| current().steady().saturating_sub(since) >= DISK_HANG_TIMEOUT)
     }
 
     /// Returns when everything is flushed or has failed, and no thread writes to the files any
@@ -99,9 +105,10 @@ impl Log {
         }
     }
 
-    fn new(dir: Option<Directory>, contents: Contents) -> Log {
-        let shared = Arc::new(Shared::default());
-        *shared.state.lock() = State { contents, is_frame_due: true, ..State::default() };
+    fn new(dir: Option<LogDirectory>, contents: Contents) -> Log {
+        let shared = Arc::new(WriterShared::default());
+        *shared.state.lock() =
+            WriterState { contents, is_frame_due: true, ..WriterState::default() };
         Log(Arc::new(Handle { shared, dir, stopped: CancellationToken::new() }))
     }
 
@@ -117,10 +124,10 @@ impl Log {
         Ok(self)
     }
 
-    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn state(&self) -> io::Result<MutexGuard<'_, WriterState>> {
         let state = self.0.shared.state.lock();
         match &state.ended {
-            Some(error) => Err(writer::copy(error)),
+            Some(error) => Err(copy_error(error)),
             None => Ok(state),
         }
     }
@@ -128,7 +135,7 @@ impl Log {
     /// Makes a change, and calls `flushed` when it is durable together with all earlier ones.
     fn change(
         &self,
-        flushed: IOFlushed<Types>,
+        flushed: IOFlushed<TypeConfig>,
         change: impl FnOnce(&mut Contents),
     ) -> io::Result<()> {
         let mut state = self.state()?;
@@ -145,28 +152,29 @@ impl Log {
     }
 
     async fn change_durably(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
-        let (sender, flushed) = Types::oneshot();
+        let (sender, flushed) = TypeConfig::oneshot();
         self.change(IOFlushed::signal(sender), change)?;
         flushed.await.map_err(io::Error::other)?
     }
 
     async fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let mut found = self.state()?.contents.find(range.clone(), limit);
-        while let Some(segment) = found.iter().find_map(Found::segment) {
+        while let Some(segment) = found.iter().find_map(EntrySource::segment) {
             let dir = self.0.dir.clone().expect("only a log on disk has segments");
             let fetched = task::spawn_blocking(move || files::fetch(&dir, found)).await?;
             let Err(error) = fetched else { return fetched };
-            // A purge may have deleted the segment meanwhile.
+            // A purge may have deleted the segment during the read. Look the entries up again, and
+            // fail only if they are still in that segment.
             found = self.state()?.contents.find(range.clone(), limit);
-            if found.iter().find_map(Found::segment) == Some(segment) {
+            if found.iter().find_map(EntrySource::segment) == Some(segment) {
                 return Err(error);
             }
         }
-        Ok(found.into_iter().filter_map(Found::cached).collect())
+        Ok(found.into_iter().filter_map(EntrySource::cached).collect())
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<TypeConfig> for Log {
     async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
     where
         R: RangeBounds<u64> + Send,
@@ -185,20 +193,20 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start..end, READ_LIMIT).await
+        self.read(start..end, MAX_READ_WEIGHT).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.state()?.contents.marks.vote)
+        Ok(self.state()?.contents.metadata.vote)
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let contents = &self.state()?.contents;
-        Ok(LogState { last_purged_log_id: contents.marks.purged, last_log_id: contents.last() })
+        Ok(LogState { last_purged_log_id: contents.metadata.purged, last_log_id: contents.last() })
     }
 
     async fn get_log_reader(&mut self) -> Log {
@@ -206,12 +214,12 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.change_durably(|contents| contents.marks.vote = Some(*vote)).await
+        self.change_durably(|contents| contents.metadata.vote = Some(*vote)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state()?;
-        state.contents.marks.committed = committed;
+        state.contents.metadata.committed = committed;
         if !mem::replace(&mut state.is_frame_due, true) {
             self.0.shared.wake.notify_one();
         }
@@ -219,14 +227,14 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.state()?.contents.marks.committed)
+        Ok(self.state()?.contents.metadata.committed)
     }
 
-    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + Send,
     {
-        if self.state()?.contents.cached > BACKLOG {
+        if self.state()?.contents.cached > MAX_UNWRITTEN_WEIGHT {
             self.change_durably(|_| {}).await?;
         }
         self.change(flushed, |contents| entries.into_iter().for_each(|e| contents.append(e)))
@@ -240,8 +248,114 @@ impl RaftLogStorage<Types> for Log {
     // Nothing waits for the flush: after a crash, the entries are merely purged again.
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         self.change(IOFlushed::noop(), |contents| {
-            contents.marks.purged = contents.marks.purged.max(Some(last));
+            contents.metadata.purged = contents.metadata.purged.max(Some(last));
             contents.purge();
         })
     }
 }
+
+// ---- The writer thread --------------------------------------------------------------------------
+
+/// The state that the handles of a log share with its writer thread.
+#[derive(Default)]
+struct WriterShared {
+    state: Mutex<WriterState>,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct WriterState {
+    contents: Contents,
+    /// The callbacks of the changes that the next batch will contain.
+    waiting: Vec<IOFlushed<TypeConfig>>,
+    /// True if a frame should be written even if nobody waits for one. It saves the committed id.
+    /// It also proves that the previous frame was complete, so damage to that frame is not mistaken
+    /// for a write that a crash has interrupted.
+    is_frame_due: bool,
+    /// The reason why every operation fails: the first error, or that the log is closed.
+    ended: Option<io::Error>,
+    /// The time at which the current write began, by the monotonic clock. `None` while the thread
+    /// is idle.
+    writing: Option<Duration>,
+}
+
+/// A batch, with the callbacks that wait for it.
+type PendingBatch = (Batch, Vec<IOFlushed<TypeConfig>>);
+
+fn copy_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
+}
+
+impl WriterState {
+    fn pending_batch(&mut self) -> PendingBatch {
+        self.is_frame_due = !self.waiting.is_empty();
+        (self.contents.batch(), mem::take(&mut self.waiting))
+    }
+}
+
+impl WriterShared {
+    /// Writes until the log is closed or has failed.
+    fn run(&self, mut files: Files) -> io::Result<()> {
+        while let Some(pending_batch) = self.next_batch() {
+            self.write(&mut files, pending_batch)?;
+        }
+        assert!(self.state.lock().waiting.is_empty(), "a log ends only after its last flush");
+        files.write_head()
+    }
+
+    /// Waits until there is something to write, and takes it. Returns `None` once the log is closed
+    /// and everything is written.
+    fn next_batch(&self) -> Option<PendingBatch> {
+        let mut is_idle = false;
+        loop {
+            let mut state = self.state.lock();
+            let has_ended = state.ended.is_some();
+            let is_frame_due = state.is_frame_due;
+            if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
+                state.writing = Some(current().steady());
+                return Some(state.pending_batch());
+            }
+            state.writing = None;
+            drop(state);
+            match (is_frame_due, has_ended) {
+                (false, true) => return None,
+                (false, false) => task::block_on(self.wake.notified()),
+                (true, _) => {
+                    is_idle = task::block_for(IDLE_FRAME_DELAY, self.wake.notified()).is_none()
+                }
+            }
+        }
+    }
+
+    fn write(&self, files: &mut Files, (batch, callbacks): PendingBatch) -> io::Result<()> {
+        match files.write(&batch) {
+            Ok(locations) => self.state.lock().contents.written(&batch, &locations),
+            Err(error) => return Err(self.fail(error, callbacks)),
+        }
+        for callback in callbacks {
+            callback.io_completed(Ok(()));
+        }
+        files.release(batch.oldest).map_err(|error| self.fail(error, Vec::new()))
+    }
+
+    /// Fails all pending and later operations, and returns `error`.
+    fn fail(&self, error: io::Error, mut callbacks: Vec<IOFlushed<TypeConfig>>) -> io::Error {
+        let mut state = self.state.lock();
+        state.ended = Some(copy_error(&error));
+        callbacks.append(&mut state.waiting);
+        drop(state);
+        for callback in callbacks {
+            callback.io_completed(Err(copy_error(&error)));
+        }
+        error
+    }
+
+    /// Rejects later operations, and lets the thread end once it has written everything.
+    fn close(&self) {
+        self.state.lock().ended.get_or_insert_with(|| io::Error::other("the log is closed"));
+        self.wake.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,40 +1,167 @@
-//! The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
+//! Tests of the log: on real files with the writer thread, on a simulated faulty disk, and with the
+//! storage suite of `openraft`.
 
-use super::{entry, everything};
-use crate::log::Log;
-use crate::log::contents::{Contents, Marks};
-use crate::log::disk::Directory;
-use crate::log::files::Files;
-use crate::log::writer::Round;
-use crate::types::{Entry, Types, Vote};
-use bytes::Bytes;
-use futures_util::FutureExt;
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::testing::log_id;
-use openraft::type_config::TypeConfigExt;
-use rand::rngs::StdRng;
-use rand::{Rng, RngExt, SeedableRng};
-use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use std::{fs, io};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, Stream, TryStreamExt};
+use openraft::storage::{
+    EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
+};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::testing::log_id;
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, Snapshot, StorageError, StoredMembership};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
+use tempfile::TempDir;
 use tombolo_platform::disk::{Drive, Operation};
 
-type Model = (Marks, Vec<Entry>);
+use super::contents::{Contents, LogMetadata, MAX_CACHE_WEIGHT};
+use super::files::{Files, LogDirectory};
+use super::{Log, PendingBatch};
+use crate::types::{Command, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
+
+fn entry(term: u64, index: u64, command: Bytes) -> Entry {
+    let payload = EntryPayload::Normal(Command(command));
+    Entry { log_id: log_id::<TypeConfig>(term, 1, index), payload }
+}
+
+async fn everything(log: &mut Log) -> (LogMetadata, Vec<Entry>) {
+    let metadata = LogMetadata {
+        vote: log.read_vote().await.unwrap(),
+        committed: log.read_committed().await.unwrap(),
+        purged: log.get_log_state().await.unwrap().last_purged_log_id,
+    };
+    (metadata, log.try_get_log_entries(..).await.unwrap())
+}
+
+fn size(dir: &Path) -> u64 {
+    fs::read_dir(dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum()
+}
+
+/// Creates a log of 12 MB in 40 entries.
+async fn large_log(dir: &Path) -> (Log, Vec<Entry>) {
+    let mut log = Log::create(dir).unwrap();
+    let entries: Vec<_> = (0..40).map(|i| entry(1, i, vec![i as u8; 300_000].into())).collect();
+    for some in entries.chunks(4) {
+        log.append(some.to_vec(), IOFlushed::noop()).await.unwrap();
+        log.save_vote(&Vote::new(1, 1)).await.unwrap();
+    }
+    (log, entries)
+}
+
+#[tokio::test]
+async fn old_entries_are_read_from_disk_in_batches_and_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, entries) = large_log(dir.path()).await;
+    assert!(log.state().unwrap().contents.cached <= MAX_CACHE_WEIGHT);
+    assert!(log.try_get_log_entries(..).await.unwrap() == entries);
+    assert!(log.limited_get_log_entries(1, 40).await.unwrap() == entries[1..4]);
+    let huge = [entry(1, 40, vec![1; 5 << 20].into())];
+    log.append(huge.clone(), IOFlushed::noop()).await.unwrap();
+    assert!(log.limited_get_log_entries(40, 41).await.unwrap() == huge);
+
+    let path = dir.path().join("log-00000001");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[1000] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    let error = log.try_get_log_entries(..).await.unwrap_err();
+    assert!(error.to_string().contains("log-00000001: the file is damaged"), "{error}");
+}
+
+#[tokio::test]
+async fn a_purge_gives_the_disk_back_and_keeps_the_vote_and_other_files() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("snapshot"), "").unwrap();
+    let (mut log, entries) = large_log(dir.path()).await;
+    log.purge(entries[38].log_id).await.unwrap();
+    log.save_committed(Some(entries[39].log_id)).await.unwrap();
+    assert_eq!(log.bytes(), 300_512);
+    let before = everything(&mut log).await;
+    log.close().await;
+    assert!(size(dir.path()) < 5 << 20);
+    assert!(dir.path().join("snapshot").exists());
+    assert!(everything(&mut Log::open(dir.path()).unwrap()).await == before);
+}
+
+#[tokio::test]
+async fn a_new_log_is_small_and_private_and_its_thread_ends_with_the_last_handle() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(Log::open(dir.path()).is_err());
+    let stopped = Log::create(dir.path()).unwrap().0.stopped.clone();
+    stopped.cancelled().await;
+    assert!(size(dir.path()) < 70_000);
+    #[cfg(unix)]
+    for file in fs::read_dir(dir.path()).unwrap() {
+        use std::os::unix::fs::PermissionsExt;
+        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}
+
+#[tokio::test]
+async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = Log::create(dir.path()).unwrap();
+    let only = entry(1, 0, Bytes::from_static(b"needle"));
+    log.append([only.clone()], IOFlushed::noop()).await.unwrap();
+    // A copy of the files is the state after a crash.
+    let crashed = |change: fn(&mut [u8])| {
+        let copy = tempfile::tempdir().unwrap();
+        fs::copy(dir.path().join("log"), copy.path().join("log")).unwrap();
+        let mut bytes = fs::read(dir.path().join("log-00000000")).unwrap();
+        change(&mut bytes);
+        fs::write(copy.path().join("log-00000000"), bytes).unwrap();
+        let disk = tombolo_platform::disk::disk();
+        super::Files::open(super::LogDirectory { disk, path: copy.path().to_owned() })
+    };
+    let damage = |bytes: &mut [u8]| {
+        if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {
+            bytes[at] = 0;
+        }
+    };
+    until(|| crashed(damage).is_err()).await;
+    log.save_committed(Some(only.log_id)).await.unwrap();
+    until(|| crashed(|_| {}).is_ok_and(|(_, contents)| contents.metadata.committed.is_some()))
+        .await;
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    for _ in 0..3000 {
+        if condition() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the condition did not come true in a minute");
+}
+
+// ---- The log on a faulty disk -------------------------------------------------------------------
+//
+// The tests do the work of the writer thread themselves, so that a seed always gives the same run.
+
+type Model = (LogMetadata, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
 
 /// A drive on which one step fails. Later steps succeed, as they may on a real disk.
 #[derive(Clone, Default)]
-struct Fake {
+struct FaultyDisk {
     drive: Drive,
     /// Number of changes and flushes so far.
     steps: Arc<AtomicU64>,
     failing_step: Arc<AtomicU64>,
 }
 
-impl Fake {
-    fn dir(&self) -> Directory {
+impl FaultyDisk {
+    fn dir(&self) -> LogDirectory {
         let fake = self.clone();
         let disk = self.drive.mount(move |_, operation| {
             let is_step = !matches!(operation, Operation::Read);
@@ -44,7 +171,7 @@ impl Fake {
             }
             Ok(())
         });
-        Directory { disk, path: "/".into() }
+        LogDirectory { disk, path: "/".into() }
     }
 
     fn steps(&self) -> u64 {
@@ -68,28 +195,28 @@ struct Run {
     pending: Vec<(usize, Flushed)>,
     durable: usize,
     /// The batch that the writer has taken and not written yet.
-    round: Option<Round>,
+    pending_batch: Option<PendingBatch>,
 }
 
 impl Run {
-    async fn new(disk: &Fake, files: Files, contents: Contents) -> Run {
+    async fn new(disk: &FaultyDisk, files: Files, contents: Contents) -> Run {
         let mut log = Log::new(Some(disk.dir()), contents);
         let history = vec![everything(&mut log).await];
-        Run { log, files, history, pending: Vec::new(), durable: 0, round: None }
+        Run { log, files, history, pending: Vec::new(), durable: 0, pending_batch: None }
     }
 
     async fn operate(&mut self, rng: &mut StdRng, noise: &Bytes) {
-        let (mut marks, mut entries) = self.history.last().unwrap().clone();
-        let last = entries.last().map(|entry| entry.log_id).or(marks.purged);
-        let term = marks.vote.map_or(0, |vote| vote.leader_id.term);
+        let (mut metadata, mut entries) = self.history.last().unwrap().clone();
+        let last = entries.last().map(|entry| entry.log_id).or(metadata.purged);
+        let term = metadata.vote.map_or(0, |vote| vote.leader_id.term);
         let next = last.map_or(0, |last| last.index + 1);
         let kept = rng.random_range(0..=entries.len());
-        let any = entries[..kept].last().map(|entry| entry.log_id).or(marks.purged);
+        let any = entries[..kept].last().map(|entry| entry.log_id).or(metadata.purged);
         let mut log = self.log.clone();
         let mut flushed: Flushed = Box::pin(std::future::pending());
         match rng.random_range(0..12) {
             0 => {
-                let vote = *marks.vote.insert(Vote::new(term + 1, 1));
+                let vote = *metadata.vote.insert(Vote::new(term + 1, 1));
                 flushed = Box::pin(async move { log.save_vote(&vote).await });
             }
             1 => {
@@ -97,41 +224,41 @@ impl Run {
                 flushed = Box::pin(async move { log.truncate_after(any).await });
             }
             2 => {
-                marks.committed = any;
+                metadata.committed = any;
                 log.save_committed(any).await.unwrap();
             }
             3 => {
-                let beyond = log_id::<Types>(term, 1, next + 2);
+                let beyond = log_id::<TypeConfig>(term, 1, next + 2);
                 let purged = any.filter(|_| rng.random_bool(0.8)).unwrap_or(beyond);
                 entries.retain(|entry| entry.log_id.index > purged.index);
-                marks.purged = Some(purged);
+                metadata.purged = Some(purged);
                 log.purge(purged).await.unwrap();
             }
             _ => {
                 let old = entries.len();
                 for index in next..next + rng.random_range(1..4) {
-                    let most = if rng.random_bool(0.2) { noise.len() } else { 600 };
-                    let end = rng.random_range(0..most);
+                    let max = if rng.random_bool(0.2) { noise.len() } else { 600 };
+                    let end = rng.random_range(0..max);
                     entries.push(entry(term, index, noise.slice(end / 2..end)));
                 }
-                let (sender, receiver) = Types::oneshot();
+                let (sender, receiver) = TypeConfig::oneshot();
                 log.append(entries[old..].to_vec(), IOFlushed::signal(sender)).await.unwrap();
                 flushed = Box::pin(receiver.map(Result::unwrap));
             }
         }
         assert!((&mut flushed).now_or_never().is_none(), "reported before a flush");
         self.pending.push((self.history.len(), flushed));
-        self.history.push((marks, entries));
+        self.history.push((metadata, entries));
     }
 
     /// Lets the writer take a batch, or write the one that it took.
     fn advance(&mut self) -> io::Result<()> {
         let shared = &self.log.0.shared;
-        let Some(round) = self.round.take() else {
-            self.round = Some(shared.state.lock().round());
+        let Some(pending_batch) = self.pending_batch.take() else {
+            self.pending_batch = Some(shared.state.lock().pending_batch());
             return Ok(());
         };
-        let result = shared.write(&mut self.files, round);
+        let result = shared.write(&mut self.files, pending_batch);
         self.pending.retain_mut(|(position, flushed)| {
             let report = flushed.now_or_never();
             if let Some(Ok(())) = report {
@@ -157,7 +284,7 @@ impl Run {
 
 async fn simulate(seed: u64, noise: &Bytes) {
     let rng = &mut StdRng::seed_from_u64(seed);
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     Files::create(disk.dir()).unwrap();
     let mut possible = vec![Model::default()];
     for _ in 0..8 {
@@ -193,14 +320,14 @@ async fn all_that_was_reported_as_flushed_survives_faults_and_nothing_is_invente
     }
 }
 
-async fn fresh(disk: &Fake) -> Run {
+async fn fresh(disk: &FaultyDisk) -> Run {
     Run::new(disk, Files::create(disk.dir()).unwrap(), Contents::default()).await
 }
 
 #[tokio::test]
 async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails() {
     for step in [1, 2] {
-        let disk = Fake::default();
+        let disk = FaultyDisk::default();
         let mut run = fresh(&disk).await;
         let vote = Vote::new(1, 1);
         let mut logs = [run.log.clone(), run.log.clone()];
@@ -221,7 +348,7 @@ async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails()
 }
 
 /// Writes four frames of one sector each, with an entry in each of the first three.
-async fn small_log(disk: &Fake) -> Run {
+async fn small_log(disk: &FaultyDisk) -> Run {
     let mut run = fresh(disk).await;
     for index in 0..4 {
         let entries = (index < 3).then(|| entry(1, index, vec![7; 300].into()));
@@ -231,7 +358,7 @@ async fn small_log(disk: &Fake) -> Run {
     run
 }
 
-fn assert_refused(disk: &Fake, name: &Path) {
+fn assert_refused(disk: &FaultyDisk, name: &Path) {
     let steps = disk.steps();
     let error = Files::open(disk.dir()).err().expect("the damage is noticed");
     assert!(error.to_string().starts_with(&format!("{}: ", name.display())), "{error}");
@@ -240,7 +367,7 @@ fn assert_refused(disk: &Fake, name: &Path) {
 
 #[tokio::test]
 async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_stop_in_it_too() {
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     let run = small_log(&disk).await;
     let flip_each = |name, range: std::ops::Range<usize>| {
         let name = Path::new(name);
@@ -260,7 +387,7 @@ async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_s
 
 #[tokio::test]
 async fn a_missing_or_shortened_file_is_noticed() {
-    let disk = Fake::default();
+    let disk = FaultyDisk::default();
     let mut run = small_log(&disk).await;
     for index in 3..5 {
         let large = entry(1, index, vec![7; 100_000].into());
@@ -281,7 +408,7 @@ async fn a_missing_or_shortened_file_is_noticed() {
 
 #[tokio::test]
 async fn an_entry_that_is_replaced_during_its_write_does_not_come_back_from_disk() {
-    let mut run = fresh(&Fake::default()).await;
+    let mut run = fresh(&FaultyDisk::default()).await;
     run.log.append([entry(1, 0, Bytes::new())], IOFlushed::noop()).await.unwrap();
     run.advance().unwrap();
     assert!(run.log.truncate_after(None).now_or_never().is_none());
@@ -294,7 +421,7 @@ async fn an_entry_that_is_replaced_during_its_write_does_not_come_back_from_disk
 #[tokio::test]
 async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
     for seed in 0..100 {
-        let disk = Fake::default();
+        let disk = FaultyDisk::default();
         let mut run = fresh(&disk).await;
         disk.fail_in(1 + seed % 10);
         let in_a_new_segment = entry(1, 0, vec![7; 70_000].into());
@@ -307,4 +434,77 @@ async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
         disk.drive.cut_power(&mut StdRng::seed_from_u64(seed));
         assert_eq!(last(), opened, "seed {seed}");
     }
+}
+
+// ---- The storage suite of `openraft` ------------------------------------------------------------
+
+/// A state machine without data.
+#[derive(Clone, Default)]
+struct EmptyStateMachine {
+    applied: SnapshotMeta,
+    snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for EmptyStateMachine {
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
+        *self.snapshot.lock() = Some(self.applied.clone());
+        Ok(Snapshot { meta: self.applied.clone(), snapshot: () })
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for EmptyStateMachine {
+    type SnapshotData = ();
+    type SnapshotBuilder = EmptyStateMachine;
+
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogId>, StoredMembershipOf<TypeConfig>)> {
+        Ok((self.applied.last_log_id, self.applied.last_membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.applied.last_log_id = Some(entry.log_id);
+            if let EntryPayload::Membership(members) = entry.payload {
+                self.applied.last_membership = StoredMembership::new(Some(entry.log_id), members);
+            }
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> EmptyStateMachine {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, (): ()) -> io::Result<()> {
+        self.applied = meta.clone();
+        self.build_snapshot().await.map(drop)
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, ()>>> {
+        Ok(self.snapshot.lock().clone().map(|meta| Snapshot { meta, snapshot: () }))
+    }
+}
+
+struct OnDisk;
+
+impl StoreBuilder<TypeConfig, Log, EmptyStateMachine, TempDir> for OnDisk {
+    async fn build(&self) -> Result<(TempDir, Log, EmptyStateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Log::create(dir.path()).unwrap();
+        Ok((dir, log, EmptyStateMachine::default()))
+    }
+}
+
+#[tokio::test]
+async fn the_log_passes_the_storage_suite_of_openraft() {
+    Suite::test_all(OnDisk).await.unwrap();
 }
