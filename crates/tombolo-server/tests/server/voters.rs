@@ -203,7 +203,7 @@ struct CutAtChange(Node, &'static str);
 
 impl<S: tracing::Subscriber> Layer<S> for CutAtChange {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
-        if event.metadata().target() == "tombolo_raft::manager::seating" {
+        if event.metadata().target() == "tombolo_raft::manager::membership" {
             self.0.admin().cut(self.1).unwrap();
         }
     }
