@@ -282,7 +282,8 @@ fn is_foreign(headers: &HeaderMap) -> bool {
     scheme_end.is_none_or(|end| Some(&origin[end..]) != host)
 }
 
-// MERGED: Rights of HTTP requests. Each request needs the same rights as a command of the Redis protocol.
+// MERGED: Rights of HTTP requests. Each request needs the same rights as a command of the Redis
+// protocol.
 
 /// The rights that a route needs.
 #[derive(Clone, Copy)]

@@ -544,8 +544,8 @@ fn escaped(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-// MERGED: Shared rendering of the metrics. The endpoint is public, so its cost must not grow with the
-// number of clients.
+// MERGED: Shared rendering of the metrics. The endpoint is public, so its cost must not grow with
+// the number of clients.
 
 /// The most recently rendered metrics text.
 #[derive(Default)]

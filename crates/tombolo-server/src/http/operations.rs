@@ -284,8 +284,8 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
     walked.await.map_err(failed)?
 }
 
-// MERGED: Drills: an operator cuts this node off from peers to watch the cluster handle it, or previews a
-// join.
+// MERGED: Drills: an operator cuts this node off from peers to watch the cluster handle it, or
+// previews a join.
 
 /// Closes the links with one member and refuses new ones, until [`heal`].
 pub(super) async fn cut(Authorized(caller, query): Authorized<CutQuery>) -> ApiResult {

@@ -211,7 +211,8 @@ impl Export {
     }
 }
 
-/// Writes about [`KEYS_PER_TURN`] keys of a table to the database `number`. Returns false at its end.
+/// Writes about [`KEYS_PER_TURN`] keys of a table to the database `number`. Returns false at its
+/// end.
 fn write_keys(
     file: &mut rdb::Writer<impl Write>,
     number: u8,

@@ -5,8 +5,8 @@
 //!
 //! A node is a *candidate* while it is ready and has a majority. The candidate with the lowest name
 //! is the master, so all nodes on one side of a partition agree without a vote. With the failover
-//! scope `site`, only the candidates in the node's own site count. The [Sentinel](crate::resp::failover)
-//! and `/ready?master` both report this choice.
+//! scope `site`, only the candidates in the node's own site count. The
+//! [Sentinel](crate::resp::failover) and `/ready?master` both report this choice.
 //!
 //! A [`Candidacy`] is a subscription to a private topic, whose name describes the node. Linked
 //! nodes know each other's subscriptions, so a candidacy ends with its link or its process.
@@ -209,11 +209,12 @@ impl<'c> Candidacy<'c> {
     }
 }
 
-// MERGED: The node as a Redis Sentinel, which tells clients the address of the [master](crate::resp::failover).
+// MERGED: The node as a Redis Sentinel, which tells clients the address of the
+// [master](crate::resp::failover).
 //
 // A client asks once, and then stays with its node. So the Sentinel also announces each change of
-// the master, and a node that loses its majority [disconnects its clients](crate::resp::failover), so
-// that they ask again.
+// the master, and a node that loses its majority [disconnects its clients](crate::resp::failover),
+// so that they ask again.
 
 /// The port on which a node answers as a Redis Sentinel.
 #[derive(Debug)]
@@ -350,8 +351,8 @@ impl Sentinel {
 //
 // - With a Sentinel port, the node disconnects its clients once, so that they ask for the master
 //   again. A former master also turns new clients away while other Sentinels may still name it.
-// - With [`require_majority`](crate::resp::Settings::require_majority), the node disconnects its clients
-//   and turns new ones away until it has a majority again.
+// - With [`require_majority`](crate::resp::Settings::require_majority), the node disconnects its
+//   clients and turns new ones away until it has a majority again.
 //
 // The task that renews the node's candidacy calls [`Fencing::follow`] after each renewal.
 //
@@ -367,7 +368,8 @@ pub(super) struct Fencing {
 }
 
 impl Fencing {
-    /// Disconnects the clients if `majority` calls for that, and sets [`ServerState::rejects_clients`].
+    /// Disconnects the clients if `majority` calls for that, and sets
+    /// [`ServerState::rejects_clients`].
     pub(super) fn follow(
         &mut self,
         majority: &Majority,

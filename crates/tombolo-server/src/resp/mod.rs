@@ -1,11 +1,23 @@
-//! The Redis protocol: Redis clients read and write Tombolo's tables.
+//! The Redis server: lets Redis clients read and write Tombolo's tables.
 //!
-//! [`run`] accepts connections. On each, `connection` finds the commands in the input without
-//! copying them, and gives each to `dispatch`. That checks rights and pauses, and hands a command
-//! on data to `data`, which runs it here or on the leader. The commands about the server are in
-//! `commands`. Once per batch, the connection waits until the writes are acknowledged and sends all
-//! replies. Commands never access the socket, and a read of a table waits only for a
-//! transaction that is editing the same key.
+//! [`run`] opens database 0, starts the background tasks, and spawns one task for each connection.
+//!
+//! # The path of a command
+//!
+//! Suppose that a client sends `INCR n` to node B, and that node A is the leader of the table.
+//! 1. `connection` reads the input, and parses the command without copying it.
+//! 2. `dispatch` finds the command table entry, and checks arity, ACL permissions and pauses.
+//! 3. `execute` tries to run the command on B. Only A may write, so nothing happens yet.
+//! 4. `dispatch::pipeline` packs the command, with those behind it, into one *call*, which
+//!    `execute` forwards to A. There the same executor runs the call.
+//! 5. `connection` copies A's reply to the client.
+//!
+//! A read, or a write on the leader, ends in step 3. The connection then waits once for the
+//! acknowledgements of all its writes, and sends all replies together.
+//!
+//! *Data commands*, such as `GET` and `INCR`, are implemented in the crate `tombolo_redis`. *Server
+//! commands*, such as `INFO` and `CLIENT`, are in `commands`. No command touches the socket. The
+//! state of one connection is a `Session`, and all connections share one `ServerState`.
 
 pub mod acl;
 pub(crate) mod clients;
@@ -71,30 +83,33 @@ use failover::{Candidacy, Fencing, Sentinel};
 use internal_tables::keep_saved;
 use server::ServerState;
 
-/// Reply to them while the node waits for its cluster.
+/// The reply to clients that connect while the node waits for database 0.
 const JOINING_REPLY: &str =
     "-LOADING this node is waiting to get database 0 from its cluster; try again shortly\r\n";
 
-/// Reply to a client on another machine that does not use TLS.
+/// The reply to a client on another machine that does not use TLS.
 const NEEDS_TLS: &str =
     "-ERR this node accepts only TLS connections from other machines: use rediss://\r\n";
 
 impl AclFile {
-    /// Reads an ACL file.
+    /// Reads an ACL file in the format of Redis.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read, or has a wrong line.
+    /// If the file cannot be read, or has an invalid line.
     pub fn open(path: &Path) -> Result<AclFile, AclFileError> {
         AclFile::read(path, &TABLE)
     }
 }
 
-/// Serves the tables of `node` on `listener` until `shutdown`. The clients of `sentinel` share the
-/// users, the certificate and the limits of `settings`.
+/// Serves the tables of `node` to Redis clients on `listener`, until `shutdown` is cancelled.
 ///
-/// Creates the table `default`, which clients see as database 0, and the tables of `settings`, if
-/// the node does not have them. From this call on, the node is not ready until they are open.
+/// Creates the table `default`, which clients see as database 0, and the tables in
+/// [`Settings::tables`], unless they exist. From this call on, the node is not ready until all of
+/// them are open. With `sentinel`, the node also acts as a Redis Sentinel on that port, with the
+/// same users, certificate and limits.
+///
+/// At shutdown, connections get two seconds to finish their commands.
 ///
 /// # Errors
 ///
@@ -106,16 +121,19 @@ pub fn run(
     settings: Settings,
     shutdown: CancellationToken,
 ) -> impl Future<Output = Result<(), CreateError>> {
-    // Outside of the future, because a health check may be answered before its first poll.
+    // This happens before the future is first polled, so that no health check finds the node ready
+    // in between.
     node.admin().require_table(DEFAULT_TABLE);
     settings.tables.iter().for_each(|spec| node.admin().require_table(spec.name()));
     listen(listener.into(), sentinel, node, settings, shutdown)
 }
 
-/// Registers the procedures for calls, as every node must: any may become the leader. They work
-/// while `node` is kept.
+/// Registers the procedures with which this node executes the requests of other nodes. Every node
+/// needs them, because any node may become the leader. The caller must keep `node` alive.
+///
+/// Returns the wait queues for blocked clients, which the procedures share.
 fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
-    // The node owns its procedures, so they must not keep it running.
+    // The node owns its procedures, so a strong reference would be a cycle that keeps it running.
     let weak = Arc::downgrade(node);
     node.set_interpreter(conflict_functions::LuaInterpreter::new(Arc::downgrade(node)));
     let waiters = Arc::<Waiters>::default();
@@ -128,6 +146,7 @@ fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
     waiters
 }
 
+/// Opens database 0, and then accepts connections and does the periodic work until `shutdown`.
 async fn listen(
     listener: Listener,
     sentinel: Option<SentinelPort>,
@@ -137,7 +156,7 @@ async fn listen(
 ) -> Result<(), CreateError> {
     let kept = Arc::new(node.clone());
     let waiters = set_procedures(&kept);
-    // A Rust program in the same cluster cannot execute commands.
+    // An embedded node cannot execute Redis commands, so a server makes the better leader.
     node.admin().prefer_as_leader();
     let port = listener.local_addr().map_or(0, |address| address.port());
     let (sentinel, of_sentinel) = sentinel.map(|port| Sentinel::new(&node, port)).unzip();
@@ -165,7 +184,7 @@ async fn listen(
         tokio::select! {
             _ = seconds.tick() => {
                 end_second(&server, &mut totals);
-                // Users can be changed on any node, and idle connections do not notice that.
+                // Another node may have changed the users. Idle connections would not notice that.
                 let latest = server.users().refresh();
                 if latest != generation {
                     generation = latest;
@@ -194,7 +213,7 @@ async fn listen(
     Ok(())
 }
 
-/// Does the work that is due once a second. `totals` has the counters of a second ago.
+/// Does the housekeeping that is due once a second. `totals` has the counters of a second ago.
 fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.counters().end_second(totals);
     server.uses().end_second();
@@ -205,8 +224,8 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.notifier().invalidate_unserved();
 }
 
-/// Starts to create the tables of the settings, and waits a moment for them. A longer wait would
-/// lock out the operator and the clients of other tables. The work ends if the result is dropped.
+/// Spawns a task for each table in the settings, and waits briefly for them. A longer wait would
+/// lock out the operator and the clients of other tables. Dropping the result aborts the tasks.
 async fn create_declared_tables(
     server: &Arc<ServerState>,
     shutdown: &CancellationToken,
@@ -224,10 +243,11 @@ async fn create_declared_tables(
     tasks
 }
 
-/// Tells the connections to end by `closing`, and aborts those that outlast the grace period.
+/// Asks all connections to end, by cancelling `closing`, and aborts those that outlast the grace
+/// period.
 ///
-/// Close the ports first. A client that reconnects at once is then refused, and its proxy tries the
-/// next node. The proxy cannot do that for a connection that the port has accepted.
+/// The caller must close the ports first. A client that reconnects at once is then refused, so its
+/// proxy tries the next node. A proxy cannot do that once the port has accepted the connection.
 async fn drain(mut connections: TaskSet<()>, closing: &CancellationToken) {
     closing.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
@@ -264,8 +284,10 @@ impl Listeners {
     }
 }
 
-/// Acts on what operators change on any node. A crash must not undo that: a revoked password would
-/// work again, and the clients of a table would get an empty database under its number.
+/// Runs the background tasks that react to changes made on any node, such as a new user.
+///
+/// The internal tables are saved to disk after each change. Otherwise a crash could make a revoked
+/// password work again, or give clients an empty database under the number of their table.
 async fn follow_cluster(server: Arc<ServerState>) {
     tokio::join!(
         keep_saved(server.node(), NUMBERS, || {
@@ -284,8 +306,8 @@ async fn follow_cluster(server: Arc<ServerState>) {
 
 /// Revokes the leases of deleted users, once a second. Never returns.
 ///
-/// `ACL DELUSER` revokes only the leases that its node has. Others arrive later, for example from
-/// the other side of a partition. Every node does this, because a repeated revocation is harmless.
+/// `ACL DELUSER` revokes only the leases that its node knows. Others arrive later, for example from
+/// the other side of a partition. Every node runs this loop, because revoking twice is harmless.
 async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
@@ -294,16 +316,18 @@ async fn keep_revoking_leases(server: &ServerState) {
     }
 }
 
-/// Keeps this node a candidate for the master while it can be one. Never returns; the candidacy
-/// ends when the future is dropped.
+/// Keeps this node a candidate for the master while it qualifies, and disconnects its clients when
+/// it loses its majority. Never returns; dropping the future ends the candidacy.
 async fn watch_master(server: Arc<ServerState>) {
-    // A Sentinel pushes changes to its clients. Proxies poll, so an idle node can wake less often.
+    // A Sentinel pushes changes to its clients, so it should notice them quickly. Proxies poll
+    // anyway, so a node without a Sentinel can wake less often.
     let interval =
         Duration::from_millis(if server.failover().sentinel().is_some() { 100 } else { 250 });
     let mut candidacy = Candidacy::new(server.failover().master_choice());
     let mut fencing = Fencing::default();
     loop {
-        // Until its clients are disconnected, a node that is cut off gives out locks.
+        // React at once when a peer is lost: until its clients are disconnected, a node that is cut
+        // off keeps granting locks.
         let peer_lost = server.node().peer_lost();
         let requires_majority = server.settings().require_majority;
         fencing.follow(
@@ -316,8 +340,8 @@ async fn watch_master(server: Arc<ServerState>) {
     }
 }
 
-/// Opens database 0. A strict one may have to wait for more nodes, which may be starting. Clients
-/// are told so if that lasts.
+/// Opens database 0. A strict database 0 needs a majority of nodes, which may still be starting. If
+/// that takes long, clients that connect meanwhile get an error with the reason.
 async fn open_default(
     listeners: &Listeners,
     node: &Node,
@@ -327,7 +351,7 @@ async fn open_default(
     let logged_reason = Mutex::new(None);
     let opening = async {
         loop {
-            // Do not wait for the table's first sync: clients get LOADING until it completes.
+            // Do not wait for the initial sync: clients get `LOADING` until it completes.
             let opened =
                 open(node, DEFAULT_TABLE, settings.consistency_of(0), evict, Duration::ZERO);
             let why = match opened.await {
@@ -359,15 +383,16 @@ async fn open_default(
             tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
         }
         loop {
-            // The node may count as ready from the moment that it has the table.
+            // The node may report ready as soon as the table exists, so refuse no client after
+            // that.
             let mut accept = pin!(listeners.accept());
             let unless_opened = poll_fn(|cx| match node.raw_table(DEFAULT_TABLE) {
                 Some(_) => Poll::Pending,
                 None => accept.as_mut().poll(cx),
             });
             match unless_opened.await {
-                // Clients try the next Sentinel after a closed connection, but not all after an
-                // error.
+                // Close without a reply. All clients try the next Sentinel then, but not all do
+                // after an error.
                 Ok(Accepted { is_sentinel: true, .. }) => {}
                 Ok(Accepted { stream, .. }) => {
                     let why =
@@ -384,6 +409,8 @@ async fn open_default(
     }
 }
 
+/// Registers a new connection and spawns its task, or refuses it. `seen_at` is the monotonic time
+/// since which the connection may have waited in the port's backlog.
 fn admit(
     Accepted { stream, is_sentinel }: Accepted,
     seen_at: Duration,
@@ -392,7 +419,7 @@ fn admit(
     connections: &mut TaskSet<()>,
 ) {
     server.counters().connections.fetch_add(1, Ordering::Relaxed);
-    // No reply: a closed connection is the one thing after which every client asks for the master.
+    // Close without a reply, because only that makes every client library look up the master again.
     if !is_sentinel && server.failover().rejects_clients() {
         server.counters().rejected_connections.fetch_add(1, Ordering::Relaxed);
         return;
@@ -420,8 +447,8 @@ fn admit(
     let entry = RegistryGuard { server: Arc::clone(server), id: client.id };
     let server = Arc::clone(server);
     let known = Arc::clone(&client);
-    // Use a child token per connection. Otherwise all would contend for the waiter list of one
-    // token.
+    // Each connection gets a child token, so that they do not all contend for one token's waiter
+    // list.
     let stop = closing.child_token();
     let task = connections.spawn(in_order(async move {
         if let Err(error) = serve(stream, seen_at, server, client, &stop).await {
@@ -430,7 +457,7 @@ fn admit(
         // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
         drop(entry);
     }));
-    // A kill before this line has no effect, as if the client had connected just after it.
+    // A `kill` before this line has no effect, as if the client had connected just after it.
     known.task.set(task);
 }
 
@@ -442,15 +469,14 @@ async fn serve(
     stop: &CancellationToken,
 ) -> io::Result<()> {
     let opening = Socket::open(stream, server.settings().tls.as_ref(), NEEDS_TLS);
-    // A client that never finishes its TLS handshake must not hold up the end of the server.
+    // A client that never finishes its TLS handshake must not delay the shutdown.
     match stop.run_until_cancelled(opening).await {
         Some(socket) => Connection::new(socket?, seen_at, server, client).run(stop).await,
         None => Ok(()),
     }
 }
 
-/// Entry of a connection in the registry. It is removed with the connection, also when the task is
-/// aborted.
+/// Removes a connection from the registry when its task ends or is aborted.
 struct RegistryGuard {
     server: Arc<ServerState>,
     id: u64,
@@ -463,8 +489,9 @@ impl Drop for RegistryGuard {
 }
 
 fn prepare(stream: &Stream) -> io::Result<()> {
-    // A machine that loses power or its network closes no connection. Without probes, its clients
-    // would hold their slots for ever, and blocked ones would still consume list elements.
+    // A machine that loses power or its network does not close its connections. Without keepalive
+    // probes, its clients would occupy their slots for ever, and blocked ones would still pop
+    // elements.
     stream.tune(Keepalive { after: TCP_KEEPALIVE_IDLE, every: TCP_KEEPALIVE_IDLE / 3, probes: 3 })
 }
 

@@ -317,7 +317,8 @@ async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
     session.run_blocking(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
 }
 
-// MERGED: SCRIPT KILL: a message on a private topic, to which every long script on any node listens.
+// MERGED: SCRIPT KILL: a message on a private topic, to which every long script on any node
+// listens.
 
 /// Ends the scripts that run on any linked node. Returns false if there is none.
 pub(crate) fn kill_scripts(node: &Node) -> bool {

@@ -1,4 +1,22 @@
-//! State shared by all connections of a server.
+//! The state that all connections of a Redis server share, and the lookup of their tables.
+//!
+//! [`ServerState`] composes the parts, such as the users, the list of clients and the statistics.
+//! Commands reach it through `Session::server`.
+//!
+//! # Selecting a table
+//!
+//! `SELECT 4` must give the same table on every node, although numbers are assigned at run time
+//! (see [`crate::databases`]). Suppose that node A has given the number 4 to the table `rooms`, and
+//! that node B has just restarted. If B created the default table `db4` before it has heard of
+//! `rooms`, the clients of A and B would write to different tables.
+//!
+//! So [`ServerState::select_number`] hands out a default table only once the node can rule out
+//! another owner: it has received the numbers, no table of its configuration is waiting for the
+//! number, and the Raft log cannot have given the number to a strict table. Until then the client
+//! waits, and then gets an error that invites a retry.
+//!
+//! A number can still change its table later, for example when a partition heals.
+//! [`ServerState::close_renumbered`] then disconnects the clients of the old table.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -79,7 +97,7 @@ pub(crate) struct ServerState {
 }
 
 impl ServerState {
-    /// Returns database 0.
+    /// Returns the table of database 0.
     pub(crate) fn default_table(&self) -> RawTable {
         self.node.raw_table(DEFAULT_TABLE).unwrap_or_else(|| self.first_table.clone())
     }
@@ -213,8 +231,10 @@ impl ServerState {
         Arc::clone(&self.exports).try_acquire_owned().ok()
     }
 
-    /// Returns true if a client may act as `user`. A user without a password is limited to this
-    /// machine, unless the node is open. So a change of users cannot expose the node by accident.
+    /// Returns true if a client at the address `client` may log in as `user` with `password`.
+    ///
+    /// A user without a password is accepted only from this machine, unless the setting `open` is
+    /// on. So `ACL SETUSER default nopass` cannot expose the node by accident.
     pub(crate) fn admits(&self, user: &User, password: Option<&[u8]>, client: SocketAddr) -> bool {
         if user.needs_no_password() {
             return self.settings.open || client.ip().to_canonical().is_loopback();
@@ -222,8 +242,8 @@ impl ServerState {
         password.is_some_and(|password| user.accepts(password))
     }
 
-    /// Closes the connections of deleted users, except `own`. Wakes all other connections to
-    /// recheck their rights.
+    /// Applies a change of the users to all connections: closes those of deleted users, except the
+    /// connection with the id `own`, and wakes the others so that they recheck their permissions.
     pub(crate) fn enforce_permissions(&self, own: Option<u64>) {
         let users = self.users.all();
         for client in self.clients.registry().clients() {
@@ -240,31 +260,31 @@ impl ServerState {
         }
     }
 
-    /// Returns the reply to a request that the leader has not answered with success.
+    /// Converts the error of a request to the leader into an error reply.
     pub(crate) fn failure_of(&self, error: WriteError) -> Failure {
         failure::of_call(error, self.settings.ack_timeout)
     }
 
-    /// Processor time of a script that works on few keys. An endless script holds up other writers
-    /// for less time than a silent peer does.
+    /// Returns the time limit of a script that works on few keys. It is below `ack_timeout`, so
+    /// that an endless script is stopped before the writers behind it time out.
     pub(crate) fn script_time(&self) -> Duration {
         self.settings.ack_timeout * 4 / 5
     }
 
-    /// Maximum size of the reply to one of the server's own commands. No meter watches it grow, so
-    /// it must fit the memory that clients always have.
+    /// Returns the maximum size of the reply to a server command, in bytes. Such a reply is not
+    /// charged while it grows, so it must fit into the memory that is reserved for clients.
     pub(crate) fn max_server_reply(&self) -> usize {
         let reserved = self.node.memory().reserved_for_clients;
         self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
     }
 
-    /// Returns the most memory that any call has found in use, in bytes.
+    /// Samples the memory in use, and returns the highest sample so far, in bytes.
     pub(crate) fn peak_memory(&self) -> u64 {
         let used = self.node.memory().used;
         self.peak_memory.fetch_max(used, Ordering::Relaxed).max(used)
     }
 
-    // MERGED: Database numbers that clients give to tables.
+    // Database numbers, and the tables that `SELECT` returns for them.
 
     /// Returns the table name for each database number, starting at 0.
     pub(crate) fn databases(&self) -> Vec<String> {
@@ -276,7 +296,7 @@ impl ServerState {
         table_name(&self.node, database)
     }
 
-    /// Returns the table for `SELECT number`. A missing default table is created.
+    /// Returns the table for `SELECT number`. Creates the default table if the number has none.
     pub(crate) async fn select_number(&self, number: u8) -> Result<RawTable, Failure> {
         let known = self.node.raw_table(&self.table_name(number));
         let table = match known.filter(|table| self.is_settled(table, number)) {
@@ -287,7 +307,7 @@ impl ServerState {
         Ok(self.after_initial_sync(table).await)
     }
 
-    /// Returns the table for `SELECT name`.
+    /// Returns the table for `SELECT name`. Unlike a number, a name never creates a table.
     pub(crate) async fn select_name(&self, name: &str) -> Result<RawTable, Failure> {
         self.look_up(Some(name)).await?;
         if self.node.raw_table(name).is_none() {
@@ -302,9 +322,9 @@ impl ServerState {
         Ok(self.after_initial_sync(table).await)
     }
 
-    /// Waits for the initial sync of a table that another node has just created, which takes only
-    /// milliseconds. A node that is still joining may take long, so its clients get LOADING from
-    /// their next command.
+    /// Waits for the initial sync of `table`, which takes only milliseconds if another node has
+    /// just created the table. Does not wait while this node is still joining, which may take long.
+    /// Its clients get `LOADING` from their next command instead.
     async fn after_initial_sync(&self, table: RawTable) -> RawTable {
         if !table.is_writable() && self.node.has_joined() {
             let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
@@ -312,7 +332,8 @@ impl ServerState {
         table
     }
 
-    /// Opens or creates the table for a database number.
+    /// Opens or creates the table for a database number, once it is certain which table that is.
+    /// Fails if that is still uncertain after [`ADMIN_TIMEOUT`].
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         let deadline = Instant::now() + ADMIN_TIMEOUT;
         let consistency = self.settings.consistency_of(number);
@@ -340,7 +361,7 @@ impl ServerState {
         if is_logged && self.node.raw_table(&name).is_none() {
             let config = TableConfig::database(consistency);
             let created = strict_tables::create(&self.node, &name, &config, Some(number)).await;
-            // Another node may have been first, with any table.
+            // Another node may have taken the number first, perhaps for another table.
             name = self.table_name(number);
             if self.node.raw_table(&name).is_none() {
                 created?;
@@ -357,27 +378,30 @@ impl ServerState {
         Ok(table)
     }
 
-    /// Fails while a number may belong to another table than its default table, which is missing
-    /// or unwritten. `is_strict` describes the default table.
+    /// Fails while `number`, whose default table is missing or unwritten, may belong to another
+    /// table. `is_strict` says whether the default table is, or would be, strict.
     fn check_unclaimed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
         if !knows_numbers(&self.node) {
             return Err(Failure::Loading);
         }
         self.pending_tables.check("", Some(number))?;
-        // The number may be that of a strict table, whose clients must not get another. The log
-        // itself protects the clients of a strict default table.
+        // The Raft log may have given the number to a strict table that this node has not heard of.
+        // A strict default table needs no such check, because its own commands go through that log.
         if is_strict { Ok(()) } else { Ok(check_not_strict(&self.node, number)?) }
     }
 
-    /// Returns true if `table` is an unwritten default table whose number may belong to another.
+    /// Returns true if `table` is the placeholder of `number`, and another table may own that
+    /// number.
     pub(crate) fn is_number_uncertain(&self, table: &RawTable, number: u8) -> bool {
-        // A table that still loads refuses all commands on data. They check again afterwards.
+        // A table in its initial sync refuses all data commands anyway, and they check again
+        // afterwards.
         table.is_writable()
             && is_placeholder(table, number)
             && self.check_unclaimed(number, table.is_strict()).is_err()
     }
 
-    /// Returns true if clients may have a table under a number without [`ServerState::open_database`].
+    /// Returns true if `table` certainly owns `number`, so that [`ServerState::open_database`] can
+    /// be skipped.
     fn is_settled(&self, table: &RawTable, number: u8) -> bool {
         if self.is_number_uncertain(table, number) {
             return false;
@@ -388,7 +412,8 @@ impl ServerState {
         }
     }
 
-    /// Returns true if another node could still serve another table under this number.
+    /// Returns true for a strict table whose number is not in the Raft log yet. Another node could
+    /// still give that number to another table.
     fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
         let admin = self.node.admin();
         table.is_strict()
@@ -397,11 +422,13 @@ impl ServerState {
             && !admin.is_kept_strict(number)
     }
 
-    /// Closes the connections whose number or name has passed to another table, by a restore or at
-    /// the end of a split. Otherwise the clients of one database would use two tables.
+    /// Closes the connections whose database number or table name now means another table, for
+    /// example after a restore or a healed partition. Otherwise the clients of one database would
+    /// use two tables.
     ///
-    /// The connections of an unwritten default table move by themselves at their next command,
-    /// unless they wait for an element or for an invalidation from that table.
+    /// A connection on a placeholder stays open, because it moves to the new table at its next
+    /// command. It is closed only if it is blocked or has a client-side cache, and so depends on
+    /// the old table.
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
         let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
@@ -409,13 +436,15 @@ impl ServerState {
             let details = client.details();
             let was = &details.table;
             let now = details.number.map(|number| (number, &names[usize::from(number)]));
-            // The clients of a dropped table keep getting errors, instead of an empty database.
+            // If the table was dropped, its clients should get errors rather than reconnect to an
+            // empty database.
             let is_given = |number: u8, is: &str| {
                 is != default_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
             };
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
-                // A strict default table is dropped before its number is given away.
+                // A strict placeholder is dropped before its number is reassigned, so it may be
+                // missing here.
                 let is_unwritten = self.node.raw_table(was).map_or_else(
                     || details.is_strict && *was == default_name(number),
                     |table| is_placeholder(&table, number),
@@ -440,7 +469,8 @@ impl ServerState {
         }
     }
 
-    /// Acts on the changes of the strict tables. Never returns.
+    /// Closes connections after changes of the strict tables, and keeps the recorded database
+    /// numbers in line with the Raft log. Never returns.
     pub(super) async fn follow_strict_tables(&self) {
         let closing = async {
             let mut version = 0;
@@ -459,12 +489,14 @@ impl ServerState {
         tokio::join!(closing, reconciling);
     }
 
-    /// Waits until this node knows all assigned database numbers.
+    /// Waits until this node knows all assigned database numbers. Fails with `LOADING` after a
+    /// timeout.
     pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
         wait_for_numbers(&self.node).await.then_some(()).ok_or(Failure::Loading)
     }
 
-    /// Waits until this node has the tables of its cluster: `only` that one, or all.
+    /// Waits until this node knows whether its cluster has the table `only`, or knows all tables if
+    /// `only` is `None`.
     pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
         self.node.look_up(only).await.map_err(|why| match self.node.has_joined() {
             true => AdminFailure::retry_later(why).into(),
@@ -472,8 +504,8 @@ impl ServerState {
         })
     }
 
-    /// Waits until this node knows the table of each database. That takes a majority if one of them
-    /// is strict, because the log may bring further ones.
+    /// Waits until this node knows the table of every database number. If any database is strict,
+    /// this takes a read barrier, because the Raft log may contain further numbers.
     pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
         self.look_up(None).await?;
         self.numbers_known().await?;
@@ -548,15 +580,16 @@ pub(crate) fn random_id() -> String {
     format!("{a:016x}{b:016x}{:08x}", c >> 32)
 }
 
-// MERGED: The figures of the Redis server, as the HTTP interface reads them.
-
-/// Access to the clients, counters and slow commands of a Redis server. Commands count into the
-/// server's own state, as they do for `INFO`, so a reader adds nothing to their cost.
+/// Gives the HTTP interface access to the clients, counters and slow log of a Redis server.
+///
+/// Create one, and put it into both [`resp::Settings`](super::Settings) and
+/// [`http::Settings`](crate::http::Settings). It reads the counters that `INFO` uses, so it adds
+/// nothing to the cost of a command.
 #[derive(Default)]
 pub struct ServerMetrics {
-    /// Times for which the replies to writes waited for acknowledgements.
+    /// How long the replies to writes have waited for acknowledgements.
     pub(crate) acknowledged: Latencies,
-    /// Weak, because the server's settings own this value.
+    /// A weak reference, because the server owns this value through its settings.
     server: Mutex<Weak<ServerState>>,
 }
 

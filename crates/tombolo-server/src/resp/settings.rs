@@ -117,8 +117,8 @@ impl Default for Settings {
     }
 }
 
-// MERGED: Settings of how Redis stores small collections, and of its housekeeping. They have no effect
-// here, but tools and test suites set them and read them back.
+// MERGED: Settings of how Redis stores small collections, and of its housekeeping. They have no
+// effect here, but tools and test suites set them and read them back.
 
 /// The settings with Redis's defaults.
 const IGNORED_DEFAULTS: &[(&str, &str)] = &[

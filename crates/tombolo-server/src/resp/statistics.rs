@@ -395,7 +395,7 @@ impl LatencyMonitor {
     }
 }
 
-/// Counters since the start of the server, or since CONFIG RESETSTAT.
+/// Counters since the start of the server, or since `CONFIG RESETSTAT`.
 #[derive(Default)]
 pub(crate) struct ServerCounters {
     pub(crate) connections: AtomicU64,
@@ -428,7 +428,8 @@ impl ServerCounters {
         all.iter().for_each(|counter| counter.store(0, Relaxed));
     }
 
-    /// Updates the rates, given the `totals` of a second ago, which get the present ones.
+    /// Updates the rates per second. `totals` has the counters of a second ago, and receives the
+    /// current ones.
     pub(crate) fn end_second(&self, totals: &mut [u64; 3]) {
         let [received, sent] = &self.bytes_per_second;
         let rates = [&self.commands_per_second, received, sent];

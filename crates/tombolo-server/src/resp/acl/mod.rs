@@ -455,7 +455,8 @@ fn unrestricted() -> Arc<User> {
     Arc::new(User::unrestricted())
 }
 
-// MERGED: The numbers by which leases name their users, and the test whether such a user was deleted.
+// MERGED: The numbers by which leases name their users, and the test whether such a user was
+// deleted.
 //
 // A lease stores a 64-bit number for its user. If that number came from the name alone, then after
 // `ACL DELUSER chat` and `ACL SETUSER chat` the new user would own the leases of the old one. So

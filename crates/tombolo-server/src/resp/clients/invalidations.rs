@@ -7,8 +7,8 @@
 //!
 //! The keys of the command itself are the exception. If `price` changes just after `GET price` has
 //! read it, an invalidation before the reply would leave the old value in the cache for good.
-//! [`InvalidationQueue::write_around`] therefore puts the invalidations of the command's own keys behind its
-//! reply, as Redis does, and all others before the reply.
+//! [`InvalidationQueue::write_around`] therefore puts the invalidations of the command's own keys
+//! behind its reply, as Redis does, and all others before the reply.
 
 use std::collections::BTreeSet;
 use std::mem::take;

@@ -442,7 +442,8 @@ fn seconds_since(then: u64) -> u64 {
     unix_millis().saturating_sub(then) / 1000
 }
 
-// MERGED: MONITOR: a stream of the commands that this node receives, including those that scripts call.
+// MERGED: MONITOR: a stream of the commands that this node receives, including those that scripts
+// call.
 
 type Line = Arc<str>;
 
@@ -526,7 +527,7 @@ fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String 
     line
 }
 
-/// Number of connections that wait for peers or for the end of a pause.
+/// Counts the connections that are blocked: in a command such as `BLPOP` or `WAIT`, or by a pause.
 #[derive(Clone, Default)]
 pub(crate) struct BlockedClients(Arc<()>);
 
@@ -537,7 +538,7 @@ impl BlockedClients {
     }
 
     pub(crate) fn count(&self) -> usize {
-        // `ServerState` holds one reference, which does not belong to a connection.
+        // The server's own reference does not belong to a connection.
         Arc::strong_count(&self.0) - 1
     }
 }

@@ -89,8 +89,8 @@ impl ClientPause {
     }
 }
 
-// MERGED: The limit of the time for which clients can keep tables paused. Each pause is limited too, but a
-// client could renew it without end.
+// MERGED: The limit of the time for which clients can keep tables paused. Each pause is limited
+// too, but a client could renew it without end.
 
 /// A leaky bucket of the time for which any table of this node was paused by a client.
 #[derive(Clone, Default)]

@@ -60,8 +60,8 @@ impl Scheduler {
         if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }
     }
 
-    /// Returns the [allowance](Scheduler::allowance) of a command that runs under the same hold of a
-    /// table's lock as earlier ones, which have `spent` so many units. Together they get no more
+    /// Returns the [allowance](Scheduler::allowance) of a command that runs under the same hold of
+    /// a table's lock as earlier ones, which have `spent` so many units. Together they get no more
     /// than [`Allowance::SHORT`].
     #[inline]
     pub(crate) fn allowance_after(&self, spent: u64) -> Allowance {

@@ -33,8 +33,8 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         .needs_on_all(|_| Some(Access::BOTH))),
 ];
 
-/// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in [`ListOptions::parse`], the
-/// last TABLE option counts.
+/// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in
+/// [`ListOptions::parse`], the last TABLE option counts.
 fn listed_table(args: Args<'_>) -> Scope {
     // The check of an HTTP request passes the table without the keyword.
     if args.len() == 3 {

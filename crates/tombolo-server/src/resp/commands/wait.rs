@@ -114,7 +114,8 @@ fn rest_of_majority(node: &Node) -> usize {
     nodes.iter().filter(|node| node.votes).count() / 2
 }
 
-// MERGED: TOMBOLO RECEIPT and WAITFOR: the latest write of a connection, and the nodes that have it.
+// MERGED: TOMBOLO RECEIPT and WAITFOR: the latest write of a connection, and the nodes that have
+// it.
 
 #[rustfmt::skip]
 pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[

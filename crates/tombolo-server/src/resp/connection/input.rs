@@ -1,4 +1,11 @@
-//! Reading from a client, also while its command waits.
+//! The input side of a connection: its read buffer, and reading while a command waits.
+//!
+//! A server may have thousands of idle or blocked connections, so a connection owns a buffer only
+//! while it has unexecuted input. Otherwise the buffer goes back to its thread ([`ReadBuffer`]).
+//!
+//! A blocked connection has to keep reading, because the end of the input is the only sign that its
+//! client has gone. Suppose that a worker sends `BLPOP jobs 0` and crashes: the next job must not
+//! be popped for it. [`hung_up`] buffers further input up to a limit, and then polls the socket.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -17,39 +24,41 @@ use crate::resp::statistics::ServerCounters;
 use crate::socket::Socket;
 use crate::timeouts::HANG_UP_POLL_INTERVAL;
 
-/// Bytes of waiting commands at which a client is disconnected, as in Redis.
+/// Bytes of buffered, unexecuted input at which a client is disconnected: 1 GiB, as in Redis.
 pub(super) const MAX_READ_AHEAD: usize = 1 << 30;
 
-/// Bytes of waiting commands that every budget has room for.
+/// Bytes that a blocked connection may always buffer, however small the budget for clients is.
 const MIN_READ_AHEAD: usize = 1 << 20;
 
-/// Bytes to reserve for a read after an idle time.
+/// Bytes to reserve for a read, unless the previous read filled its buffer.
 const FIRST_READ: usize = 16 * 1024;
 /// Bytes to reserve for a read if the previous one filled its buffer.
 const LARGE_READ: usize = 64 * 1024;
-/// Bytes of unexecuted input up to which a waiting connection keeps a copy instead of its buffer.
+/// Maximum bytes of unexecuted input that a waiting connection copies, in order to release its
+/// buffer.
 const MAX_COPIED: usize = 512;
 
-/// Minimum number of bytes to transfer within the time limit. Otherwise a client could hold a large
+/// Bytes that must be transferred within each time limit. Otherwise a client could keep a large
 /// buffer for ever by trickling single bytes.
 const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
-/// Returns the bytes of further commands that a connection takes in while it waits. A client that
-/// sends more is held back.
+/// Returns how many bytes of further commands a waiting connection buffers. Beyond that it stops
+/// reading, so that TCP slows the client down.
 pub(super) fn read_ahead(server: &ServerState) -> usize {
     let reserved = server.node().memory().reserved_for_clients.unwrap_or(u64::MAX);
     MAX_READ_AHEAD.min(reserved as usize) / 8
 }
 
-/// Returns true if a blocked connection may take in more. Many of them, as in a pause, must be held
-/// back before the budget closes one.
+/// Returns true if a blocked connection may buffer more input. During a pause many connections
+/// block at once, and they must stop reading before they exhaust the budget and get disconnected.
 fn may_read_ahead(buffer: &ReadBuffer, server: &ServerState) -> bool {
     let memory = server.node().memory();
     let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
     is_calm && buffer.unread().len() < read_ahead(server)
 }
 
-/// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
+/// Resolves when the client has closed the connection, or exceeds the memory budget. Input that
+/// arrives meanwhile is buffered.
 pub(super) async fn hung_up(
     stream: &mut Socket,
     buffer: &mut ReadBuffer,
@@ -64,7 +73,7 @@ pub(super) async fn hung_up(
             Err(error) => return error,
             Ok(_) => {}
         }
-        // The connection's own account is out of reach while its command waits.
+        // The waiting command has borrowed the session, so charge this input to a separate account.
         let account = account.get_or_insert_with(|| client.open_account(server.node()));
         if let Err(error) = account.hold(buffer.memory_bytes().saturating_sub(before)) {
             return error;
@@ -84,7 +93,7 @@ pub(super) fn poll_receive(
     counters: &ServerCounters,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    // An idle connection holds no buffer: it is only taken once the socket is readable.
+    // An idle connection has no buffer, and takes one only once the socket is readable.
     let mut received = stream.poll_read_ready(context).map_ok(|()| 0);
     if let Poll::Ready(Ok(_)) = received {
         // A new future for each poll loses nothing, because reading keeps its state in the socket.
@@ -101,8 +110,6 @@ pub(super) fn poll_receive(
     received
 }
 
-// MERGED: The read buffer of a connection.
-
 thread_local! {
     /// The buffer that was released last on this thread, for the next connection that reads. Almost
     /// all input is executed at once, and allocating a buffer per read would cost more than the
@@ -110,8 +117,12 @@ thread_local! {
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The input of a connection that has not been executed yet. Grows with the bytes that arrive, not
-/// with the lengths that a client announces. An idle connection holds no memory.
+/// The input of a connection that has not been executed yet.
+///
+/// The buffer grows with the bytes that arrive, never with a length that a client announces. An
+/// idle connection has no buffer at all.
+///
+/// Invariant: `start <= bytes.len()`.
 #[derive(Default)]
 pub(crate) struct ReadBuffer {
     bytes: Vec<u8>,
@@ -130,7 +141,6 @@ impl ReadBuffer {
         self.start == self.bytes.len()
     }
 
-    /// Bytes of memory that the buffer holds.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes.capacity()
     }
@@ -145,14 +155,15 @@ impl ReadBuffer {
         if self.bytes.capacity() < FIRST_READ {
             self.move_to(SPARE.take());
         }
-        // Moving the rest of a long pipeline for every read would take quadratic time.
+        // Move the unread input to the front only now and then. Doing so for every read of a long
+        // pipeline would take quadratic time.
         if self.start > self.unread().len() / 4 {
             self.bytes.drain(..self.start);
             self.start = 0;
         }
         let read_size = if self.filled { LARGE_READ } else { FIRST_READ };
         let needed = self.bytes.len() + read_size;
-        // After a burst the buffer is much too large for the rest, so it shrinks.
+        // Shrink a buffer that a burst has left much larger than its remaining input.
         if self.bytes.capacity() > 4 * needed.max(LARGE_READ) {
             self.bytes.shrink_to(needed);
         }
@@ -190,9 +201,8 @@ impl ReadBuffer {
     }
 }
 
-// MERGED: Time limit for clients that do not read their replies, or do not finish a request.
-
-/// Deadline of a transfer. It restarts whenever [`MIN_PROGRESS_BYTES`] bytes have been transferred.
+/// The deadline for a client that is slow to read its replies, or to finish a request. It restarts
+/// whenever [`MIN_PROGRESS_BYTES`] have been transferred.
 #[derive(Default)]
 pub(crate) struct StallTimer {
     moved: usize,
@@ -203,12 +213,11 @@ impl StallTimer {
     pub(crate) fn moved(&mut self, bytes: usize) {
         self.moved += bytes;
         if self.moved >= MIN_PROGRESS_BYTES {
-            // Enough progress was made, so restart the time limit.
             *self = StallTimer::default();
         }
     }
 
-    /// The time at which the transfer has failed, unless more bytes move.
+    /// Returns the deadline. The first call after enough progress sets it to `limit` from now.
     pub(crate) fn deadline(&mut self, limit: Duration) -> Instant {
         *self.deadline.get_or_insert_with(|| Instant::now() + limit)
     }

@@ -1,14 +1,26 @@
-//! A client connection. It executes all commands that have arrived, waits once until their writes
-//! are acknowledged, and sends all replies at once.
+//! One client connection: reads commands, waits for whatever they need, and sends the replies.
 //!
-//! The commands are parsed and executed in batches of up to 32 (`dispatch/batch.rs`). A command
-//! that has to wait ends its batch, and continues in `waiting.rs`.
+//! [`Connection::run`] repeats three steps:
+//! 1. Wait for input, or for a push message such as a published message.
+//! 2. Execute all complete commands, in batches of up to 32 (see [`dispatch`]). Executing never
+//!    waits. A command that needs to wait returns a [`Step`], which names the reason, and
+//!    [`Connection::finish`] takes it from there. For example, `INCR` on a follower returns
+//!    [`Step::Call`], and [`Connection::forward`] sends it to the leader.
+//! 3. Wait once until the writes are acknowledged, and send all replies together.
 //!
-//! On a busy thread the connections send their replies one after the other, as in the event loop of
-//! Redis. Suppose that 50 connections of one client have input. If each replied at once, the
-//! client's thread would be woken 50 times, and would sleep in between. Waking a thread costs the
-//! sender as much as several commands. So a connection lets the other ready connections execute
-//! before it sends. The first one after an idle moment sends at once, so a lone client never waits.
+//! Invariant: commands take effect, and get their replies, in the order of the input. A waiting
+//! command stays at the front of the read buffer until it has ended, and no later command is
+//! dispatched before that.
+//!
+//! Invariant: the connection charges its memory to the node's budget for clients before every wait.
+//!
+//! # Replying together
+//!
+//! Suppose that 50 connections of one client process have input. If each replied at once, the
+//! client's thread would be woken 50 times, and waking a thread costs the sender as much as several
+//! commands. So on a busy thread a connection lets the other ready connections execute before it
+//! sends, as the event loop of Redis does. The first connection after an idle moment sends at once,
+//! so a lone client never waits.
 
 mod input;
 
@@ -44,33 +56,34 @@ use crate::socket::Socket;
 use crate::timeouts::{CLOSE_LINGER, CONFIRMATION_OVERTAKE_DELAY, NOT_READING_TIMEOUT};
 use input::{MAX_READ_AHEAD, ReadBuffer, StallTimer, hung_up, poll_receive, read_ahead};
 
-/// Maximum bytes of unsent replies. Beyond this limit, replies are sent before further commands
-/// run. So a client that does not read cannot fill the server's memory.
+/// Bytes of unsent replies above which they are sent before further commands run. So a client that
+/// does not read cannot fill the server's memory.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
-/// Maximum number of write replies that await acknowledgement, which bounds a connection's memory.
+/// Number of unacknowledged writes above which the connection waits for them before it goes on.
 const MAX_PENDING_WRITES: usize = 8 * 1024;
-/// Size of a command, in bytes, from which other connections are served by another thread while
-/// it is checked and copied.
+/// Size above which a command is checked and copied in `block_in_place`, so that another thread
+/// serves the other connections meanwhile.
 const LARGE_COMMAND_BYTES: usize = 256 * 1024;
-/// Bytes that a command may have beyond its longest value, for keys and further values.
+/// Bytes by which a command may exceed `max_value`, for its keys and further values.
 const MAX_COMMAND_EXTRA_BYTES: usize = 192 << 20;
 
-/// Last words to a client whose requests are over the budget of clients.
+/// The last reply to a client that is disconnected for exceeding the memory budget for clients.
 const OVER_BUDGET: &[u8] =
     b"-OOM this client uses too much of the node's memory, and is disconnected; send smaller \
       commands and transactions\r\n";
 
-/// Bytes of input behind a command that may travel with it. The read buffer can have far more.
+/// Maximum bytes of input behind a command that are forwarded together with it.
 const MAX_GATHERED_BYTES: usize = 256 << 10;
-/// Bytes of that input for which a pipeline reserves memory at once. Not all of it may join.
+/// Bytes of that input for which a pipeline allocates memory in advance.
 const PREALLOCATED_BYTES: usize = 16 << 10;
 
 thread_local! {
-    /// The memory for the batches that this thread parses. No batch outlasts a wait, so connections
-    /// need none of their own.
+    /// The buffer for parsed batches, which the connections of a thread share. That is safe because
+    /// no batch is kept across a wait.
     static SPARE_BATCH: Cell<Option<Box<RequestBatch>>> = const { Cell::new(None) };
 }
 
+/// The socket of a client, with its buffers and its [`Session`].
 pub(crate) struct Connection {
     stream: Socket,
     read_buffer: ReadBuffer,
@@ -79,48 +92,51 @@ pub(crate) struct Connection {
     reply: Reply,
     /// Deadline for the rest of a partly received request.
     unfinished: StallTimer,
-    /// True if input has arrived during a write, and no command was executed since.
+    /// True if input was buffered during a blocked write, and has not been executed yet.
     has_read_ahead: bool,
-    /// The steady time at which the input that has not run yet was first seen.
+    /// The monotonic time at which the oldest unexecuted input was first seen. It shows whether
+    /// that input predates a pause of the process.
     input_seen_at: Option<Duration>,
-    /// Deadline for the authentication.
+    /// The time by which the client must have authenticated.
     login_deadline: Option<Instant>,
-    /// Number of further commands that travel to the leader alone, because it has refused them
-    /// together.
+    /// Number of upcoming commands that are forwarded one by one, because the leader has refused
+    /// them as a pipeline.
     forward_singly: usize,
     /// True if the last command was forwarded to the leader. The next one probably is too, and its
-    /// [pipeline](dispatch::Pipeline) parses those behind it, so a batch would be parsed in vain.
+    /// [`Pipeline`] parses the commands behind it, so parsing a batch first would be wasted.
     has_forwarded: bool,
-    /// The words of the current command, once it waits for an element.
+    /// The arguments with which a blocking command is retried. They can differ from the input:
+    /// `XREAD` replaces the id `$` with the stream's last id at the time of the first attempt.
     pinned: Option<Arc<Command>>,
 }
 
-/// Event that wakes a waiting connection.
+/// What has woken an idle connection.
 enum ConnectionEvent {
     /// Input has arrived.
     Input,
     /// A push message has arrived, such as a published message or an invalidation.
     Message,
-    /// The input has ended, or a time limit is over.
+    /// The client has closed the connection, a time limit has passed, or the user was deleted.
     End,
 }
 
-/// Reason why a connection has stopped executing commands.
+/// Why [`Connection::execute`] has returned.
 enum BatchEnd {
     /// No complete command is left in the input.
     Drained,
-    /// The replies have to be sent first.
+    /// The replies must be sent before more commands run.
     RepliesFull,
-    /// Other connections should be served first.
+    /// The connection has used up its turn, and must let others run.
     Yield,
-    /// The current command has to wait. It has this many bytes, which stay in the read buffer.
+    /// The current command has to wait. The number is its size in the read buffer, where it stays.
     Waiting(Step, usize),
     /// The connection closes once the replies are sent.
     Close,
 }
 
 impl Connection {
-    /// Creates a connection that was `found` in the backlog of its port at that steady time.
+    /// Creates a connection. `input_seen_at` is the monotonic time since which it may have waited
+    /// in the backlog of its port.
     pub(crate) fn new(
         stream: Socket,
         input_seen_at: Duration,
@@ -149,7 +165,7 @@ impl Connection {
         }
     }
 
-    /// Serves the client until it disconnects or breaks the protocol, or until `stop`.
+    /// Serves the client until it disconnects or breaks the protocol, or until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: &CancellationToken) -> io::Result<()> {
         let mut stopped = pin!(stop.cancelled());
         loop {
@@ -171,7 +187,7 @@ impl Connection {
         }
     }
 
-    /// Waits for input and reads it, or for a message.
+    /// Waits until input or a push message arrives, or the connection's deadline passes.
     async fn event(&mut self) -> io::Result<ConnectionEvent> {
         match self.deadline() {
             None => poll_fn(|context| self.poll_event(context)).await,
@@ -195,7 +211,7 @@ impl Connection {
                 ConnectionEvent::Input
             }));
         }
-        // A change of the user's rights also wakes the connection, without any input.
+        // A change of the user's permissions also wakes the connection, without any input.
         if !self.session.refresh_user() {
             return Poll::Ready(Ok(ConnectionEvent::End));
         }
@@ -219,7 +235,8 @@ impl Connection {
         self.session.meter_mut().moved(bytes);
     }
 
-    /// The time at which the connection is closed unless input arrives.
+    /// Returns the time at which the connection is closed unless input arrives: the login timeout,
+    /// the stall timeout or the idle timeout, whichever applies.
     fn deadline(&mut self) -> Option<Instant> {
         let settings = self.session.server().settings();
         if !self.session.login().is_authenticated() {
@@ -259,13 +276,13 @@ impl Connection {
     /// Executes every complete command that has arrived, and sends the replies. Returns false if
     /// the connection has to close.
     async fn execute_and_reply(&mut self) -> io::Result<bool> {
-        // Even the reply to a PING follows the invalidations of all earlier writes.
+        // Send the invalidations of all earlier writes first. Clients use `PING` to wait for them.
         self.session.write_invalidations(&mut self.reply);
-        // A connection whose last command was slow waits for its turn, too.
+        // If the previous commands have used up the connection's turn, let others run first.
         self.session.yield_turn().await;
         loop {
             if !self.read_buffer.is_empty() && self.may_be_stale() {
-                // Boxed, so that idle connections have no room for it.
+                // Boxed, so that the future of an idle connection stays small.
                 Box::pin(self.wait_out_process_pause()).await?;
             }
             let end = match self.execute() {
@@ -314,15 +331,17 @@ impl Connection {
         }
     }
 
-    /// Reports the memory of the connection to its account. It does so before every wait.
+    /// Charges the connection's current memory to the node's budget for clients.
     ///
     /// # Errors
     ///
-    /// If the node's clients are over their budget, and this one holds the most.
+    /// If the clients together exceed the budget, and this one uses the most. The connection must
+    /// close.
     fn charge_memory(&mut self) -> io::Result<()> {
         let buffers = self.read_buffer.memory_bytes() + self.parser.held() + self.reply.held();
         self.session.charge_buffers(buffers).map_err(|_| {
-            // After unsent replies, the error would pass for the reply to a command that has run.
+            // With replies still unsent, the client would mistake this error for the reply to a
+            // command that has run.
             if self.reply.bytes().is_empty() {
                 let _ = self.stream.try_write(OVER_BUDGET).and_then(|_| self.stream.try_flush());
             }
@@ -367,11 +386,12 @@ impl Connection {
     }
 
     /// Parses the next commands into `batch`, prefetches their keys, and executes them. Returns
-    /// `None` if the connection may go on with its input.
+    /// `None` if the connection can continue with the rest of its input.
     #[inline]
     fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
-        // The parser has lower limits for a client that has not authenticated.
+        // Before authentication the parser applies lower limits, which only `execute_one` passes
+        // on.
         if !session.login().is_authenticated() || self.has_forwarded {
             return self.execute_one();
         }
@@ -398,12 +418,14 @@ impl Connection {
         read_buffer.consume(used);
         match step {
             Step::Done => session.closes().then_some(BatchEnd::Close),
-            // The batch does not outlast the wait, so the parser takes the command over.
+            // The batch is not kept across a wait, so parse the waiting command again, into the
+            // parser itself.
             step => Some(BatchEnd::Waiting(step, self.parse_again())),
         }
     }
 
-    /// Parses and executes what no batch takes, such as a command that arrives in several parts.
+    /// Parses and executes a single command. This is the path for whatever the batch parser leaves,
+    /// such as a command that arrives in several reads.
     #[inline(never)]
     fn execute_one(&mut self) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
@@ -445,24 +467,23 @@ impl Connection {
         end
     }
 
-    /// Sends all replies and pending push messages. Replies to writes first wait for their
-    /// acknowledgements.
+    /// Waits until the pending writes are acknowledged, and sends all replies and push messages.
     async fn send(&mut self) -> io::Result<()> {
         self.charge_memory()?;
         if self.session.writes().pending() > 0 {
             self.session.await_acknowledgements(&mut self.reply).await;
         }
-        // As in Redis, a write's notifications are on their way before its client gets the reply.
+        // As in Redis, the notifications of a write are queued before its client gets the reply.
         self.session.notify_of_writes();
         if self.session.has_provisional_numbers() {
             self.session.confirm_numbers()?;
         }
         if self.session.outbox().memory_bytes() > 0 {
-            // Boxed, so that idle connections have no room for it.
+            // Boxed, so that the future of an idle connection stays small.
             Box::pin(self.session.flush_outbox()).await;
         }
         if let Some(unconfirmed) = self.session.subscriptions_mut().take_unconfirmed() {
-            // Boxed, so that idle connections have no room for it.
+            // Boxed, so that the future of an idle connection stays small.
             Box::pin(self.await_confirmation(unconfirmed)).await?;
         }
         let listens = self.session.subscriptions().is_subscribed();
@@ -478,9 +499,10 @@ impl Connection {
         self.write_reply().await
     }
 
-    /// Closes the connection after the client has read the last reply. Unread input in a socket
-    /// makes the kernel send a reset on close, which can discard that reply; so the input is read
-    /// first.
+    /// Closes the connection after the client has read the last reply.
+    ///
+    /// If a socket is closed with unread input, the kernel sends a reset, which can discard that
+    /// reply. So this first reads and drops the remaining input.
     async fn hang_up(mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut dropped = vec![0; 4096];
@@ -491,17 +513,15 @@ impl Connection {
         Ok(())
     }
 
-    // MERGED: The rest of a command that has to wait: for a pause, for the leader, or for an element.
-    //
-    // The command stays at the front of the read buffer until it has ended. Only a blocking
-    // command is copied.
+    // Commands that have to wait: for the leader, for an element, or for the end of a pause.
 
-    /// Takes the current command from `step` to its end, and consumes its `size` bytes.
+    /// Completes a command that has to wait: waits for whatever `step` names, and retries until the
+    /// command has a reply. Then consumes its `size` bytes from the read buffer.
     ///
-    /// This future is moved to the heap for every wait, such as that of each `BRPOP`. So the steps
-    /// that need large futures have boxes of their own.
+    /// This future is boxed for every wait, such as that of each `BRPOP`. To keep it small, the
+    /// steps with large futures have boxes of their own.
     async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
-        // The time of the earlier commands ends here.
+        // End the measurement of the earlier commands, so that it excludes this wait.
         self.session.read_clock();
         let mut pop = None;
         let mut blocked = None;
@@ -511,8 +531,8 @@ impl Connection {
                 Box::pin(self.wait_out_process_pause()).await?;
             }
             let args = self.parser.args(self.read_buffer.unread());
-            // A blocking command joins the line before it asks the leader, so it misses no element
-            // that comes while the answer is on its way.
+            // A blocking command starts to watch its keys before it goes to the leader. Otherwise
+            // it would miss an element that arrives while the leader's empty result is on its way.
             if matches!(step, Step::Call | Step::NoElement | Step::BehindWaiters)
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
@@ -571,6 +591,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Runs the current command again without the limit of a short run, on a thread of its own.
     async fn run_long(&mut self) -> Step {
         let start = self.reply.begin(usize::MAX);
         let received = self.parser.args(self.read_buffer.unread());
@@ -584,7 +605,7 @@ impl Connection {
         )
     }
 
-    /// Sends the file if SYNC has begun one, with nothing in between. The connection closes then.
+    /// Streams the RDB file that `SYNC` has begun, if any, and then closes the connection.
     async fn send_export(&mut self) -> io::Result<()> {
         let Some(mut chunks) = self.session.export_mut().chunks.take() else { return Ok(()) };
         self.send().await?;
@@ -602,7 +623,7 @@ impl Connection {
         }
         self.session.meter_mut().restart();
         self.session.close_after_reply();
-        // Clients look for the mark at the very end, so no push message may follow it.
+        // Clients expect the end mark as the very last bytes, so no push message may follow it.
         self.stream.shutdown().await
     }
 
@@ -615,7 +636,8 @@ impl Connection {
         )
     }
 
-    /// Counts the current command, and consumes it.
+    /// Ends the current command: records its statistics, and consumes its `size` bytes of input.
+    /// `is_last` is false if further replies of the same call follow.
     fn end(&mut self, size: usize, is_last: bool) {
         let Connection { session, parser, read_buffer, .. } = self;
         dispatch::record_command(session, || first_command(parser, read_buffer.unread()), is_last);
@@ -634,7 +656,7 @@ impl Connection {
         dispatch::retry(&mut self.session, args, has_turn, &mut self.reply)
     }
 
-    /// Selects the connection's database number again, and begins the current command anew.
+    /// Selects the connection's database number again, and then starts the current command anew.
     async fn after_following(&mut self) -> io::Result<Step> {
         let followed = self.session.follow_number().await;
         if self.session.closes() || !self.session.refresh_user() {
@@ -650,9 +672,9 @@ impl Connection {
     }
 
     async fn after_barrier(&mut self) -> Step {
-        // The session keeps the result, and the next attempt reports a failure.
+        // The session caches the result, and the retry reports a failure.
         let _ = self.session.pass_barrier(&self.session.table().clone()).await;
-        // The way to the leader is not the command's run time.
+        // The round trip to the leader does not count as the command's run time.
         self.session.meter_mut().restart();
         self.retry(false)
     }
@@ -666,12 +688,15 @@ impl Connection {
         Ok(self.retry(turn.is_some()))
     }
 
+    /// Waits until an element may have arrived for a blocking command, and retries the command.
+    /// Writes the null reply if the command times out first.
     async fn after_arrival(
         &mut self,
         pop: &mut BlockedCommand,
         blocked: &mut Option<BlockedClients>,
     ) -> io::Result<Step> {
-        // From now on, `close_renumbered` sees that the client is blocked.
+        // Check once more, because the number may have moved before `close_renumbered` could see
+        // that this client is blocked. From now on that function disconnects the client.
         if self.session.has_moved() {
             return Err(io::Error::other("the selected database is another table now"));
         }
@@ -683,12 +708,13 @@ impl Connection {
             return Ok(self.retry(false));
         }
         let start = self.reply.begin(usize::MAX);
-        // Redis answers every blocking command that has timed out with a null array, even BLMOVE.
+        // Redis replies with a null array to every blocking command that times out, even to
+        // `BLMOVE`.
         let done = woken.map(|_| self.reply.null_array());
         Ok(self.finish_attempt(done, start))
     }
 
-    /// Fails if the client has left. An element that has come meanwhile must stay in its list.
+    /// Fails if the client has disconnected. An element that was popped for it would be lost.
     async fn check_connected(&mut self) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
         let client = session.client();
@@ -700,7 +726,9 @@ impl Connection {
         }
     }
 
-    /// Waits for something that other clients have to do. Fails if the client leaves meanwhile.
+    /// Waits for `until`, which depends on other clients, and delivers push messages meanwhile.
+    /// Fails if the client disconnects. `blocked` receives the guard that counts the client in
+    /// `INFO`.
     async fn block<T>(
         &mut self,
         mut until: Pin<&mut impl Future<Output = T>>,
@@ -721,15 +749,15 @@ impl Connection {
                 Poll::Pending => subscriptions.poll_write(context, reply),
             });
             tokio::select! {
-                // Polled first, so that the client counts as blocked only once it has its place in
-                // line.
+                // Poll `until` first, so that the client counts as blocked only once it is in the
+                // wait queue.
                 biased;
                 result = &mut until => break result,
                 error = left => return Err(error),
                 pushed = pushed => pushed?,
             }
         };
-        // The writes before the element are invalidated before the reply.
+        // The reply must follow the invalidations of all writes that preceded the awaited element.
         self.session.write_invalidations(&mut self.reply);
         self.session.meter_mut().restart();
         self.charge_memory()?;
@@ -739,7 +767,8 @@ impl Connection {
         Ok(result)
     }
 
-    /// Runs a command that waits for as long as the client likes. Fails if the client leaves.
+    /// Runs a server command that waits as long as the client asks, such as `WAIT`. Cancels the
+    /// command and fails if the client disconnects.
     async fn run_unless_disconnected(&mut self, run: AsyncHandler) -> io::Result<Step> {
         self.send().await?;
         self.session.expire_barrier();
@@ -758,10 +787,11 @@ impl Connection {
         Ok(self.finish_attempt(done, start))
     }
 
-    /// Sends the current command to the leader, with those behind it that may join. If the result
-    /// is [`Step::Done`], all commands that have run are consumed.
+    /// Forwards the current command to the leader, together with the commands behind it that may
+    /// join its [`Pipeline`]. After [`Step::Done`], all commands that have run are consumed.
     ///
-    /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
+    /// Nothing interrupts this wait, not even a timeout of the command: a pop that the leader has
+    /// executed must deliver its element.
     async fn forward(&mut self, size: usize, length: RunLength) -> Step {
         let (bytes, behind) = self.read_buffer.unread().split_at(size);
         let first = ReceivedCommand { args: self.parser.args(bytes), bytes };
@@ -775,7 +805,7 @@ impl Connection {
         self.has_forwarded = true;
         self.forward_singly = self.forward_singly.saturating_sub(1);
         let sent = pipeline.send(&mut self.session, self.reply.protocol, length).await;
-        // The way to the leader is not the commands' run time.
+        // The round trip to the leader does not count as the commands' run time.
         self.session.meter_mut().restart();
         let failure = match sent {
             CallOutcome::Replied(result) => match parse_call_result(&mut self.session, &result) {
@@ -798,7 +828,8 @@ impl Connection {
                     self.parse_again();
                     return Step::BehindWaiters;
                 }
-                // The commands behind the one that failed have not run, and may still succeed.
+                // Only the first command has failed. Those behind it have not run, and get their
+                // own attempt.
                 Err(failure) if Answer::has_failed(&result) => {
                     return self
                         .end_forwarded_commands(pipeline, CallResults::First(Some(failure)))
@@ -826,8 +857,9 @@ impl Connection {
         advance.expect("the command was parsed before").used
     }
 
-    /// Lets the commands of a pipeline that has had no effect travel alone. Each may still succeed,
-    /// for example a delete while the memory is full.
+    /// Handles a pipeline that the leader has refused without any effect: from now on its commands
+    /// are forwarded one by one. Some may succeed that way, such as a `DEL` while the memory is
+    /// full.
     fn split_pipeline(&mut self, pipeline: Pipeline) -> Step {
         self.forward_singly = pipeline.len();
         pipeline.restore_transaction(&mut self.session);
@@ -839,7 +871,8 @@ impl Connection {
         step
     }
 
-    /// Ends the first commands in the read buffer. `ran` has the results of those on data.
+    /// Writes the replies of a pipeline's commands, and consumes the commands from the read buffer.
+    /// `results` has the replies that the leader has sent for the data commands.
     async fn end_forwarded_commands(
         &mut self,
         mut pipeline: Pipeline,
@@ -869,26 +902,29 @@ impl Connection {
         }
     }
 
-    // MERGED: Commands that a pause of the process has delayed.
+    // Pauses of the process.
     //
-    // A client that has given up may have sent a newer command to another node. Its old one must not
-    // run after that.
+    // Suppose that this process is suspended for a minute while `SET k old` is in its socket. The
+    // client times out, closes the connection, and sends `SET k new` to another node. The old
+    // command must not run afterwards. So input from before a pause runs only once the node has
+    // caught up with its peers, and only if its client is still connected.
 
-    /// Returns true if [`Connection::wait_out_process_pause`] must come before the next command runs.
+    /// Returns true if the next command may have arrived before a pause of the process.
+    /// [`Connection::wait_out_process_pause`] must then run first.
     #[inline]
     fn may_be_stale(&mut self) -> bool {
         let now = current().steady();
         self.session.server().node().may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
     }
 
-    /// Waits until the node has caught up. Fails if the client has left.
+    /// Waits until the node has caught up with its peers. Fails if the client has disconnected.
     async fn wait_out_process_pause(&mut self) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
         session.expire_barrier();
         tokio::select! {
             biased;
             () = session.server().node().wait_while_behind() => {}
-            // Reading on also finds an end that waits behind a long pipeline.
+            // `hung_up` keeps reading, so it also notices a disconnect behind a long pipeline.
             error = hung_up(stream, read_buffer, session.client(), session.server()) => {
                 return Err(error);
             }
@@ -922,7 +958,7 @@ impl Connection {
                     writing.stall.moved(written);
                     self.session.meter_mut().moved(written);
                 }
-                // Boxed, so that idle connections have no room for it.
+                // Boxed, so that the future of an idle connection stays small.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     Box::pin(self.wait_to_write(&mut writing)).await?;
                 }
@@ -940,7 +976,8 @@ impl Connection {
         self.charge_memory()
     }
 
-    /// Waits until the socket may take more bytes, or until some input was read.
+    /// Waits until the socket may accept more bytes, or until some input was buffered. Fails if the
+    /// client stalls for too long, or sends an oversized pipeline.
     async fn wait_to_write(&mut self, writing: &mut BlockedWrite) -> io::Result<()> {
         let Connection { stream, read_buffer, session, .. } = self;
         let server = session.server();
@@ -948,7 +985,8 @@ impl Connection {
         let not_reading_at =
             *writing.blocked.get_or_insert_with(Instant::now) + NOT_READING_TIMEOUT;
         let is_not_reading = Instant::now() >= not_reading_at;
-        // A client that only sends faster than it reads is held back, and keeps its connection.
+        // A client that merely sends faster than it reads gets backpressure, and stays connected.
+        // Only one that reads nothing may exceed the usual read-ahead.
         let is_little = read_buffer.unread().len() < read_ahead(server);
         let reads = (is_little || is_not_reading)
             && session.login().is_authenticated()
@@ -988,21 +1026,22 @@ impl Connection {
         self.charge_memory()
     }
 
-    // MERGED: Delivers the messages of existing subscriptions while new subscriptions wait for other nodes.
+    // Confirming subscriptions.
     //
-    // A subscription is confirmed only once the other nodes know it
-    // ([`Subscriber::settled`](tombolo::Subscriber::settled)). That takes most of a second if a node
-    // has just been suspended. A websocket server subscribes for each of its users on one connection,
-    // so the messages of all other users must not wait that long.
+    // `SUBSCRIBE` is confirmed only once the other nodes know the subscription, which takes most of
+    // a second if one of them is suspended. A websocket server subscribes for all its users on one
+    // connection, and their messages must not wait that long.
     //
-    // Suppose that a client listens to `news`, and sends `SUBSCRIBE user:7`. The connection splits its
-    // reply buffer before the confirmation. It sends the first part, and then each message of `news`
-    // as that arrives. It appends the messages of `user:7` to the second part, which it sends last.
+    // Suppose that a client listens to `news`, and sends `SUBSCRIBE user:7`. The connection splits
+    // its reply buffer before the confirmation. It sends the first part, and then each message of
+    // `news` as it arrives. Messages of `user:7` are appended to the second part, which is sent
+    // last.
     //
     // Invariant: no message precedes the confirmation of its subscription, and the messages of each
     // subscription keep their order.
 
-    /// Waits until the confirmations in the reply buffer may be sent.
+    /// Waits until the other nodes know the new subscriptions, so that the confirmations in the
+    /// reply buffer may be sent.
     async fn await_confirmation(
         &mut self,
         mut unconfirmed: Box<PendingConfirmations>,
@@ -1026,7 +1065,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the messages of confirmed subscriptions until `settled`. Appends the others to `held`.
+    /// Sends the messages of confirmed subscriptions until `settled` resolves. Appends the messages
+    /// of the `unconfirmed` ones to `withheld`.
     async fn deliver_until(
         &mut self,
         mut settled: Pin<&mut impl Future<Output = ()>>,
@@ -1035,8 +1075,9 @@ impl Connection {
     ) -> io::Result<()> {
         let max_withheld =
             withheld.len().saturating_add(self.session.server().settings().max_unread);
-        // A RESP2 client expects no message before its first confirmation, and an invalidation must
-        // not overtake the value that it concerns.
+        // A RESP2 client expects no message before its first confirmation. And an invalidation must
+        // not overtake the withheld reply of a transaction, which may contain the value that it
+        // invalidates.
         let expects_pushes = unconfirmed.was_subscribed || self.reply.protocol == Protocol::Resp3;
         let sends_invalidations = expects_pushes && !unconfirmed.has_transaction;
         loop {
@@ -1049,7 +1090,7 @@ impl Connection {
                 self.session.client().invalidations.write(true, &mut self.reply);
             }
             self.write_reply().await?;
-            // A flood of messages would otherwise keep the thread.
+            // Yield, because a flood of messages would otherwise monopolise the thread.
             tokio::task::yield_now().await;
             let (_, client, subscriptions) = self.session.push_sources();
             let reply = &mut self.reply;
@@ -1079,8 +1120,8 @@ fn are_replies_full(session: &Session, reply: &Reply) -> bool {
         || session.writes().pending() > MAX_PENDING_WRITES
 }
 
-/// Lets the tasks of this thread run that are ready now. Unlike tokio's `yield_now`, this does not
-/// also wait for those that further input wakes.
+/// Lets the tasks run that are ready on this thread now. Unlike tokio's `yield_now`, this does not
+/// also poll the sockets for further input.
 async fn after_ready_tasks() {
     let mut has_waited = false;
     poll_fn(|context| {
@@ -1094,7 +1135,7 @@ async fn after_ready_tasks() {
     .await;
 }
 
-/// Runs a step of a command that has `size` bytes.
+/// Runs `step` of a command that has `size` bytes, in `block_in_place` if the command is large.
 #[inline]
 fn block_in_place_if_large<R>(size: usize, step: impl FnOnce() -> R) -> R {
     if size > LARGE_COMMAND_BYTES { aside(step) } else { step() }
@@ -1110,7 +1151,7 @@ fn gather(pipeline: &mut Pipeline, session: &Session, parser: &mut Parser, mut i
         }
         input = rest;
     }
-    // The rest is parsed again in its turn, and an error is reported then.
+    // The rest of the input is parsed again later, and a protocol error is reported then.
     parser.restart();
 }
 
@@ -1120,16 +1161,17 @@ fn first_command<'a>(parser: &'a mut Parser, input: &'a [u8]) -> Args<'a> {
     parser.args(input)
 }
 
-// MERGED: Writing to a client, which may read nothing until it has sent a whole pipeline.
+// Writing replies.
 //
-// While a write is blocked, the connection takes in further commands without executing them.
-// Otherwise client and node would wait for each other.
+// Some clients read no reply until they have written their entire pipeline. If the server stopped
+// reading while its own write is blocked, both would wait for ever. So a blocked write keeps
+// buffering input, without executing it.
 
-/// The state of a write that may block.
+/// The progress of one call of [`Connection::write_reply`].
 #[derive(Default)]
 struct BlockedWrite {
     stall: StallTimer,
-    /// Time since which the socket has taken nothing.
+    /// The time since which the socket has accepted no bytes.
     blocked: Option<Instant>,
     has_input_ended: bool,
 }

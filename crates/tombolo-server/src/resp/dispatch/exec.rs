@@ -1,9 +1,17 @@
-//! EXEC. The commands on data run together, as a part of a pipeline's call. The others, such as
-//! PUBLISH, run on this node once the call has been answered.
+//! Executes `EXEC`.
 //!
-//! No call spans two tables. The commands of further tables are calls of their own, and so are
-//! those behind MOVE, COPY to another database and FLUSHALL. Each runs at the place of its first
-//! command.
+//! The queued data commands run together as one transaction, in the call of a pipeline. The queued
+//! server commands, such as `PUBLISH`, run on this node afterwards, while the reply is assembled in
+//! the order of the queue.
+//!
+//! No transaction spans two tables. Suppose that a client queues `SET a 1`, `SELECT 1`, `SET b 2`.
+//! The first table's commands form the *first part*, and `SET b 2` a *later part*. Each later part
+//! is a call of its own, which runs when the reply reaches the part's first command. So each part
+//! is atomic, but the whole is not. The commands behind `MOVE`, `COPY … DB` and `FLUSHALL` also
+//! start a later part, because those three use several tables.
+//!
+//! Invariant: only the first part is checked against the watched keys, so a part that writes to a
+//! watched table is always made the first. If that is impossible, `EXEC` fails before it writes.
 
 use std::collections::{HashSet, VecDeque};
 use std::mem::take;
@@ -25,7 +33,7 @@ use crate::resp::scripts::{StoredScript, cache_script};
 use crate::resp::session::Session;
 use crate::resp::session::multi::{MultiQueue, QueuedCommand, WatchedKeys};
 
-/// A transaction from its EXEC to its reply.
+/// A transaction between the start of its `EXEC` and its reply.
 pub(super) struct ExecState {
     queue: Box<MultiQueue>,
     watches: WatchedKeys,
@@ -35,13 +43,14 @@ pub(super) struct ExecState {
 }
 
 impl ExecState {
-    /// Takes the transaction of a session. EXEC ends all watches, whether it succeeds or not.
+    /// Takes the transaction out of the session. `EXEC` ends all watches, whether it succeeds or
+    /// not.
     pub(super) fn take(session: &mut Session) -> ExecState {
         let (queue, watches) = session.take_multi().expect("the dispatch has seen MULTI");
         ExecState { queue, watches, declared: ScriptKeyWatches::default(), is_aborted: false }
     }
 
-    /// Makes a transaction of a later part of another one.
+    /// Wraps a later part of a transaction, which runs like a transaction without watches.
     fn of_part(queue: MultiQueue) -> ExecState {
         ExecState {
             queue: Box::new(queue),
@@ -89,7 +98,7 @@ impl ExecState {
         }
     }
 
-    /// Reverses [`ExecState::take`], for another attempt.
+    /// Reverses [`ExecState::take`], so that `EXEC` can be attempted again.
     pub(super) fn restore_transaction(self, session: &mut Session) {
         session.restore_multi(self.queue, self.watches);
     }
@@ -98,20 +107,23 @@ impl ExecState {
         &self.queue
     }
 
-    /// Returns true if the transaction only writes data, and depends on nothing else.
+    /// Returns true if the transaction writes, has only data commands of one table, and watches no
+    /// key.
     pub(super) fn is_plain(&self) -> bool {
         let MultiQueue { writes, has_error, order, .. } = &*self.queue;
         let is_data_command = order.iter().all(|(_, how)| matches!(how, QueuedCommand::First));
         *writes && !has_error && is_data_command && self.watches.tables().next().is_none()
     }
 
-    /// Selects the table of the transaction. Returns the scripts and libraries that it names.
+    /// Prepares the call of the first part, and selects its table. Returns the scripts and
+    /// libraries that the commands name. Fails with `EXECABORT` if the transaction must not run.
     pub(super) async fn begin(
         &mut self,
         session: &mut Session,
     ) -> Result<Vec<StoredScript>, Failure> {
         let ExecState { queue, watches, declared, .. } = self;
-        // The queue has left the session, and is about to be copied.
+        // The session no longer counts the queue, which is about to be copied twice. Charge all
+        // three.
         session.charge_memory(3 * queue.bytes + watches.memory_bytes())?;
         if queue.has_error {
             let text = "EXECABORT Transaction discarded because of previous errors.";
@@ -130,7 +142,7 @@ impl ExecState {
             session.check_open()?;
         }
         for text in &queue.scripts {
-            // A script that does not compile fails in its turn.
+            // A script that does not compile reports its error when it runs.
             let _ = cache_script(session, text).await;
         }
         let stored = prepare(session, queue, declared)?;
@@ -140,8 +152,9 @@ impl ExecState {
         Ok(stored)
     }
 
-    /// Checks the watched keys before a write to `table`, whose leader has to check its own once
-    /// more. Returns these, or `None` if a key has changed.
+    /// Checks the watched keys before a write to `table`. Keys in other tables are checked by the
+    /// leaders of those tables now. Returns the watches on `table`, which its leader must check
+    /// together with the write, or `None` if a key has already changed.
     pub(super) async fn watches_for(
         &self,
         session: &mut Session,
@@ -159,8 +172,8 @@ impl ExecState {
         Ok(Some(watches.of(table)))
     }
 
-    /// Returns true if the watched keys are as they were. A transaction that only reads asks after
-    /// its reads, so that these have seen the keys so too.
+    /// Returns true if no watched key has changed. A read-only transaction calls this after its
+    /// reads, so a `true` also holds for the time of the reads.
     pub(super) async fn watches_are_unchanged(
         &self,
         session: &mut Session,
@@ -176,15 +189,16 @@ impl ExecState {
         self.is_aborted = true;
     }
 
-    /// Does what the commands on data have left to this node.
+    /// Tracks the keys that the transaction's scripts have read, and publishes their messages.
     pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
         // The keys are tracked in the transaction's table, which is still selected.
         take(&mut self.declared).track(session, notes);
         session.flush_outbox().await;
     }
 
-    /// Runs the commands that are not on data, and writes the reply. `ran` begins with the results
-    /// of the others, or with the failure of the whole transaction.
+    /// Writes the reply of `EXEC`. On the way, runs the server commands and the later parts.
+    /// `results` begins with the replies of the first part, or with the failure of the entire
+    /// transaction.
     pub(super) async fn end(
         self,
         session: &mut Session,
@@ -249,8 +263,8 @@ impl ExecState {
     }
 }
 
-/// Tells the client's cache of the commands on data. Returns the scripts and libraries that they
-/// name.
+/// Does what must precede the data commands of a transaction: tracks their keys for the client's
+/// cache, and announces a flush. Returns the scripts and libraries that the commands name.
 fn prepare(
     session: &mut Session,
     queue: &MultiQueue,
@@ -281,7 +295,8 @@ fn prepare(
     Ok(stored)
 }
 
-/// Executes a command that is not on data. The reply of the whole transaction begins at `whole`.
+/// Executes a queued command that is in no call, such as `PUBLISH` or `MOVE`. The reply of `EXEC`
+/// begins at the offset `transaction_start`.
 async fn execute_server_command(
     session: &mut Session,
     args: Args<'_>,
@@ -318,7 +333,8 @@ async fn execute_server_command(
         }
     };
     let done = done.await;
-    // A confirmation cannot be held back without the reply that contains it.
+    // A queued `SUBSCRIBE` has its confirmation inside the reply of `EXEC`, so all of that reply
+    // must wait.
     session.subscriptions_mut().withhold_from(transaction_start);
     replace_if_failed(session, done, start, reply);
 }

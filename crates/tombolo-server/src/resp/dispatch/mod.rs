@@ -1,9 +1,30 @@
-//! The one way from a client's words to a reply.
+//! Decides what happens to a parsed command: checks it, and runs it, queues it, or lets it wait.
 //!
-//! [`run_batch`] runs the commands on data that have arrived together. For a command that cannot
-//! join them, [`begin`] finds the command table entry, checks ACL permissions and pauses, and runs
-//! the command as far as it can without waiting. The connection does the waiting. After a wait that
-//! others can prolong, the command goes through all checks again ([`again`]).
+//! Nothing in this file waits. Each attempt to run a command returns a [`Step`]: either the reply
+//! is written, or the step names what the command needs, such as the leader. The connection waits
+//! for that, and calls [`retry`], which repeats all checks, because permissions or the table may
+//! have changed.
+//!
+//! There are two entry points:
+//! - [`begin`] is the general path. It looks the command up, checks its arity, the ACL permissions
+//!   and the pauses, queues it inside `MULTI`, and otherwise runs it.
+//! - [`run_batch`] is the fast path for data commands.
+//!
+//! # Batches
+//!
+//! `INCR` itself is cheap, but its surroundings are not: the checks of the connection's state, the
+//! executor, the clock, the table's lock, and a frame for each peer. A client that sends 16
+//! commands in one packet should pay for those once. So [`run_batch`] tests once that the
+//! connection is in no special state, and then runs consecutive data commands in one
+//! [`LocalBatch`], each as its own transaction. For example, `SET a 1`, `GET a`, `INCR n`,
+//! `SELECT 1`, `GET b` are two batches, with `SELECT` between them. A command that cannot join the
+//! batch ends it, and goes through [`begin`]. So does a command that has to wait.
+//!
+//! Invariant: a command joins a batch only if all checks of [`begin`] would let it run at once.
+//!
+//! Invariant: the batch releases the table's lock before anything that takes other locks, or that
+//! lock again: tracking keys for a client's cache, reporting a risky use, the slow log, and
+//! [`begin`].
 
 mod exec;
 mod pipeline;
@@ -33,42 +54,18 @@ use super::session::{ReplyMode, Session};
 use super::statistics::RedactedArgs;
 use crate::strict_tables::needs_read_barrier;
 
-/// Size of a transaction's commands on data, in bytes, above which no short run is tried.
+/// Size of a transaction's data commands, in bytes, above which it starts as a long run.
 const LONG_TRANSACTION_BYTES: usize = 256 << 10;
 
-/// Approximate memory of a queued command besides its words, in bytes.
+/// Approximate memory of a queued command besides its arguments, in bytes.
 const QUEUED_COMMAND_OVERHEAD: usize = 64;
 
-// MERGED: The batch: commands that have arrived together, and run under one hold of the table's lock.
-//
-// # The problem
-//
-// A command such as `INCR` is cheap. Its surroundings are not: the checks of the connection's
-// state, the executor, the clock, the table's lock, and a frame for each peer. A client that sends
-// 16 commands in one packet should pay for those once.
-//
-// # The mechanism
-//
-// [`run_batch`] tests once that the connection is in no rare state, such as inside MULTI. It then
-// runs one command on data after the other in one [`LocalBatch`], each as its own transaction.
-// For example, `SET a 1`, `GET a`, `INCR n`, `SELECT 1`, `GET b` are two batches, with `SELECT`
-// between them.
-//
-// A command that cannot join ends the batch, and gets the complete checks of [`begin`]. Examples
-// are a command about the connection, one that is refused, and any command during a pause. If such
-// a command is on data and passes, it runs in a batch of its own. A command that has to wait, for
-// the leader or for an element, ends the batch too.
-//
-// # Invariants
-//
-// - A command joins only if all checks of [`begin`] would let it run at once.
-// - The lock is released before anything that takes other locks, or the table's lock again:
-//   tracking keys for a client's cache, reporting a use, the slow log, and [`begin`].
+// The fast path: batches of data commands.
 
-/// Runs the current command of `requests`, and the following ones for as long as they may join it
-/// and `may_continue` returns true. Advances `requests` past the commands that have ended.
+/// Runs the current command of `requests`, and the following ones for as long as they may join the
+/// batch and `may_continue` returns true. Advances `requests` past the commands that have ended.
 ///
-/// A result other than [`Step::Done`] is the state of the command that is the current one then.
+/// After any result other than [`Step::Done`], the current command of `requests` has to wait.
 #[inline]
 pub(crate) fn run_batch(
     session: &mut Session,
@@ -86,7 +83,7 @@ pub(crate) fn run_batch(
     let Some(mut spec) = first.filter(|_| permitted > 0) else {
         return run_checked(session, requests, args, reply);
     };
-    // The position of the first reply whose preceding invalidations are still to be written.
+    // The offset in `reply` at which invalidations still have to be inserted; see `run_tracked`.
     let mut deferred = None;
     let step = with_batch(session, reply.protocol, |session, batch| {
         loop {
@@ -135,16 +132,16 @@ fn run_checked(
     step
 }
 
-/// Returns the command table entry of a command that may join a batch, ACL permissions aside.
+/// Returns the command table entry if the command may join a batch. Does not check ACL permissions.
 ///
-/// FCALL does not join, because finding its library takes another lock. Nor does the script of a
-/// restricted user, whose permissions take long to encode, or that of a client with a cache.
+/// `FCALL` never joins, because finding its library takes another lock. A script does not join if
+/// its user is restricted, because encoding the permissions is slow, or if its client has a cache.
 #[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     let server = session.server();
     let table = session.table();
     let spec = server.commands().resolve(args).ok()??;
-    // Other threads change these states, and each takes effect from the next command on.
+    // Other threads change these states at any time, so they are tested for each command.
     let is_rare = server.clients().pause().may_be_active()
         | server.clients().monitors().is_active()
         | table.is_paused()
@@ -160,9 +157,9 @@ fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     (is_data_command && !is_rare && spec.takes(args.len())).then_some(spec)
 }
 
-/// Returns the number of commands before the first one that the client's user may not send.
+/// Counts the leading commands that may join the batch, and that the user is permitted to run.
 ///
-/// All are checked before the lock is taken, because no meter bounds the matching of key patterns.
+/// This happens before the table's lock is taken, because matching key patterns can take long.
 #[inline(never)]
 fn count_permitted(session: &Session, requests: &Requests<'_>) -> usize {
     let is_permitted = |args: &Args<'_>| {
@@ -190,20 +187,22 @@ fn run_admitted(
     }
     session.start_command(spec);
     let attempted = run_data_command(session, batch, spec, args, reply);
-    // The invalidations around the reply come from the table's feed, which needs the lock.
+    // The invalidations around the reply are read from the table's change feed, which takes the
+    // lock.
     if session.tracking().is_some() {
         batch.unlock();
     }
     finish_attempt(session, attempted, start, reply)
 }
 
-/// Does the same as [`run_admitted`] for a client that has a cache.
+/// Does the same as [`run_admitted`] for a client with `CLIENT TRACKING`.
 ///
 /// Such a client gets the invalidations of all earlier writes before each reply, and those of the
-/// command's own keys after the reply. Reading them needs the table's lock. But a write to keys
-/// that the client has not cached has no invalidations of its own. So consecutive writes of that
-/// kind keep the lock, and the invalidations are inserted before the first of their replies
-/// afterwards. `deferred` is the position of that reply.
+/// command's own keys after the reply. Reading them takes the table's lock, so the batch must
+/// release it. The exception is a write to keys that the client has not cached, which causes no
+/// invalidations for this client. Consecutive writes of that kind keep the lock. `deferred`
+/// remembers the offset of their first reply, where the invalidations of other clients' writes are
+/// inserted later.
 #[inline(never)]
 fn run_tracked(
     session: &mut Session,
@@ -227,7 +226,7 @@ fn run_tracked(
     run_admitted(session, batch, spec, args, reply)
 }
 
-// MERGED: The attempts to run a command.
+// The general path: one attempt to run one command.
 
 /// Checks a command that has just arrived, and runs it as far as possible without waiting.
 pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
@@ -236,8 +235,8 @@ pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
     finish_attempt(session, attempted, start, reply)
 }
 
-/// Runs the current command again after a wait. `has_turn` is true if it has waited for a paused
-/// table, and is now the first in line.
+/// Runs the current command again after a wait. `has_turn` is true if the command is first in the
+/// queue of a paused or congested table, so that it must not wait for that table again.
 pub(crate) fn retry(
     session: &mut Session,
     args: Args<'_>,
@@ -245,7 +244,7 @@ pub(crate) fn retry(
     reply: &mut Reply,
 ) -> Step {
     let start = reply.begin(session.server().settings().max_reply);
-    // The client may have lost its rights while it waited.
+    // The user may have been deleted or changed while the command waited.
     if !session.refresh_user() {
         session.close_after_reply();
         return Step::Done;
@@ -263,7 +262,7 @@ fn first_attempt(
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
     let found = session.server().commands().resolve(args);
-    // This precedes the checks, so that they apply to the table that the command will use.
+    // Follow the number first, so that the checks apply to the table that the command will use.
     if session.has_provisional_numbers()
         && matches!(found, Ok(Some(spec)) if session.must_follow(spec))
     {
@@ -290,7 +289,7 @@ fn first_attempt(
     attempt(session, spec, args, false, reply)
 }
 
-/// Runs a command that the client may send, unless a pause holds it.
+/// Runs a command that has passed its checks, or returns the step in which it has to wait.
 #[inline]
 fn attempt(
     session: &mut Session,
@@ -305,7 +304,8 @@ fn attempt(
     if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
         return Ok(Step::Paused);
     }
-    // Besides the writers, WATCH and EXEC take the table's lock.
+    // A large transaction has the table's lock. Writes, `WATCH` and `EXEC` need it, and would block
+    // this thread.
     if session.table().is_congested()
         && (spec.has(WRITE) || spec.group == Group::Transactions)
         && !has_turn
@@ -335,8 +335,8 @@ fn attempt(
     }
 }
 
-/// Runs a command on data that has passed its checks in `batch`, or else returns the step in which
-/// it continues. If the client has a cache, `batch` must not be locked.
+/// Runs a data command in `batch`, or returns the step in which it continues. The command must have
+/// passed its checks. If the client has a cache, `batch` must not be locked.
 #[inline]
 fn run_data_command(
     session: &mut Session,
@@ -345,7 +345,8 @@ fn run_data_command(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    // An invalid timeout is an error even if there is an element.
+    // Validate the timeout of a blocking command. A bad one is an error even if an element is
+    // there.
     spec.wait(args)?;
     if let Some(tracking) = session.tracking_mut() {
         tracking.begins(spec, args);
@@ -372,8 +373,9 @@ fn run_data_command(
     }
 }
 
-/// Executes a script, or a command such as SORT that only reads with these arguments. The latter
-/// must not wait for other clients as a write does.
+/// Executes a command that cannot use the header of its batch. A script needs its text and the
+/// user's permissions. A write command that only reads with these arguments, such as `SORT` without
+/// `STORE`, must not queue behind blocked clients.
 #[inline(never)]
 fn execute_with_own_header(
     session: &mut Session,
@@ -397,7 +399,7 @@ fn execute_with_own_header(
     batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
 }
 
-/// Returns the step in which a command tries again after a failure, or else that failure.
+/// Returns the step in which a failed command tries again, or the failure if it is final.
 #[cold]
 fn step_after_failure(
     session: &Session,
@@ -415,6 +417,7 @@ fn step_after_failure(
     }
 }
 
+/// Returns the error for an unknown command, in the wording of Redis.
 fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
     let name = args.at(0);
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
@@ -439,7 +442,7 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
     Failure::Other(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
 }
 
-/// Returns what replaces a command that Redis has and Tombolo lacks, or else an empty string.
+/// Returns a hint for a Redis command that Tombolo lacks on purpose, or else an empty string.
 fn alternative(name: &[u8]) -> &'static str {
     let is_any = |names: &[&str]| names.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
     if is_any(&["save", "bgsave", "bgrewriteaof"]) {
@@ -452,9 +455,10 @@ fn alternative(name: &[u8]) -> &'static str {
     }
 }
 
-// MERGED: The conditions under which a command may run: its form, the client's rights, and pauses.
+// The checks: a command's form, the client's permissions, and pauses.
 
-/// Checks that this connection may send a command.
+/// Checks that this connection may send the command now: the port, the arity, the permissions, the
+/// size, the subscription mode, and the state of the selected table.
 #[inline]
 fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> Done {
     if session.client().is_sentinel {
@@ -485,9 +489,10 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
     Ok(())
 }
 
-/// True if a command has to wait for the end of CLIENT PAUSE. An operator's commands never wait, so
-/// that the pause can be ended, and nor do those that end or reset the connection, or ask a
-/// Sentinel.
+/// Returns true if a command has to wait for the end of `CLIENT PAUSE`.
+///
+/// Administrative commands never wait, so that an operator can end the pause. Neither do `QUIT`,
+/// `RESET`, and commands on the Sentinel port.
 #[inline]
 fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let never_waits = || {
@@ -498,19 +503,20 @@ fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 }
 
 fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    // A script counts as a write only if it may write.
+    // Commands such as `PUBLISH` count as writes without the flag `WRITE`. A script has that flag,
+    // but counts only if it may really write.
     may_write(session, spec, args) || spec.counts_as_write() && !spec.has(WRITE)
 }
 
-/// True if a command has to wait for the end of TOMBOLO PAUSE.
+/// Returns true if a command has to wait for the end of `TOMBOLO PAUSE`.
 ///
 /// # Errors
 ///
-/// If this connection holds the pause, so that the command would wait for itself.
+/// If this connection has paused the table, so that the command would wait for itself.
 #[inline]
 fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<bool, Failure> {
     let table = written_table(session);
-    // A table that was dropped during its pause holds nobody any more.
+    // A table that was dropped during its pause blocks nobody any more.
     if !table.is_paused() || table.is_withdrawn() || !may_write(session, spec, args) {
         return Ok(false);
     }
@@ -522,36 +528,37 @@ fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<boo
     Ok(true)
 }
 
-/// True if a command, and a transaction that has it, skips its short run. All others begin short,
-/// and begin again if their failure [asks for that](Failure::asks_for_long_run).
+/// Returns true if a command, or a transaction that contains it, skips the short run. Any other
+/// command starts short, and is restarted as a long run if [`Failure::asks_for_long_run`].
 #[inline]
 fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let is_large = |queue: &MultiQueue| {
         queue.data_commands.bytes().len() + args.size() > LONG_TRANSACTION_BYTES
     };
-    // The clients that have caches are told before a flush, which no transaction can undo.
+    // A flush invalidates client-side caches before it runs, which a short run could not undo.
     spec.has(FLUSHES)
         || is_long_script(session, spec, args)
         || session.queue().is_some_and(is_large)
 }
 
-/// True if a command reads this node's copy of a strict table, and so needs a barrier first.
+/// Returns true if a command reads this node's copy of a strict table, and so needs a read barrier.
 #[inline]
 fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-    // The time of a strict table stands still between the entries of its log.
+    // Reading the time counts too: a strict table's clock advances only with the entries of its
+    // log.
     needs_read_barrier(session.table())
         && spec.has(READ | WRITE | READS_TIME)
         && !may_write(session, spec, args)
 }
 
-/// The pause that holds a command.
+/// The pause that blocks a command: `CLIENT PAUSE`, or `TOMBOLO PAUSE` of its table.
 pub(crate) enum ActivePause {
     Clients { server: Arc<ServerState>, is_write: bool },
     Table(RawTable),
 }
 
 impl ActivePause {
-    /// Returns the pause that holds the current command.
+    /// Returns the pause that blocks the current command.
     pub(crate) fn blocking(session: &Session, args: Args<'_>) -> ActivePause {
         match is_client_paused(session, session.spec(), args) {
             true => ActivePause::Clients {
@@ -562,28 +569,29 @@ impl ActivePause {
         }
     }
 
-    /// Waits for the end of the pause. Returns the command's turn at a table: the writers that came
-    /// later wait until it is dropped.
+    /// Waits for the end of the pause. For a table, returns a guard that keeps later writers
+    /// waiting until it is dropped, so that paused writes run in their order of arrival.
     pub(crate) async fn ended(&self) -> Option<impl Send + use<'_>> {
         match self {
             ActivePause::Clients { server, is_write } => {
                 server.clients().pause().ended(*is_write).await;
                 None
             }
-            // A table that was dropped has no turns. The checks then word the error.
+            // This fails if the table was dropped. The checks of the retry then produce the error.
             ActivePause::Table(table) => table.unpaused().await.ok(),
         }
     }
 }
 
-/// The table that a write of the current command goes to. Of several, a paused one.
+/// Returns the table that the current command writes to. If a transaction uses several tables, a
+/// paused one is preferred.
 #[inline]
 fn written_table(session: &Session) -> &RawTable {
     let tables = session.queue().into_iter().flat_map(|queue| queue.tables());
     tables.max_by_key(|table| table.is_paused()).unwrap_or(session.table())
 }
 
-/// True if a command may write to the selected table.
+/// Returns true if a command may write, given its arguments and the flags of its script.
 fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     match handler_of(spec) {
         Handler::Data => {
@@ -594,9 +602,9 @@ fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     }
 }
 
-// MERGED: The commands between MULTI and EXEC.
+// Queueing commands between `MULTI` and `EXEC`.
 
-/// MULTI.
+/// Executes `MULTI`.
 fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, Failure> {
     if session.queue().is_some() {
         return Err(Failure::other("ERR MULTI calls can not be nested"));
@@ -606,7 +614,8 @@ fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, F
     Ok(Step::Done)
 }
 
-/// Queues a command if it has passed its checks. As in Redis, a refusal spoils the transaction.
+/// Queues a command inside `MULTI` if it has passed its checks. As in Redis, a refused command
+/// makes the later `EXEC` fail.
 fn queue_command(
     session: &mut Session,
     checked: Result<&'static Spec, Failure>,
@@ -616,7 +625,7 @@ fn queue_command(
     let spec = checked.and_then(|spec| add_to_queue(session, spec, args).map(|()| spec));
     let spec = spec.inspect_err(|_| mark_failed(session))?;
     if let spec::Run::Select = spec.run {
-        // Selected at once, so that the next commands are checked in their own table.
+        // Select at once, so that the following commands are checked against the new table.
         return Ok(Step::Later(boxed!(select_now)));
     }
     reply.simple("QUEUED");
@@ -650,7 +659,7 @@ fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> D
     let Some(queue) = session.queue_mut() else {
         unreachable!("the dispatch queues only after MULTI");
     };
-    // A transaction has no limit but the budget of clients.
+    // Only the memory budget for clients limits the size of a transaction.
     queue.bytes += QUEUED_COMMAND_OVERHEAD + args.size();
     let script_at = match spec.run {
         spec::Run::Script(ScriptKind::Text) => Some(1),
@@ -668,34 +677,37 @@ fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> D
     Ok(())
 }
 
-// MERGED: The end of a command: its error, its place in the statistics, and what others are shown of it.
+// The end of an attempt: errors, statistics and `MONITOR`.
 
-/// The state of a command after an attempt to run it.
+/// The result of one attempt to run a command: it is done, or has to wait for something.
 pub(crate) enum Step {
     /// The reply is written.
     Done,
     /// The command has not begun, because the selected database number may mean another table now.
+    /// The session has to select the number again.
     FollowNumber,
-    /// The command waits for the end of a pause.
+    /// The command waits for the end of `CLIENT PAUSE` or `TOMBOLO PAUSE`.
     Paused,
-    /// The command waits for the end of a large transaction.
+    /// The command waits until a large transaction has released the table's lock.
     Congested,
-    /// The command reads a strict table, and waits for a barrier.
+    /// The command reads a strict table, and waits for a read barrier.
     Barrier,
-    /// The command has to run in a call: at the leader, or as a transaction that only reads.
+    /// The command has to be packed into a call, which goes to the leader. `EXEC` always takes this
+    /// step; its call runs on this node if the transaction only reads.
     Call,
-    /// The command has to run on a thread of its own.
+    /// The command needs too much work for the connection's thread, and has to run on its own.
     Long,
     /// The command waits until the messages of earlier scripts are published, or until earlier
     /// subscriptions are confirmed.
     BehindMessages,
-    /// The command waits for other clients, which came first.
+    /// The command would take an element from a blocked client that came first, and retries
+    /// shortly.
     BehindWaiters,
-    /// A blocking command has found no element.
+    /// A blocking command, such as `BLPOP`, has found no element.
     NoElement,
-    /// The command goes on in this function.
+    /// The command continues in this asynchronous handler.
     Later(AsyncHandler),
-    /// As `Later`, for as long as the client likes.
+    /// Like `Later`, but the client decides how long the command waits, as with `WAIT`.
     Waits(AsyncHandler),
 }
 
@@ -708,7 +720,9 @@ impl From<Executed> for Step {
     }
 }
 
-/// Ends an attempt whose reply begins at `start`. An error replaces the reply.
+/// Ends an attempt whose reply begins at the offset `start`. If the command has failed, its partial
+/// reply is replaced with the error. Returns [`Step::Done`], or the step in which the command
+/// waits.
 #[inline(always)]
 pub(crate) fn finish_attempt(
     session: &mut Session,
@@ -730,8 +744,8 @@ pub(crate) fn finish_attempt(
     Step::Done
 }
 
-/// The part of [`conclude`] for an error, a wait, or a client with a cache. Returns the position of
-/// the reply, or else the step that the command waits in.
+/// The slow path of [`finish_attempt`]: an error, a wait, or a client with a cache. Continues with
+/// the position of the reply, or breaks with the step in which the command waits.
 #[inline(never)]
 fn finish_unusual_attempt(
     session: &mut Session,
@@ -758,7 +772,8 @@ fn finish_unusual_attempt(
     })
 }
 
-/// Replaces the reply from `start` on by an error, if the command has failed or said too much.
+/// Replaces the reply from `start` on with an error, if the command has failed or its reply is too
+/// large.
 fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
@@ -771,7 +786,8 @@ fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Re
     reply.error(&error);
 }
 
-/// Refuses a command that has not begun, such as one that was too large to be read.
+/// Replies with an error to a command that was never dispatched, for example because it was too
+/// large to read.
 pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
     session.receive_command(None);
     if let Some(queue) = session.queue_mut() {
@@ -781,8 +797,8 @@ pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut
     finish_attempt(session, Err(failure), start, reply);
 }
 
-/// Counts the command that has ended. `is_last` is true if no further command has arrived.
-/// `args` is called only if the command was slow.
+/// Records the statistics of the command that has ended. `is_last` is true if no further command
+/// has arrived. `args` is called only for the slow log.
 #[inline]
 pub(crate) fn record_command<'a>(
     session: &mut Session,
@@ -813,8 +829,8 @@ fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
     }
 }
 
-/// Looks for signs of locks and queues in a command that has passed its checks, and shows it to the
-/// clients that monitor this node.
+/// Reports a command that looks like a lock or a job queue, and shows it to `MONITOR` clients. The
+/// command must have passed its checks.
 #[inline]
 fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
     if let Some(found) = session.server().uses().detect(spec, args) {
@@ -833,7 +849,8 @@ fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
     }
 }
 
-/// Returns the words of a command as other clients may see them.
+/// Returns the arguments of a command as other clients may see them: truncated, and without
+/// passwords.
 fn redacted_args(spec: &Spec, args: Args<'_>) -> RedactedArgs {
     RedactedArgs::of(args.from(0), entry_of(spec).and_then(|entry| (entry.secret_from)(args)))
 }

@@ -1,16 +1,25 @@
-//! Consecutive commands of one connection that are forwarded to the leader as one call. Otherwise
-//! each write of a pipeline would cost a round trip.
+//! Forwards consecutive commands of one connection to the leader as one call.
 //!
-//! For example, a follower receives `SET a 1`, `GET a`, `INCR n` and `GET b` together. It parses
-//! and checks each command once, and copies the client's bytes of the first three into a call. The
-//! last read is faster on this node. When the leader has answered, the follower copies each reply
-//! to the client. It remembers enough of each command to count it without a second parse.
+//! Without this, each write of a client's pipeline would cost a round trip between nodes.
 //!
-//! The leader runs the commands in their order, and each fails alone. So the replies are those that
-//! the commands would get one by one. The first may be an EXEC, which brings the session's
-//! transaction. A later transaction is forwarded too if it is in the input from its MULTI to its
-//! EXEC, and has only commands that could be forwarded alone. It is queued as any other once the
-//! call has been answered.
+//! For example, a follower receives `SET a 1`, `GET a`, `INCR n` and `GET b` together. It checks
+//! each command, and copies the client's bytes of the first three into a call. `GET a` has to go
+//! along, to keep its place between the writes. `GET b` stays behind, because it is faster on the
+//! follower. The leader runs the commands in order, each as its own transaction, and returns their
+//! encoded replies. The follower copies those to the client.
+//!
+//! The connection drives a [`Pipeline`] in four steps: [`new`](Pipeline::new) with the current
+//! command, [`offer`](Pipeline::offer) for each further command, [`send`](Pipeline::send), and
+//! [`end_command`](Pipeline::end_command) for each reply.
+//!
+//! Invariant: the client gets the same replies as if each command had been forwarded alone.
+//!
+//! # Transactions
+//!
+//! The first command may be an `EXEC`, which brings the commands that the session has queued. A
+//! later transaction joins too if it is in the input from `MULTI` to `EXEC`, writes, and has only
+//! commands that could be forwarded alone. Its commands pass through the session's queue
+//! afterwards, when the replies are written, so that the client still gets `QUEUED` for each.
 
 use std::iter::Peekable;
 use std::ops::Range;
@@ -33,31 +42,35 @@ use crate::resp::risky_uses::RiskyUse;
 use crate::resp::scripts::{StoredScript, check_function_synced, writes};
 use crate::resp::session::Session;
 
-/// Maximum number of commands that travel together. The leader runs them under the table's lock.
+/// Maximum number of commands in one pipeline. It bounds the time for which the leader is locked.
 const MAX_COMMANDS: usize = 512;
 
-/// Size of the scripts and libraries that a pipeline carries, from which no more commands join.
+/// Total size of a pipeline's scripts and libraries above which no more commands join.
 const MAX_SOURCE_BYTES: usize = 256 << 10;
 
-/// Number of commands for which a pipeline reserves memory at once.
+/// Number of commands for which a pipeline allocates memory in advance.
 const PREALLOCATED_COMMANDS: usize = 16;
 
-/// Commands for the leader.
+/// The commands of one call to the leader.
+///
+/// Invariant: `forwarded` is a prefix of `joined` and of `commands`. It has at least the first
+/// command, and never ends inside a transaction.
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    /// All commands in the input, MULTI and EXEC included.
+    /// All commands that have joined, including `MULTI` and `EXEC`.
     joined: Vec<JoinedCommand>,
     /// The transaction of the first command, if that is EXEC.
     exec: Option<ExecState>,
-    /// The commands on data in the input, as the client has sent them.
+    /// The data commands among `joined`, exactly as the client has sent them.
     commands: Vec<u8>,
-    /// The bytes of `commands` that belong to each transaction.
+    /// The range in `commands` of each complete transaction.
     execs: Vec<Range<usize>>,
-    /// The transaction whose EXEC has not come yet.
+    /// The transaction whose `MULTI` has joined, but whose `EXEC` has not.
     open: Option<OpenTransaction>,
-    /// The commands up to the last write. The reads behind it are faster on this node.
+    /// The part that is really forwarded: everything up to the last write. Trailing reads are
+    /// faster on this node.
     forwarded: PipelinePrefix,
-    /// The texts that the commands name. `None` if no command is a script.
+    /// The scripts and libraries that the commands name. `None` if no command is a script.
     stored: Option<Vec<StoredScript>>,
     /// True if no further command may join.
     is_closed: bool,
@@ -66,13 +79,13 @@ pub(crate) struct Pipeline {
     has_revocation: bool,
 }
 
-/// What a pipeline remembers about one of its commands.
+/// What a pipeline remembers about a command, so that it need not parse the command again.
 #[derive(Clone, Copy)]
 struct JoinedCommand {
     spec: &'static Spec,
-    /// The number of its bytes in the input.
+    /// The size of the command in the input, in bytes.
     size: usize,
-    /// The sign of a lock or a queue in its arguments.
+    /// Set if the command looks like a lock or a job queue.
     risky_use: Option<RiskyUse>,
 }
 
@@ -85,31 +98,32 @@ pub(crate) struct ReceivedCommand<'a> {
 }
 
 struct OpenTransaction {
-    /// The place of its first command, in bytes.
+    /// The offset of the transaction's first command in [`Pipeline::commands`].
     start: usize,
     writes: bool,
 }
 
-/// The first commands of a pipeline.
+/// The length of a prefix of a pipeline, in commands and in bytes of data commands.
 #[derive(Default)]
 struct PipelinePrefix {
     commands: usize,
     bytes: usize,
 }
 
-/// The result of a pipeline's call.
+/// What has become of a pipeline's call.
 pub(crate) enum CallOutcome {
+    /// The call has run. These are its encoded replies.
     Replied(Arc<[u8]>),
-    /// A transaction has run no command on data, and has not failed.
+    /// An `EXEC` has run no data command: the transaction had none, or a watched key has changed.
     Idle,
-    /// Nothing was done, and each command may still succeed alone.
+    /// The call was refused without any effect. Each command may still succeed alone.
     NoEffect(Failure),
     /// All commands have failed, or their outcome is unknown.
     Failed(Failure),
 }
 
-/// True if a transaction of this client needs nothing of its node beside the checks of each
-/// command.
+/// Returns true if a transaction of this client can be part of a larger pipeline. It cannot if this
+/// node has to do more for it than check each command, for example check watched keys.
 fn takes_transactions(session: &Session) -> bool {
     session.watches().tables().next().is_none()
         && session.tracking().is_none()
@@ -124,8 +138,8 @@ fn is_lease_command(spec: &Spec) -> bool {
 }
 
 impl Pipeline {
-    /// Begins a pipeline with the current command, which needs the leader or is EXEC. Further
-    /// commands with up to `more_bytes` bytes in all may be offered.
+    /// Begins a pipeline with the current command, which is `EXEC` or needs the leader.
+    /// `more_bytes` is the size of the further commands for which memory is allocated in advance.
     pub(crate) fn new(
         session: &mut Session,
         first: ReceivedCommand<'_>,
@@ -146,7 +160,8 @@ impl Pipeline {
             return pipeline;
         }
         assert!(session.queue().is_none(), "a command after MULTI is queued, and does not travel");
-        // A NOLOOP client must learn for each write whether it has changed its keys.
+        // A `NOLOOP` client needs the receipt of each write, to tell its own changes from those of
+        // others.
         pipeline.is_closed = session.tracking().is_some_and(|it| it.options.no_loop);
         pipeline.join(session, spec, first);
         pipeline.push(
@@ -158,23 +173,25 @@ impl Pipeline {
         pipeline
     }
 
-    /// Ends a pipeline that has had no effect, so that its first command can be attempted again.
+    /// Discards a pipeline that has had no effect. If its first command is `EXEC`, the session gets
+    /// the transaction back for another attempt.
     pub(crate) fn restore_transaction(self, session: &mut Session) {
         self.exec.into_iter().for_each(|exec| exec.restore_transaction(session));
     }
 
-    /// Number of commands of the input that travel.
+    /// Returns the number of commands that are forwarded.
     pub(crate) fn len(&self) -> usize {
         self.forwarded.commands
     }
 
-    /// Returns the number of bytes that the command at `place` has in the input.
+    /// Returns the size in the input of the command at `index`, in bytes.
     pub(crate) fn size_of(&self, index: usize) -> usize {
         self.joined[index].size
     }
 
-    /// Offers the client's next command. Returns false if the pipeline ends before it, for example
-    /// because it would be refused or has to wait. It gets its turn in the dispatch afterwards.
+    /// Offers the client's next command. Returns false if the pipeline ends before that command,
+    /// for example because it would be refused or has to wait. It is then dispatched normally
+    /// afterwards.
     pub(crate) fn offer(&mut self, session: &Session, command: ReceivedCommand<'_>) -> bool {
         let args = command.args;
         let Ok(Some(spec)) = session.server().commands().resolve(args) else {
@@ -206,7 +223,7 @@ impl Pipeline {
         command: ReceivedCommand<'_>,
     ) -> bool {
         let args = command.args;
-        // The queue of a transaction keeps the commands without keys for this node.
+        // Inside `MULTI`, a command without keys runs on this node, so its transaction cannot join.
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
@@ -214,7 +231,8 @@ impl Pipeline {
         {
             return false;
         }
-        // Monitors get the commands of a call's scripts right after its first command.
+        // `MONITOR` gets the commands of all scripts of a call right after the call's first
+        // command. A later script would appear out of order.
         if matches!(spec.run, spec::Run::Script(_))
             && session.server().clients().monitors().is_active()
         {
@@ -222,7 +240,7 @@ impl Pipeline {
         }
         let stored = StoredScript::named_by(session.server(), spec, args);
         let writes = writes(spec, args, stored.as_ref());
-        // A client's cache is told of its reads on this node.
+        // A read of a client with a cache must run on this node, where its keys are tracked.
         let joins = writes || session.tracking().is_none();
         if joins {
             self.join(session, spec, command);
@@ -231,7 +249,8 @@ impl Pipeline {
         joins
     }
 
-    /// Ends the open transaction. Returns false if there is none, or it only reads.
+    /// Adds the `EXEC` of the open transaction. Returns false if there is no such transaction, or
+    /// it only reads.
     fn offer_exec(
         &mut self,
         session: &Session,
@@ -245,6 +264,7 @@ impl Pipeline {
         true
     }
 
+    /// Extends the forwarded prefix to all commands that have joined so far.
     fn forward_all(&mut self) {
         self.forwarded = PipelinePrefix { commands: self.joined.len(), bytes: self.commands.len() };
     }
@@ -255,7 +275,7 @@ impl Pipeline {
         self.joined.push(JoinedCommand { spec, size: command.bytes.len(), risky_use });
     }
 
-    /// Adds the command on data that has joined last to the call.
+    /// Appends the data command that has just joined to the bytes of the call.
     fn push(
         &mut self,
         spec: &'static Spec,
@@ -281,7 +301,8 @@ impl Pipeline {
         }
     }
 
-    /// Executes the commands as one call in the selected table, or in that of the transaction.
+    /// Executes the commands as one call, in the selected table or in that of the transaction. The
+    /// call goes to the leader, unless it is a transaction that only reads.
     pub(crate) async fn send(
         &mut self,
         session: &mut Session,
@@ -337,7 +358,7 @@ impl Pipeline {
         })
     }
 
-    /// Encodes the commands that travel, behind those of the session's transaction.
+    /// Encodes the call: the session's transaction, if any, and then the forwarded commands.
     fn call(&self, session: &Session, protocol: Protocol, length: RunLength) -> Call {
         let source =
             if length == RunLength::Long { StoredScript::source } else { StoredScript::reference };
@@ -361,15 +382,16 @@ impl Pipeline {
         call
     }
 
-    /// Does what the commands of the session's transaction have left to this node.
+    /// Tracks the keys that the scripts of the session's transaction have read, and publishes their
+    /// messages.
     pub(crate) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
         if let Some(exec) = &mut self.exec {
             exec.apply_notes(session, notes).await;
         }
     }
 
-    /// Returns true if the call has reached the command at `place`. `ran` has the results of the
-    /// commands on data from there on.
+    /// Returns true if the command at `index` gets its reply from this call. `results` has the
+    /// replies that are not taken yet.
     pub(crate) fn has_reached(
         &self,
         session: &Session,
@@ -379,10 +401,11 @@ impl Pipeline {
         index < self.len() && (results.has_more() || session.queue().is_some())
     }
 
-    /// Ends the command at `place` with the next results of `ran`. The first one is the current
-    /// command. The others pass here in the place of [`begin`](super::begin).
+    /// Writes the reply of the command at `index`, from the next entries of `results`.
     ///
-    /// `parse` returns the command's arguments, which only monitors and transactions need.
+    /// Only the first command has been through [`begin`](super::begin). For the others, this
+    /// function does the bookkeeping of `begin`, such as statistics and `MONITOR`. `parse` returns
+    /// the command's arguments, which only monitors and transactions need.
     pub(crate) async fn end_command<'a>(
         &mut self,
         session: &mut Session,
@@ -424,20 +447,20 @@ impl Pipeline {
     }
 }
 
-// MERGED: The results of a call, which its commands on data take one by one.
-
-/// The results that no command has taken yet.
+/// The results of a call, which its data commands take one by one.
 pub(crate) enum CallResults<'a> {
-    /// The replies of the commands that have run.
+    /// The encoded replies of the commands that have run.
     Replies(Peekable<Replies<'a>>),
-    /// The failure of the first command or transaction, if any. Those behind it have not run.
+    /// The failure of the first command or transaction, if any. The commands behind it have not
+    /// run.
     First(Option<Failure>),
-    /// The error that each command gets, because the client expects one reply for each.
+    /// The entire call has failed. Every command gets this error, because the client expects one
+    /// reply for each.
     All(String),
 }
 
 impl<'a> CallResults<'a> {
-    /// Takes the failure of the next command or transaction, if it has failed as a whole.
+    /// Returns the error if the next command or transaction has failed as a whole.
     pub(super) fn check(&mut self) -> Done {
         match self {
             CallResults::Replies(_) => Ok(()),
@@ -446,7 +469,8 @@ impl<'a> CallResults<'a> {
         }
     }
 
-    /// Takes the reply of the next command. `None` if it is a blocking one that has found nothing.
+    /// Takes the reply of the next command. Returns `None` for a blocking command that found no
+    /// element.
     pub(super) fn take(&mut self) -> Option<&'a [u8]> {
         let CallResults::Replies(replies) = self else { return None };
         match replies.next()? {
@@ -455,8 +479,8 @@ impl<'a> CallResults<'a> {
         }
     }
 
-    /// Returns true if a further command has a reply. One that has found nothing gets a turn of its
-    /// own, and waits then.
+    /// Returns true if the next command has a reply. A blocking command that found no element does
+    /// not count: it is dispatched again by itself, and waits then.
     pub(super) fn has_more(&mut self) -> bool {
         match self {
             CallResults::Replies(replies) => matches!(replies.peek(), Some(Ended::Replied(_))),

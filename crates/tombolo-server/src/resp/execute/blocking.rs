@@ -1,4 +1,17 @@
-//! The wait of a blocking command, such as BLPOP, between its attempts.
+//! The wait of a blocking command, such as `BLPOP`, between its attempts.
+//!
+//! The leader never pushes an element to a blocked client. Each client pops for itself: its node
+//! watches the keys, and retries the command whenever an element may be there ([`BlockedCommand`]).
+//!
+//! Redis serves blocked clients in order of arrival, and so does Tombolo across nodes. Suppose that
+//! worker 1 on node A and then worker 2 on node B send `BLPOP jobs 0`. Each failed attempt leaves a
+//! *ticket* in the leader's wait queue for `jobs`, which gives the ticket a rank. When a job
+//! arrives, both nodes retry. The leader refuses worker 2, or a plain `LPOP`, with `Behind` while a
+//! ticket of lower rank is waiting, and the refused command backs off ([`WaiterBackoff`]).
+//!
+//! Invariant: a ticket in the leader's queues belongs either to a running attempt or to a
+//! [`TicketGuard`], which renews it and removes it when the client stops waiting. If the node fails
+//! instead, the leader drops the ticket after a while.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -26,37 +39,42 @@ use crate::timeouts::{
     MIN_WAITER_BACKOFF, TICKET_REQUEST_TIMEOUT,
 };
 
-/// Memory of the place in the line for one key, beside three copies of the key, in bytes.
+/// Memory of one key's entry in a wait queue, besides three copies of the key, in bytes.
 const WAIT_QUEUE_ENTRY_BYTES: usize = 768;
 
-/// The pause after a look at the pending entries, as a multiple of the time that the look took. It
-/// bounds the cost of a busy group with very many pending entries.
+/// The pause after a check of the pending entries, as a multiple of the time that the check took.
+/// It bounds the cost of a busy group with very many pending entries.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The time between those looks, as a multiple of the time that a look takes.
+/// The time between two checks by a consumer that is not first, as a multiple of the time of a
+/// check.
 const STANDBY_FACTOR: u32 = 10_000;
 
-/// A client's place in the line for some keys.
+/// A blocking command that waits for an element in some keys.
 pub(crate) struct BlockedCommand {
     table: RawTable,
-    /// The words of the command, as they are in every further attempt.
+    /// The arguments for all further attempts.
     command: Arc<Command>,
+    /// The positions of the keys in `command`.
     keys: Range<usize>,
+    /// Tests on this node's copy whether another attempt is worth a round trip to the leader.
     may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     watch: KeyWatch,
     /// `Some` if the command also claims idle entries.
     claim: Option<ClaimTimer>,
-    /// The name of the line at each key, if the command competes with others.
+    /// The name of the wait queue at each key, such as a consumer group. `None` if the command does
+    /// not compete with others, like `XREAD`.
     line: Option<Vec<u8>>,
-    /// The place in the leader's lines, between two attempts.
+    /// The command's ticket in the leader's wait queues, between two attempts.
     ticket_guard: Option<TicketGuard>,
     deadline: Option<Instant>,
     unblocked: oneshot::Receiver<Unblock>,
 }
 
 impl BlockedCommand {
-    /// Joins the line. An attempt must follow: an element that came before is not announced.
-    /// Fails if the client has no room for its places.
+    /// Starts to watch the command's keys. The caller must then make an attempt, because an element
+    /// that arrived earlier wakes nobody. Fails if the watches exceed the memory budget for
+    /// clients.
     pub(crate) fn join(
         session: &mut Session,
         wait: Wait<'_>,
@@ -92,12 +110,12 @@ impl BlockedCommand {
         })
     }
 
-    /// The words for all further attempts.
+    /// Returns the arguments for all further attempts.
     pub(crate) fn command(&self) -> Arc<Command> {
         Arc::clone(&self.command)
     }
 
-    /// Takes the ticket of an attempt that has found nothing.
+    /// Takes over the ticket of an attempt that has found no element, if the leader has queued it.
     pub(crate) fn keep_ticket(&mut self, ticket: Option<Ticket>) {
         if let Some(ticket @ Ticket { rank: Some(rank), .. }) = ticket {
             self.watch.set_rank(rank);
@@ -105,12 +123,12 @@ impl BlockedCommand {
         }
     }
 
-    /// Notes that another attempt follows.
+    /// Passes the ticket on to the next attempt.
     pub(crate) fn begin_attempt(&mut self) {
         self.ticket_guard.take().into_iter().for_each(TicketGuard::hand_over);
     }
 
-    /// Waits until another attempt may succeed. Returns false if the command's time is over.
+    /// Waits until another attempt may succeed. Returns false if the command has timed out.
     pub(crate) async fn wait(&mut self) -> Result<bool, Failure> {
         let deadline = self.deadline;
         let over = async {
@@ -152,13 +170,13 @@ impl BlockedCommand {
                 if table.is_withdrawn() {
                     return Err(dropped(table));
                 }
-                // Neither a string nor an element that is gone already is worth a way to the
-                // leader.
+                // Check locally first: the change may be no element at all, or the element may be
+                // gone again.
                 is_here = may_succeed();
                 if is_here {
                     return Ok(());
                 }
-                // A node that has stopped announces arrivals without end.
+                // On a stopped node the watch fires continuously, so this loop would spin.
                 if let Some(outage) = table.outage() {
                     return Err(of_call(outage, Duration::ZERO));
                 }
@@ -172,26 +190,27 @@ impl BlockedCommand {
                 }
                 Ok(Unblock::AsTimeout) | Err(_) => Ok(false),
             },
-            // The timeout comes first, so that elements which others take cannot put it off.
+            // The timeout has priority, so that a stream of elements which others take cannot
+            // postpone it.
             () = over => Ok(false),
             arrived = arrived => arrived.map(|()| true),
             () = is_idle => Ok(true),
             never = kept => match never {},
-            // Elements may arrive on the other nodes, so the client must go there.
+            // This node no longer gets the table's writes, so the client must move to another node.
             outage = table.next_outage() => Err(of_call(outage, Duration::ZERO)),
         }
     }
 }
 
-// MERGED: A ticket in the lines of a table's leader, as the client's node keeps it.
-
-/// A ticket that the leader has. It leaves the lines when it is dropped.
+/// Owns a ticket that is queued at the leader. Dropping the guard removes the ticket there.
 pub(super) struct TicketGuard {
     table: RawTable,
-    /// `None` once the ticket has left by itself.
+    /// `None` once the ticket has been passed on to another attempt.
     ticket: Option<Ticket>,
 }
 
+/// Sends a request about a ticket to the leader. Returns false if the leader replies that the key
+/// is locked.
 async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, WriteError> {
     let argument = &errand.encode();
     let call = Call { procedure: Errand::PROCEDURE, argument, ..Call::default() };
@@ -199,12 +218,13 @@ async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, 
 }
 
 impl TicketGuard {
-    /// Takes charge of a ticket with which a command has found nothing.
+    /// Takes over the ticket of an attempt that has found no element.
     pub(super) fn new(table: RawTable, ticket: Ticket) -> TicketGuard {
         TicketGuard { table, ticket: Some(ticket) }
     }
 
-    /// Makes the other writers of `key` wait. `None` if another move holds it.
+    /// Locks `key` at the leader for a `MOVE`, so that other writers of the key wait. Returns
+    /// `None` if another move has locked it.
     pub(super) async fn lock_key(
         table: RawTable,
         ticket: Ticket,
@@ -214,11 +234,12 @@ impl TicketGuard {
         Ok(ticket_guard.request_key_lock(key).await?.then_some(ticket_guard))
     }
 
-    /// Keeps the other writers of `key` waiting, however long the move takes.
+    /// Renews the lock on `key`, however long the move takes. Never returns.
     pub(super) async fn keep_key_locked(&self, key: &[u8]) -> Infallible {
         loop {
             tokio::time::sleep(Errand::HOLD / 4).await;
-            // Without the hold, the move still deletes only what it has copied.
+            // Losing the lock is harmless for the data: the move deletes the key only if it is
+            // unchanged.
             let _ = self.request_key_lock(key).await;
         }
     }
@@ -229,13 +250,13 @@ impl TicketGuard {
         send_ticket_request(&self.table, &Errand::Hold { table, ticket, key: key.to_vec() }).await
     }
 
-    /// Keeps the ticket in the `line` of some keys.
+    /// Renews the ticket in the wait queue `line` of each of the `keys`. Never returns.
     async fn keep(&self, keys: impl Fn() -> Vec<Vec<u8>>, line: &[u8]) -> Infallible {
         let table = Manners::number_of(self.table.name());
         loop {
             tokio::time::sleep(Errand::RENEWAL).await;
             if let Some(ticket) = self.ticket {
-                // Without a leader the client goes on waiting. It only may lose its place.
+                // If there is no leader, the client keeps waiting. At worst it loses its position.
                 let errand = Errand::Renew { table, ticket, keys: keys(), line: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
@@ -243,7 +264,7 @@ impl TicketGuard {
         }
     }
 
-    /// Leaves the ticket to the next attempt of its command, which ends it or keeps it.
+    /// Gives the ticket up without removing it. The command's next attempt ends or keeps it.
     fn hand_over(mut self) {
         self.ticket = None;
     }
@@ -253,35 +274,30 @@ impl Drop for TicketGuard {
     fn drop(&mut self) {
         if let Some(Ticket { id, .. }) = self.ticket {
             let table = self.table.clone();
-            // If this fails, the leader ends the ticket when it has waited for it in vain.
+            // If this fails, the leader drops the ticket once it has waited for its client in vain.
             task::spawn(async move { _ = send_ticket_request(&table, &Errand::Leave(id)).await });
         }
     }
 }
 
-// MERGED: The wait of `XREADGROUP … BLOCK … CLAIM` for a pending entry to become idle.
-//
-// Such a consumer gets new entries in its turn, like any other (`pop`). But an entry that another
-// consumer has not acknowledged becomes idle without any write, so somebody needs a timer. If each
-// of 300 consumers had one, all 300 would ask the leader for the same entry.
-//
-// So the consumers of a group also wait in a second queue on their node, sorted by their minimum
-// idle time. Only the first one looks at the pending entries, and sleeps until the oldest becomes
-// idle. It looks again when the stream changes, for example after `XACK` or `XNACK`. When it
-// leaves the queue, the next consumer takes over. The leader decides between the nodes.
-//
-// Invariant: no consumer of a node can claim an entry earlier than the first one in the queue.
-//
-// The first consumer may be stuck, for example while it does not read its published messages. So
-// the others look every few seconds, and claim an entry that has been idle for a second too long.
-
-/// A consumer's place in the queue for idle entries.
+/// Wakes a consumer in `XREADGROUP … BLOCK … CLAIM` when a pending entry has become idle.
+///
+/// An entry becomes idle without any write, so somebody needs a timer. If each of 300 consumers had
+/// one, all 300 would request the same entry from the leader. So the consumers of a group wait in a
+/// second queue on their node, sorted by their minimum idle time. Only the first one checks the
+/// pending entries, and sleeps until the oldest becomes idle or the stream changes. When it leaves
+/// the queue, the next consumer takes over. The leader decides between the nodes.
+///
+/// Invariant: no consumer of a node can claim an entry earlier than the first one in the queue.
+///
+/// The first consumer may be stuck, for example while it does not read its published messages. So
+/// the others check every few seconds, and claim an entry that has been idle for a second too long.
 pub(super) struct ClaimTimer {
     claim: ClaimWait,
     watch: KeyWatch,
-    /// True if an attempt has just failed, although this node considers an entry idle.
+    /// True if an attempt has just been made for an entry that this node considers idle.
     has_tried: bool,
-    /// The time between two looks while another consumer is the first in the queue.
+    /// The time between two checks while another consumer is first in the queue.
     standby_interval: Duration,
 }
 
@@ -292,10 +308,12 @@ impl ClaimTimer {
         ClaimTimer { claim, watch, has_tried: false, standby_interval: MIN_CLAIM_STANDBY_INTERVAL }
     }
 
-    /// Waits until the command `args` should try to claim an entry. A dropped call misses nothing.
+    /// Waits until the command `args` should try to claim an entry. Cancelling the wait loses
+    /// nothing.
     pub(super) async fn due(&mut self, table: &RawTable, args: Args<'_>) {
         loop {
-            // The watch of a stopped node never waits, and the caller has to notice that.
+            // On a stopped node the watch never blocks. Yield, so that the caller can notice the
+            // stop.
             yield_now().await;
             if !self.watch.is_first() {
                 if timeout(self.standby_interval, self.watch.arrival()).await.is_err()
@@ -316,7 +334,8 @@ impl ClaimTimer {
                     () = async { sleep(pause).await; self.watch.arrival().await } => {}
                 }
             } else if self.has_tried {
-                // The leader's clock is behind, or the claim of another node is on its way here.
+                // The attempt has failed: the leader's clock is behind, or another node's claim has
+                // not arrived here yet.
                 self.has_tried = false;
                 self.watch.next_attempt(true).await;
             } else {
@@ -342,14 +361,14 @@ async fn sleep_until_cluster_time(millis: u64) {
     }
 }
 
-// MERGED: The wait of a command for the clients that came before it.
-
-/// The time that a command has waited so far.
+/// The backoff of a command that has to let blocked clients go first. Stores the time waited so
+/// far.
 #[derive(Default)]
 pub(crate) struct WaiterBackoff(Duration);
 
 impl WaiterBackoff {
-    /// Waits until the next attempt is due.
+    /// Sleeps until the next attempt is due. After [`MAX_WAIT_BEHIND_WAITERS`] in total, lets the
+    /// command overtake the blocked clients.
     pub(crate) async fn wait(&mut self, session: &mut Session) {
         let pause = (self.0 / 4).clamp(MIN_WAITER_BACKOFF, MAX_WAITER_BACKOFF);
         sleep(pause).await;

@@ -1,4 +1,13 @@
-//! A command that has proved to take long. It runs on a thread of its own.
+//! Long runs: commands that need too much work for the connection's thread.
+//!
+//! A command gets here after its short run has exhausted its allowance, or directly if it is known
+//! to be long, such as `FLUSHDB`. It is packed into a call of its own. A read runs on a blocking
+//! thread of this node. A write goes to the leader, even if that is this node, so that it waits for
+//! its turn in the sequencer.
+//!
+//! A large delete needs memory for its transaction, which a full node lacks just when it needs the
+//! delete most. `FLUSHDB` and the removal of a range then fall back to several smaller
+//! transactions, and so lose their atomicity. Strict tables never do.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -20,10 +29,11 @@ use crate::resp::session::Session;
 use crate::resp::session::multi::KEY_WATCH_OVERHEAD;
 use crate::strict_tables::may_split_deletes;
 
-/// Number of keys that a step of a scan looks at, and bytes of keys from which a portion is full.
+/// The size of one portion of a flush: the number of keys in a step of the scan, and the bytes of
+/// keys in one `DEL`.
 const FLUSH_PORTION: (usize, usize) = (256, 256 << 10);
 
-/// Executes the current command as a call of its own.
+/// Executes the current command as a long run, and writes its reply.
 pub(crate) async fn execute_long(
     session: &mut Session,
     args: Args<'_>,
@@ -42,9 +52,9 @@ pub(crate) async fn execute_long(
     }
     let home = session.selected();
     let done = match attempt_long(session, home.number, args, reply).await {
-        // A script has selected another database before its first access. It runs again there.
+        // A script has called `SELECT` before it touched any key. Run it again in that database.
         Err(Failure::Elsewhere(number)) => {
-            // Opening the database would create it.
+            // Check the permission first, because opening the database would create it.
             session.authorize_database(number)?;
             let table = session.server().open_database(number).await?;
             session.note_opened(&table, number);
@@ -57,7 +67,8 @@ pub(crate) async fn execute_long(
     done
 }
 
-/// Runs the command in the selected table. `selected` is the database that a script begins in.
+/// Runs the command in the selected table. `selected` is the database number in which a script
+/// starts.
 async fn attempt_long(
     session: &mut Session,
     selected: Option<u8>,
@@ -95,7 +106,7 @@ async fn attempt_long(
     Ok(Executed::Replied)
 }
 
-/// Executes a removal as several transactions. A node that lacks the memory for one needs it most.
+/// Executes the removal of a range as several transactions, because one would need too much memory.
 async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = session.table().clone();
     let mut portions = Portions::new(args);
@@ -120,10 +131,8 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
     Ok(())
 }
 
-// MERGED: Emptying a table, for FLUSHDB and FLUSHALL.
-
-/// Deletes all keys in one transaction. A node that lacks the memory for it needs the flush most,
-/// so the keys then go in portions. Those of a strict table never do.
+/// Deletes all keys of `table` in one transaction. If the leader lacks the memory for that, deletes
+/// them in portions, unless the table is strict.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     session.server().notifier().flushes(table);
     if let Some(tracking) = session.tracking_mut() {
@@ -163,10 +172,11 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     }
 }
 
-// MERGED: The keys that the scripts of a client with a cache read.
-
-/// The keys that scripts name. Only the end of a script reveals which keys it has read, so these
-/// are watched meanwhile.
+/// Watches the keys that scripts declare, for a client with `CLIENT TRACKING`.
+///
+/// A key is normally tracked before it is read, so that no change is missed. Which keys a script
+/// reads is known only when it ends. These watches reveal whether such a key has changed in
+/// between.
 #[derive(Default)]
 pub(crate) struct ScriptKeyWatches {
     watches: HashMap<Vec<u8>, KeyWatch>,
@@ -191,8 +201,8 @@ impl ScriptKeyWatches {
         Ok(())
     }
 
-    /// Tracks the keys that the scripts have read. One that they did not name may have changed
-    /// unseen, so it is invalidated at once.
+    /// Tracks the keys that the scripts have read. A key that they did not declare may have changed
+    /// unnoticed, so it is invalidated at once.
     pub(crate) fn track(self, session: &mut Session, notes: &Notes) {
         let Some(tracking) = session.tracking_mut() else { return };
         for key in notes.read.iter().collect::<BTreeSet<_>>() {

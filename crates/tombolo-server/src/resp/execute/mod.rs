@@ -1,14 +1,24 @@
-//! The way of a command on data to the table. Its row says which way it takes.
+//! Runs data commands on a table: on this node, or on the leader.
 //!
-//! - A read runs here, without the table's lock (`here`). In a strict table it passes a barrier
+//! The command table entry says where a command may run:
+//! - A read runs on this node, without the table's lock. In a strict table it passes a read barrier
 //!   first.
-//! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
-//!   together with the commands behind it (`calls`), where the same code runs it.
-//! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
-//!   call, on a thread of its own (`long`). One that only reads stays on this node.
-//! - A blocking command takes the way of a write again whenever one of its keys gains an element
-//!   (`pop`), or a pending entry that it may claim becomes idle (`claim`).
-//! - MOVE and COPY to another database are several such steps (`transfer`).
+//! - A write runs on this node too, if the node may write ([`LocalBatch`]). Otherwise it is
+//!   forwarded to the leader in a *call* ([`forward_call`]). A call is a header with the client's
+//!   context, followed by encoded commands. The leader executes it in [`procedure`], with the same
+//!   executor.
+//!
+//! Either way a command starts as a *short run*, with a small allowance of work, because it
+//! occupies a thread that serves other clients. For example, `SMEMBERS` of a million elements
+//! exceeds the allowance. It is then undone, and restarted as a *long run* on a thread of its own
+//! (`long`).
+//!
+//! Some effects of a command belong to the client's node, such as statistics, `ACL LOG` entries and
+//! the messages of a script. The executor returns them as `Notes`, and [`apply_notes`] applies
+//! them.
+//!
+//! Blocking commands (`blocking`), and `MOVE` and `COPY … DB` (`transfer`), repeat or combine these
+//! steps.
 
 mod blocking;
 mod long;
@@ -37,28 +47,20 @@ use super::session::Session;
 use super::settings::Settings;
 use super::statistics::RedactedArgs;
 
-/// Units of work after which a batch releases the table's lock before its next command. That is an
-/// eighth of [`Allowance::SHORT`], so that each command has almost the entire allowance.
+/// Units of work after which a batch releases the table's lock before its next command. It is an
+/// eighth of [`Allowance::SHORT`], so that each command still has most of that allowance.
 const MAX_WORK_UNDER_LOCK: u64 = {
     let (Allowance::Fixed(units) | Allowance::Proportional(units)) = Allowance::SHORT;
     units / 8
 };
 
-/// Number of copies of a call on its way to the leader: the call, its request, and their frame.
+/// Number of copies of a call on its way to the leader: the call, the request, and the frame.
 const CALL_COPIES: usize = 3;
 
-// MERGED: Short commands on this node's copy of the selected table.
-//
-// Everything that the commands of a batch have in common is set up once, by [`with_batch`]: the
-// executor with its header, and the table's [`TransactionBatch`], which keeps the lock from the
-// first write on. [`LocalBatch::execute`] then runs each command as a transaction of its own.
-//
-// Invariant: the commands under one hold of the lock do no more work together than
-// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
-// batch than for one command.
+// Short runs on this node.
 
-/// Reason why a transaction has written nothing. The errors are boxed, because the result of every
-/// command is moved through several layers.
+/// Why a transaction has written nothing: the table refused the write, or the command failed. The
+/// errors are boxed, because the result of every command is moved through several layers.
 enum TransactionFailure {
     Refused(Box<WriteError>),
     Failed(Box<Failure>),
@@ -78,7 +80,12 @@ impl From<Failure> for TransactionFailure {
     }
 }
 
-/// The state that consecutive commands of one connection share.
+/// What consecutive commands of one connection share: the executor with its header, and the table's
+/// lock, which is kept from the first write on. Each command is still its own transaction.
+///
+/// Invariant: the commands under one hold of the lock together do no more work than
+/// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
+/// batch than for one command.
 pub(crate) struct LocalBatch<'b> {
     host: &'b Host<'b>,
     executor: Executor<'b>,
@@ -132,7 +139,7 @@ impl LocalBatch<'_> {
     /// # Errors
     ///
     /// The error of the command. [`Failure::Long`] or [`Failure::Elsewhere`] if the command has to
-    /// run again as a long one.
+    /// be restarted as a long run.
     #[inline]
     pub(crate) fn execute(
         &mut self,
@@ -161,8 +168,8 @@ impl LocalBatch<'_> {
     }
 }
 
-/// A command with all that its transaction needs. The transaction may run more than once, for
-/// example if another thread has changed its keys.
+/// A command with everything that its transaction needs. The transaction may run more than once,
+/// for example if another thread has changed its keys.
 struct MeteredCommand<'c, 'e> {
     session: &'c mut Session,
     executor: &'c mut Executor<'e>,
@@ -192,7 +199,7 @@ impl MeteredCommand<'_, '_> {
 }
 
 impl MeteredTransactions<'_> {
-    // Out of line, so that the instruction cache has one copy of the way of every command.
+    // Out of line, so that the instruction cache needs only one copy of this path of every command.
     #[inline(never)]
     fn execute(
         &mut self,
@@ -247,7 +254,8 @@ impl MeteredTransactions<'_> {
         }
     }
 
-    /// Returns the error of a command whose transaction has stopped.
+    /// Converts the failure of a transaction into the command's error. Applies the command's notes,
+    /// unless the command will run again.
     #[cold]
     fn fail(
         &mut self,
@@ -283,18 +291,19 @@ impl MeteredTransactions<'_> {
     }
 }
 
-// MERGED: Calls: commands that run together as one transaction, on the leader or on a thread of this node.
+// Calls: commands that run on the leader, or on a thread of their own.
 
-/// The time that a call may take.
+/// How long a call may run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RunLength {
-    /// Some milliseconds, on a thread that serves others too. Beyond that the call is undone.
+    /// A few milliseconds, on a thread that serves others too. A call that needs more is undone.
     Short,
-    /// As long as its data take, on a thread of its own.
+    /// As long as its data requires, on a thread of its own.
     Long,
 }
 
-/// Returns the header for commands in the selected table whose rights this node has checked.
+/// Returns the header for commands in the selected table. It carries no permissions, so this node
+/// must have checked the commands.
 #[inline]
 pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
     Header {
@@ -306,7 +315,8 @@ pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
     }
 }
 
-/// Returns the header for commands that may be scripts. `rights` are those of the client.
+/// Returns the header for commands that may be scripts. It carries `rights`, the user's encoded
+/// permissions, because the commands that a script calls can only be checked where it runs.
 pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
@@ -324,7 +334,8 @@ pub(crate) fn script_header<'a>(
     }
 }
 
-/// The procedure by which a leader executes calls. Only a long call comes with a meter.
+/// Executes a call on the leader, and returns the encoded replies. This is the other end of
+/// [`forward_call`]. The transaction comes with a meter only if the call is long.
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
@@ -345,8 +356,10 @@ pub(crate) fn procedure(
     serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
-/// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
-/// and the nodes that the server's settings ask for.
+/// Forwards a call to the leader of `table`, and returns the encoded replies.
+///
+/// Returns only once this node has the call's writes, and so do the nodes that the setting `ack`
+/// requires. The leader refuses the call if a key in `unless_changed` has changed.
 pub(crate) async fn forward_call(
     session: &mut Session,
     table: &RawTable,
@@ -382,8 +395,8 @@ async fn call_leader(
     Ok(result)
 }
 
-/// Executes a call that only reads, on this node's copy of `table`. It passes the barrier of a
-/// strict table first.
+/// Executes a read-only call on this node's copy of `table`, after a read barrier if the table is
+/// strict.
 pub(crate) async fn read(
     session: &mut Session,
     table: &RawTable,
@@ -407,7 +420,8 @@ pub(crate) async fn read(
     Ok(result.into())
 }
 
-/// Runs a long read on a thread, or on the leader if writers keep disturbing it here.
+/// Runs a long read on a thread of its own. If concurrent writes keep invalidating it, forwards it
+/// to the leader, which can make the writers wait.
 async fn read_long(
     session: &mut Session,
     table: &RawTable,
@@ -427,7 +441,8 @@ async fn read_long(
             let is_killed = &|| kill.poll_killed(server.node());
             let result =
                 serve(at, &Host { is_killed, ..Host::new(server.commands()) }, call.bytes());
-            // A run that has hit a limit is not repeated, whatever it has read.
+            // Do not repeat a run that has hit a limit or was killed, even if its reads were
+            // invalidated.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
             if has_halted || is_late && has_failed(&result) {
@@ -451,19 +466,20 @@ fn has_failed(result: &[u8]) -> bool {
     Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
-/// Parses an answer, and does what its commands have left to the client's node.
+/// Parses the encoded result of a call, and applies its notes.
 pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
 ) -> Result<Answer<'a>, Failure> {
-    // The replies are about to be copied.
+    // Charge the result twice, because its replies are about to be copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
     let mut result = Answer::parse(bytes)?;
     apply_notes(session, &mut result.notes);
     Ok(result)
 }
 
-/// Counts and logs what commands have noted, and takes their messages.
+/// Applies the effects that executed commands have left to the client's node: statistics, refusals
+/// for `ACL LOG`, lines for `MONITOR`, and messages to publish.
 #[inline]
 fn apply_notes(session: &mut Session, notes: &mut Notes) {
     session.record_lookups_and_rank(notes);
@@ -472,8 +488,9 @@ fn apply_notes(session: &mut Session, notes: &mut Notes) {
     }
 }
 
-/// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
-/// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
+/// Returns true if [`apply_notes`] may take a lock, so that the caller must release the table's
+/// lock first. That happens to log a refusal, to show the commands of a script, and to report a job
+/// queue.
 fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
     let commands = session.server().commands();
     let uses = session.server().uses();
@@ -499,7 +516,7 @@ fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
     }
     let mut found = None;
     for (name, calls) in &notes.ran {
-        // A leader of another version may know more commands.
+        // A leader of a newer release may name commands that this node does not know.
         if let Some(spec) = server.commands().named(name.as_bytes()) {
             server.statistics().ran_in_script(spec.number, *calls);
             found = found.or(server.uses().detect_in_script(spec));
@@ -511,7 +528,7 @@ fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
     session.queue_script_messages(notes);
 }
 
-/// Writes the reply that a command got in a call, and counts it if it is an error.
+/// Copies the encoded reply of a command in a call to the client, and counts it if it is an error.
 pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
     if let Some(error) = replied.strip_prefix(b"-") {
         let statistics = session.server().statistics();
@@ -520,8 +537,8 @@ pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply:
     reply.raw(replied);
 }
 
-/// Waits until this node has all writes that the leader of `table` has made, and lets that leader
-/// check watched keys. Returns false if one has changed. Costs a round trip.
+/// Waits until this node has all writes that the leader of `table` has made so far, by sending an
+/// empty call. Returns false if the leader finds that a key in `unless_changed` has changed.
 pub(crate) async fn catch_up(
     session: &mut Session,
     table: &RawTable,
@@ -532,15 +549,17 @@ pub(crate) async fn catch_up(
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
         Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
-        // The usual texts would say that the client's command was executed, or may have been.
+        // The usual error texts would claim that the client's command was executed, or may have
+        // been.
         Err(_) => Err(Failure::other(
             "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
         )),
     }
 }
 
-/// Lets the leader of any table execute one command, which may take long. It waits for no other
-/// client.
+/// Lets the leader of `table` execute one internal command, as a long run that does not queue
+/// behind blocked clients. The outer error is that of the request, and the inner one that of the
+/// command.
 pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
@@ -548,7 +567,7 @@ pub(crate) async fn execute_at_leader(
     announces: Announces,
     unless_changed: &[&KeyWatch],
 ) -> Result<Done, WriteError> {
-    // The caller has the words, and they are copied twice here.
+    // The arguments exist three times: at the caller, in the command, and in the call.
     session
         .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;

@@ -1,9 +1,16 @@
-//! MOVE, and COPY to another database.
+//! `MOVE`, and `COPY` to another database.
 //!
-//! No transaction spans two tables, so a move has two steps. The copy is written and acknowledged
-//! first, so that no failure can lose the value. Then the original is deleted, unless it has
-//! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
-//! A copy may be consumed before that, so a move makes the other writers of the key wait.
+//! No transaction spans two tables, so `MOVE k 1` in database 0 takes several steps:
+//! 1. Lock `k` at the leader of database 0, so that other writers wait.
+//! 2. Read `k` as `DUMP` would, and `RESTORE` it in database 1.
+//! 3. Delete `k` in database 0, unless it has changed since step 2.
+//!
+//! Invariant: the copy is acknowledged before the original is deleted, so a failure can leave the
+//! key in both databases, but never in neither.
+//!
+//! If the key has changed after all, the move deletes its copy and starts again. The lock makes
+//! that rare, which matters because a client could already have consumed the copy. `COPY` needs
+//! only step 2.
 
 use std::future::pending;
 use std::pin::pin;
@@ -20,10 +27,11 @@ use super::blocking::TicketGuard;
 use super::{RunLength, catch_up, execute_at_leader, parse_call_result, read};
 use crate::resp::session::Session;
 
-/// Number of times that a MOVE begins again because another client has changed the key.
+/// Maximum number of attempts of a `MOVE` whose key other clients keep changing.
 const MAX_MOVE_ATTEMPTS: usize = 64;
 
-/// A value in the form of DUMP, with its expiry in milliseconds since the Unix epoch or 0.
+/// A value in the format of `DUMP`, with its expiry in milliseconds since the Unix epoch, or 0 for
+/// none.
 #[derive(PartialEq)]
 struct Dump {
     bytes: Vec<u8>,
@@ -48,13 +56,13 @@ impl Dump {
             return Err(Failure::other("ERR the key cannot be dumped"));
         };
         let expires = parse_i64(expires).map_or(0, |at| at.max(0) as u64);
-        // A missing value has only the line of its length.
+        // A missing key gives the null reply `$-1`, which has no second line.
         let start = dump.iter().position(|byte| *byte == b'\n');
         Ok(start.map(|start| Dump { bytes: dump[start + 1..].to_vec(), expires }))
     }
 }
 
-/// Executes the current command, whose route is a transfer.
+/// Executes the current command, which must be `MOVE`, or `COPY` with the option `DB`.
 pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let Route::Transfer(transfer) = session.spec().route(args) else {
         unreachable!("the dispatch has asked for the route");
@@ -101,7 +109,8 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     Err(Failure::other("TRYAGAIN other clients keep changing the key; it was not moved"))
 }
 
-/// Makes the other writers of a key wait, once no other move does so.
+/// Locks `key` at the leader, so that its other writers wait. Waits while another move has the
+/// lock.
 async fn lock_key(session: &Session, key: &[u8]) -> Result<TicketGuard, Failure> {
     loop {
         let locked =
@@ -119,7 +128,9 @@ async fn lock_key(session: &Session, key: &[u8]) -> Result<TicketGuard, Failure>
     }
 }
 
-/// Returns true if the key was transferred, and `None` if it has changed meanwhile.
+/// Makes one attempt. Returns the command's result, which is false if the source is missing or the
+/// target exists. Returns `None` if the key has changed meanwhile, so that the move must start
+/// again.
 async fn attempt(
     session: &mut Session,
     target: &RawTable,
@@ -151,7 +162,7 @@ async fn attempt(
             Err(WriteError::Refused(Refused::Changed)) => Ok(None),
             Ok(Err(failure)) => Err(failure),
             Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
-            // The original may be gone, so the copy must stay.
+            // The delete may have taken effect, so the copy must stay.
             Err(error) => return Err(session.server().failure_of(error)),
         };
     delete_copy(session, target, to, &value).await?;

@@ -71,7 +71,8 @@ impl TrackingClients {
         broadcasts.values().flatten().collect::<BTreeSet<_>>().len()
     }
 
-    /// Counts a connection that turns tracking on. Call [`TrackingClients::leave`] when its tracking ends.
+    /// Counts a connection that turns tracking on. Call [`TrackingClients::leave`] when its
+    /// tracking ends.
     pub(crate) fn enter(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -245,8 +246,8 @@ impl TrackedKeys {
         lock(&self.0).deferred.entry(key.into()).or_default().push((client, false));
     }
 
-    /// Ends a [`TrackedKeys::defer`]. `is_own` is true if the key's latest change is the client's. Sends
-    /// the invalidation that was held back, unless it is for that change.
+    /// Ends a [`TrackedKeys::defer`]. `is_own` is true if the key's latest change is the client's.
+    /// Sends the invalidation that was held back, unless it is for that change.
     pub(crate) fn release(&self, caches: &TrackingClients, client: u64, key: &[u8], is_own: bool) {
         let mut tracked = lock(&self.0);
         let Some(writers) = tracked.deferred.get_mut(key) else { return };

@@ -1,4 +1,12 @@
-//! Counts and times the commands of a connection, for the statistics and for its turns.
+//! Counts and times the commands of one connection.
+//!
+//! The measurements serve two purposes. They feed `INFO`, `SLOWLOG` and `LATENCY`. And they tell
+//! when the connection has used up its *turn*, a millisecond of processor time, so that a client
+//! with an endless pipeline cannot starve the other connections of its thread.
+//!
+//! Reading the clock costs as much as a short command. So in a pipeline of 100 `GET`s the clock is
+//! read once, and the commands share the time equally. Until then, their part of the turn is
+//! estimated from their number and their units of work. A command that may be slow is timed alone.
 
 use std::mem::take;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,26 +20,28 @@ use tombolo_redis::spec::Spec;
 use crate::resp::statistics::ServerCounters;
 use crate::resp::statistics::Statistics;
 
-/// Time for which a connection may run commands before it gives way to the others, in nanoseconds.
+/// The length of a turn: how long a connection may run commands before it yields, in nanoseconds.
 const TURN_NANOS: u64 = 1_000_000;
-/// Nanoseconds that count for a command that is not timed alone, beside its work.
+/// Estimated nanoseconds for any command, besides its units of work.
 const NANOS_PER_COMMAND: u64 = 500;
-/// Nanoseconds that count for a unit of work.
+/// Estimated nanoseconds for one unit of work of a transaction.
 const NANOS_PER_UNIT: u64 = 16;
 
-/// The figures that a connection has not added to those of the server yet.
+/// The measurements of one connection, until they are added to the server's statistics.
 pub(crate) struct CommandMeter {
+    /// The time at which the clock was last read.
     since: Instant,
-    /// Counts the work of the command that runs on the connection's thread. Its transaction has
-    /// the meter meanwhile, which saves the atomic operations of a clone.
+    /// Counts the work of a short run. It is lent to the running transaction, which saves the
+    /// atomic operations of a clone.
     work: Option<tombolo_data::Meter>,
     /// The used part of the connection's turn, in nanoseconds.
     busy: u64,
-    /// Numbers of the commands that have run since the clock was read, with the calls of each.
+    /// The commands that have run since the clock was last read, as pairs of command number and
+    /// calls.
     runs: Vec<(u16, u64)>,
     /// True once the current command has passed all checks and runs.
     started: bool,
-    /// True if the work of the current command is counted.
+    /// True if the work of the current command was counted in units.
     is_metered: bool,
     commands: u64,
     /// Number of keys that reads have found. `misses` counts those not found.
@@ -68,7 +78,7 @@ impl CommandMeter {
         self.busy > TURN_NANOS
     }
 
-    /// Adds the time for receiving or sending to the turn: about a nanosecond for each byte.
+    /// Charges the transfer of `bytes` to the turn, at about a nanosecond per byte.
     #[inline]
     pub(crate) fn moved(&mut self, bytes: usize) {
         self.busy += bytes as u64;
@@ -78,7 +88,7 @@ impl CommandMeter {
         self.busy = 0;
     }
 
-    /// Limits a transaction to the work that other connections may wait for.
+    /// Limits `transaction` to `allowance` units of work. [`CommandMeter::count_work`] must follow.
     #[inline]
     pub(crate) fn allow(&mut self, transaction: &mut Transaction<'_>, allowance: Allowance) {
         let work = self.work.take().unwrap_or_else(|| tombolo_data::Meter::new(None));
@@ -86,7 +96,8 @@ impl CommandMeter {
         transaction.set_meter(work);
     }
 
-    /// Adds the work of that transaction to the turn, and returns it in units.
+    /// Takes the meter back from `transaction`, and charges its work to the turn. Returns the units
+    /// of work.
     #[inline]
     pub(crate) fn count_work(&mut self, transaction: &mut Transaction<'_>) -> u64 {
         self.work = transaction.take_meter();
@@ -105,7 +116,7 @@ impl CommandMeter {
         self.busy += NANOS_PER_COMMAND;
     }
 
-    /// Notes that a command starts.
+    /// Records that the current command has passed its checks.
     #[inline]
     pub(crate) fn starts(&mut self, statistics: &Statistics, spec: &Spec) {
         self.started = true;
@@ -138,10 +149,11 @@ impl CommandMeter {
 
     #[inline(never)]
     fn end_measurement(&mut self, statistics: &Statistics, spec: &Spec) -> Option<Duration> {
-        // In a shared measurement the slow command is unknown.
+        // If several commands share the measurement, it is unknown which one was slow.
         let is_alone = self.runs == [(spec.number, 1)];
         let time = self.read_clock(statistics);
-        // Its work is counted. If it took longer, it has waited for the table or the processor.
+        // The command's work is already charged. Any further time was spent waiting for the table's
+        // lock or for the processor, and should not shorten the turn.
         if self.is_metered && spec.is_short() {
             self.busy -= time.as_nanos() as u64;
         }
@@ -165,7 +177,7 @@ impl CommandMeter {
         self.misses += notes.misses;
     }
 
-    /// Counts an error reply to a command, which may be unknown.
+    /// Counts an error reply. `spec` is `None` for an unknown command.
     pub(crate) fn failed(&self, statistics: &Statistics, spec: Option<&Spec>, error: &str) {
         statistics.replied(error);
         if let Some(stats) = spec.map(|spec| statistics.of(spec.number)) {
@@ -174,7 +186,8 @@ impl CommandMeter {
         }
     }
 
-    /// Shares the time since the last call among the commands that have run. Returns that time.
+    /// Divides the time since the last reading among the commands that have run in it. Returns that
+    /// time.
     pub(crate) fn read_clock(&mut self, statistics: &Statistics) -> Duration {
         let now = Instant::now();
         let time = now - self.since;

@@ -1,4 +1,32 @@
-//! The state of a connection between two commands. `state` composes the other parts.
+//! The state of one connection: who the client is, which table it has selected, and what it has
+//! begun.
+//!
+//! A [`Session`] is passed to every command. It composes parts that each keep their own invariants:
+//! - [`Login`]: the user, and whether the client has authenticated.
+//! - [`Selection`]: the selected table and its database number.
+//! - [`multi`]: the commands since `MULTI`, and the watched keys.
+//! - [`subscriptions`] and [`tracking`]: pub/sub and client-side caching.
+//! - [`writes`]: the writes whose replies wait for acknowledgements.
+//! - [`meter`] and [`MemoryCharge`]: the connection's share of the processor and of the memory.
+//!
+//! # Early logins
+//!
+//! A node that is still joining knows only the users of its own configuration. The cluster may have
+//! revoked their passwords since. A login at that time is *early*: it allows only harmless
+//! commands, and [`Session::refresh_user`] checks it again once the cluster's users are known.
+//!
+//! # Provisional database numbers
+//!
+//! A client library sends `SELECT 4` when it connects, and gets the default table `db4`. Later the
+//! application sends `TOMBOLO CREATE rooms INDEX 4`, perhaps on that very connection. The
+//! connection must then use `rooms`, without an error and without a reconnect.
+//!
+//! So a number is *provisional* if the session has opened it while its default table was unwritten.
+//! Before each command, the session checks that such a number still means the same table, and
+//! otherwise selects the number again. The first write to the default table makes the number
+//! permanent, and ends the checks. A connection that has state in the old table, such as a write, a
+//! transaction, or watched or cached keys, is closed instead. Its client reconnects, and gets the
+//! new table.
 
 pub(super) mod meter;
 pub(crate) mod multi;
@@ -45,13 +73,15 @@ use subscriptions::{SubscriptionKind, Subscriptions};
 use tracking::{Tracking, TrackingOptions};
 use writes::{ScriptOutbox, WriteTracker};
 
-/// Memory of an idle connection, in bytes. Its account changes in steps of this size.
+/// The memory of an idle connection, in bytes. A connection's account changes in steps of this
+/// size.
 const IDLE_CONNECTION_BYTES: usize = 4_096;
 
-/// Part of the name of a client that needs exactly one master among all nodes.
+/// A client whose name contains this text needs exactly one master among all nodes; see
+/// [`Session::role`].
 const ONE_PRIMARY: &str = "one-primary";
 
-/// Size of an answer, in bytes, from which its memory is borrowed.
+/// Size of a call's result, in bytes, above which its memory is borrowed instead of charged.
 const LARGE_REPLY_BYTES: usize = 256 << 10;
 
 /// The state of one client connection that outlives a single command.
@@ -305,7 +335,8 @@ impl Session {
     }
 
     /// Records that the current command has ended. Returns its run time if that is long enough
-    /// for the slow log or the latency monitor. `is_last` is true if no further command has arrived.
+    /// for the slow log or the latency monitor. `is_last` is true if no further command has
+    /// arrived.
     #[inline]
     pub(crate) fn end_command(&mut self, spec: &Spec, is_last: bool) -> Option<Duration> {
         self.meter.ended(self.server.statistics(), spec, is_last)
@@ -495,13 +526,13 @@ impl Session {
 
     // What commands need to know about the connection.
 
-    /// The node's Sentinel, if the client has connected to its port.
+    /// Returns the node's Sentinel, if the client has connected to the Sentinel port.
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
         self.server.failover().sentinel().filter(|_| self.client.is_sentinel)
     }
 
-    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a
-    /// command on data. No such command changes that state, so one test serves a batch.
+    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a data
+    /// command. No data command changes that state, so one test covers an entire batch.
     #[inline]
     pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
         self.login.is_authenticated
@@ -515,7 +546,8 @@ impl Session {
             && !needs_read_barrier(&self.selection.table)
     }
 
-    /// Returns the manners of the current command, which writes to the selected table.
+    /// Returns the client context that the executor needs for the current command: the user, the
+    /// command's ticket in the wait queues, and the keyspace events that are wanted.
     #[inline]
     pub(crate) fn manners(&self) -> Manners {
         let CurrentCommand { ticket, yields, .. } = self.current;
@@ -525,7 +557,8 @@ impl Session {
         Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
-    /// Returns manners that only make announcements, if anybody wants them.
+    /// Returns a client context that only asks for keyspace events, and only if notifications are
+    /// on.
     #[inline]
     pub(crate) fn announcing(&self, announces: Announces) -> Manners {
         let classes = self.server.notifier().publisher.classes();
@@ -535,8 +568,8 @@ impl Session {
         }
     }
 
-    /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
-    /// that needs exactly one among all nodes says so in its name, and the others report `slave`.
+    /// Returns the role that `INFO` reports: normally `master`, because every node accepts writes.
+    /// For a client with [`ONE_PRIMARY`] in its name, all nodes but one report `slave`.
     pub(crate) fn role(&self) -> &'static str {
         let is_primary =
             || self.server.failover().master_choice().only_primary() == self.server.node().name();
@@ -544,7 +577,7 @@ impl Session {
         if wants_one && !is_primary() { "slave" } else { "master" }
     }
 
-    /// Returns a ticket without a rank.
+    /// Returns a new ticket for the leader's wait queues. The leader assigns its rank.
     pub(crate) fn new_ticket(&self) -> Ticket {
         Ticket {
             rank: None,
@@ -553,25 +586,26 @@ impl Session {
         }
     }
 
-    /// The row of the command that is running.
+    /// Returns the command table entry of the running command.
     pub(crate) fn spec(&self) -> &'static Spec {
         self.current.spec.expect("only a known command runs")
     }
 
-    /// Notes that the current command holds `bytes` bytes beside the connection's buffers, until it
-    /// ends.
+    /// Charges `bytes` of temporary memory to the current command, until the command ends. Of
+    /// several calls, the largest counts.
     ///
     /// # Errors
     ///
-    /// If the node's clients are over their budget, and this one holds the most. Its connection
-    /// closes then.
+    /// If the clients together exceed their memory budget, and this one uses the most. The
+    /// connection closes then.
     pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
         self.memory.command_bytes = self.memory.command_bytes.max(bytes);
         self.charge_buffers(self.memory.buffer_bytes)
     }
 
-    /// Borrows the memory for an answer of `bytes` bytes, whose write is made. If the budget closed
-    /// the connection now, the elements that the write has removed would be lost.
+    /// Exempts a large reply of `bytes` bytes from the memory budget for a limited time. Its write
+    /// has already happened, so disconnecting the client now would lose any elements that it has
+    /// removed.
     pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
         if bytes > LARGE_REPLY_BYTES {
             let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
@@ -579,7 +613,7 @@ impl Session {
         }
     }
 
-    /// Makes all memory of the connection count for the budget again.
+    /// Ends that exemption, so that all memory of the connection counts towards the budget again.
     pub(crate) fn end_loan(&mut self) {
         self.memory.end_loan();
     }
@@ -589,15 +623,16 @@ impl Session {
         self.memory.loan_due
     }
 
-    /// Gives back what the command has held.
+    /// Forgets the temporary memory of the command that has ended.
     pub(crate) fn release_command(&mut self) {
         self.memory.command_bytes = 0;
     }
 
-    /// Reports the size of the connection's buffers. Fails as [`Session::charge_memory`] does.
+    /// Charges the connection's total memory, given the size of its buffers. Fails as
+    /// [`Session::charge_memory`] does.
     #[inline]
     pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
-        // A vector may have twice the room that it uses.
+        // A vector may have twice the capacity that it uses.
         let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
         let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
         let state = queue
@@ -609,7 +644,7 @@ impl Session {
     }
 
     /// Waits until the current command may read this node's copy of `table`. Only a strict table
-    /// makes it wait.
+    /// needs such a read barrier.
     pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
         let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
         passed.map_err(|error| self.server.failure_of(error))
@@ -624,14 +659,15 @@ impl Session {
         }
     }
 
-    /// Runs `work` on a thread that may block, once the client's user has a turn.
+    /// Runs `work` on a blocking thread, once the client's user is below its limit of such threads.
     pub(crate) async fn run_blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Failure> {
         let turn = self.server.clients().scheduler().reserve_thread(&self.login.name).await;
         let done = task::spawn_blocking(move || {
-            // The turn ends with the work, even if the connection is closed before.
+            // The thread stays reserved until the work ends, even if the connection is closed
+            // earlier.
             let _turn = turn;
             work()
         });
@@ -639,18 +675,19 @@ impl Session {
         done.await.map_err(|_| Failure::Stopped)
     }
 
-    /// Publishes the messages of scripts. Their writes must be acknowledged.
+    /// Publishes the messages that scripts have left in the outbox. Their writes must be
+    /// acknowledged.
     pub(crate) async fn flush_outbox(&mut self) {
         self.meter.restart();
         while let Some(message) = self.outbox.take() {
-            // The script has had its reply, so a message that is refused can only be dropped.
+            // The script's reply is already written, so a refused message can only be dropped.
             let _ = self.publish(message.is_shard, &message.channel, &message.payload);
             self.meter.read_clock(self.server.statistics());
             self.yield_turn().await;
         }
     }
 
-    /// Writes the invalidations of all finished writes, if the client gets invalidations.
+    /// Writes the invalidations of all finished writes, if this connection receives invalidations.
     pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
         if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
             self.server.notifier().catch_up_all();
@@ -673,7 +710,7 @@ impl Session {
         }
         self.server.notifier().catch_up_all();
         match reply.protocol {
-            // Such a client gets its invalidations on another connection.
+            // A RESP2 client receives its invalidations on another connection.
             Protocol::Resp2 => start..reply.len(),
             Protocol::Resp3 => self.client.invalidations.write_around(&command, start, reply),
         }
@@ -691,7 +728,7 @@ impl Session {
         }
     }
 
-    /// Records the time and the state of the connection for CLIENT LIST.
+    /// Publishes the time and the state of the connection for `CLIENT LIST`.
     pub(crate) fn touch(&self) {
         self.client.touch(ClientActivity {
             command: self.current.spec.map_or(u16::MAX, |spec| spec.number),
@@ -701,7 +738,7 @@ impl Session {
         });
     }
 
-    /// The line of CLIENT LIST for this connection.
+    /// Returns this connection's line of `CLIENT LIST`.
     pub(crate) fn describe(&self) -> String {
         self.client.line(&self.server.databases(), self.server.commands())
     }
@@ -714,7 +751,7 @@ impl Session {
         self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
     }
 
-    /// Publishes a message. Returns the number of its receivers.
+    /// Publishes a message to the cluster. Returns the number of its receivers.
     pub(crate) fn publish(
         &self,
         is_shard: bool,
@@ -731,6 +768,7 @@ impl Session {
         SelectedTable { table: self.selection.table.clone(), number: self.selection.number }
     }
 
+    /// Selects a table, and updates everything that depends on it: `CLIENT LIST` and tracking.
     pub(crate) fn select(&mut self, SelectedTable { table, number }: SelectedTable) {
         let mut details = self.client.details();
         table.name().clone_into(&mut details.table);
@@ -745,7 +783,8 @@ impl Session {
         self.selection.select(&self.server, table, number);
     }
 
-    /// Notes that the connection has got `table` for a database number, and may write to it.
+    /// Marks `number` as provisional if `table`, which the connection has got for it, is a
+    /// placeholder.
     pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
         if is_placeholder(table, number) {
             self.selection.mark_provisional(number);
@@ -758,7 +797,8 @@ impl Session {
         self.selection.reported[shown as usize] == self.server.uses().second()
     }
 
-    /// Reports a use of the selected table unless that is strict, at most once a second.
+    /// Reports that the selected table is used for locks or job queues, at most once a second. A
+    /// strict table is safe for those, so nothing is reported for it.
     pub(crate) fn report_use(&mut self, shown: RiskyUse) {
         let uses = self.server.uses();
         let second = uses.second();
@@ -768,8 +808,8 @@ impl Session {
         }
     }
 
-    /// Refuses a selected table that is not open. If it was dropped and created again, selects the
-    /// new table of that name.
+    /// Fails unless the selected table can serve commands. If the table was dropped and created
+    /// again, selects the new table of that name.
     #[inline]
     pub(crate) fn check_open(&mut self) -> Done {
         if self.selection.table.is_writable() {
@@ -780,7 +820,8 @@ impl Session {
             let has_number =
                 self.selection.number.is_none_or(|it| self.server.table_name(it) == name);
             let table = self.server.node().raw_table(name).filter(|_| has_number);
-            // Database 0 is never dropped. It has given way to a strict one, which is on its way.
+            // Database 0 cannot be dropped. It is being replaced with a strict table, which will
+            // appear soon.
             let gone = || {
                 if self.selection.number == Some(0) {
                     Failure::Loading
@@ -794,12 +835,12 @@ impl Session {
             }
             self.select(SelectedTable { table, number: self.selection.number });
         }
-        // A table that waits for its first sync would show too few records. Redis reports the same
-        // error while it loads its data file, so clients know how to handle it.
+        // A table in its initial sync would show too few records. Redis reports the same error
+        // while it loads its data file, so clients know how to handle it.
         if self.selection.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
     }
 
-    /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.
+    /// Fails if the selected table is typed, because its bytes mean nothing to Redis clients.
     #[inline]
     pub(crate) fn check_not_typed(&self) -> Done {
         if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
@@ -810,9 +851,9 @@ impl Session {
         self.pauses.iter().any(|pause| pause.blocks(table.name()))
     }
 
-    // MERGED: The login of a session, and the check of its rights.
+    // Authentication and ACL permissions.
 
-    /// Authenticates the client as a user.
+    /// Authenticates the client as the user `name`. `command` is `AUTH` or `HELLO`, for `ACL LOG`.
     pub(crate) fn log_in(
         &mut self,
         command: &[u8],
@@ -827,8 +868,8 @@ impl Session {
         // Read the generation before the user. A change in between only causes another lookup.
         let generation = users.refresh();
         let Some(user) = users.find(&name).filter(admits) else {
-            // Answer LOADING: the cluster may have this user, and clients do not retry after
-            // WRONGPASS.
+            // Reply `LOADING`: the cluster may have this user, and clients do not retry after
+            // `WRONGPASS`.
             if name != DEFAULT_USER && early.is_some() {
                 return Err(Failure::Loading);
             }
@@ -851,7 +892,8 @@ impl Session {
         Ok(())
     }
 
-    /// Records the user for CLIENT LIST, and for the end of a deleted user's connections.
+    /// Publishes the user in [`ClientInfo`], for `CLIENT LIST` and so that `ACL DELUSER` finds the
+    /// connection.
     fn note_user(&mut self) {
         debug_assert_eq!(self.login.is_unrestricted, self.login.needs_no_checks());
         self.note_listener();
@@ -860,30 +902,30 @@ impl Session {
         details.user_id = self.login.early.is_none().then_some(self.login.user.id);
     }
 
-    /// Gives the subscriptions the present rights of the client.
+    /// Gives the subscriptions the user's current permissions, by which they filter messages.
     pub(crate) fn note_listener(&mut self) {
         let is_restricted = !self.login.is_unrestricted && self.subscriptions.is_subscribed();
         let permissions = || Box::new((Arc::clone(&self.server), Arc::clone(&self.login.user)));
         self.subscriptions.permissions = is_restricted.then(permissions);
     }
 
-    /// Applies changes of the connection's user. Returns false if the connection must close,
-    /// because the user was deleted or lost a subscribed channel.
+    /// Applies any change of the connection's user, and rechecks an early login. Returns false if
+    /// the connection must close, for example because the user was deleted or has lost a subscribed
+    /// channel.
     pub(crate) fn refresh_user(&mut self) -> bool {
         let users = self.server.users();
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
-        // A client admitted before the users were known may have too many rights, so refresh them
-        // now.
+        // An early login may have too many permissions, so do not wait for the periodic refresh.
         let generation = if early.is_some() { users.refresh() } else { users.generation() };
         if generation == self.login.generation && early.is_none() {
             return true;
         }
-        // A user that was deleted and created again is another one, whatever its name.
+        // A user that was deleted and created again has a new id, and is not the same user.
         let is_same = |user: &Arc<User>| user.id == self.login.user.id || early.is_some();
         let Some(user) = users.find(&self.login.name).filter(is_same) else { return false };
         if early.is_some() || !self.login.is_authenticated {
-            // The user may need another password in this cluster, or need none any more.
+            // In the cluster, the user may need another password, or none any more.
             let password = early.flatten();
             self.login.is_authenticated =
                 self.server.admits(&user, password.as_deref(), self.client.address);
@@ -893,7 +935,8 @@ impl Session {
         self.login.user = user;
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
-        // These would go on sending data to a client whose early login turned out to be wrong.
+        // An early login has turned out to be wrong. Subscriptions and tracking would keep sending
+        // it data.
         if !self.login.is_authenticated
             && (self.subscriptions.is_subscribed() || self.tracking.is_some())
         {
@@ -905,22 +948,22 @@ impl Session {
             (SubscriptionKind::Pattern, true),
             (SubscriptionKind::Shard, false),
         ];
-        // Channel rights are checked only on SUBSCRIBE, so existing subscriptions are checked here.
+        // `SUBSCRIBE` has checked the old permissions, so check the existing subscriptions again.
         let may_stay_subscribed = self.client.is_sentinel
             || kinds.iter().all(|(kind, is_pattern)| {
                 self.subscriptions.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
             });
-        // Until the connection has ended, every further call must give the same answer.
+        // After a refusal, keep the old generation, so that every further call refuses too.
         if may_stay_subscribed {
             self.login.generation = generation;
         }
         may_stay_subscribed
     }
 
-    /// Tests if the client may execute a command.
+    /// Checks the ACL permissions for a command, without logging a refusal.
     pub(crate) fn permits(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Denied> {
-        // Most servers have only an unrestricted user, and should not pay for the check.
-        // Rules are about the data, which the Sentinel port does not reach.
+        // Most servers have only an unrestricted user, and should not pay for the check. The
+        // Sentinel port gives no access to data, so no rules apply there.
         if self.login.is_unrestricted || self.client.is_sentinel {
             return Ok(());
         }
@@ -934,8 +977,9 @@ impl Session {
         })
     }
 
-    /// Returns true for a command on a strict table that a majority serves before this node has
-    /// joined. That needs a majority in which no credentials were ever changed.
+    /// Returns true if an early login may run this command on a strict table. That is safe if the
+    /// table has its majority, and neither this node nor a linked one has ever stored a change of
+    /// the users.
     fn is_served_early(&self, spec: &Spec) -> bool {
         self.selection.table.is_strict()
             && !spec.has(ADMIN)
@@ -953,7 +997,8 @@ impl Session {
             return Err(Failure::Loading);
         }
         self.permits(spec, args).map_err(|denied| {
-            // The right may be on its way, and clients do not retry after NOPERM.
+            // The permission may still arrive from the cluster, and clients do not retry after
+            // `NOPERM`.
             if self.login.early.is_some() {
                 return Failure::Loading;
             }
@@ -964,7 +1009,7 @@ impl Session {
         })
     }
 
-    /// Returns the client's rights on stored records.
+    /// Returns the user's permissions on stored records.
     pub(crate) fn record_permissions(&self) -> RecordPermissions<'_> {
         RecordPermissions {
             user: &self.login.user,
@@ -973,7 +1018,8 @@ impl Session {
         }
     }
 
-    /// Checks the current command, which names a stored record, on the key that this belongs to.
+    /// Checks that the user may run the current command on the key to which the stored `record`
+    /// belongs.
     pub(crate) fn authorize_record(&self, table: &RawTable, record: &[u8]) -> Result<(), Failure> {
         let key = key_name_of(table, record);
         self.record_permissions().permit(self.spec(), Some(table.name()), Some(&key)).map_err(
@@ -984,7 +1030,7 @@ impl Session {
         )
     }
 
-    /// Checks that the client has any right in a numbered database.
+    /// Checks that the user has any permission in a numbered database.
     pub(crate) fn authorize_database(&self, number: u8) -> Result<(), Failure> {
         let database = |number| self.server.table_name(number);
         let may_use = self.login.user.may_use(&database(number), &database);
@@ -996,7 +1042,7 @@ impl Session {
         if self.queue.is_some() { log::Context::Multi } else { log::Context::TopLevel }
     }
 
-    /// Notes that a script or an EXEC had a command that the client has no right to.
+    /// Adds to `ACL LOG` a command that the executor has refused inside a script or a transaction.
     pub(crate) fn was_refused(&self, Refusal { reason, object, is_of_script }: &Refusal) {
         let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
         let reasons = ["key", "channel", "database"];
@@ -1013,7 +1059,7 @@ impl Session {
         object: &[u8],
         user: Option<String>,
     ) {
-        // The entry names the current command.
+        // Update the client's line first, so that the log entry names the current command.
         self.touch();
         self.server.settings().refusals.add(log::Refusal {
             reason,
@@ -1025,26 +1071,14 @@ impl Session {
         });
     }
 
-    /// The rights of the client in the selected table, for the node that executes its transactions
-    /// and scripts.
+    /// Returns the user's permissions in the selected table, encoded for the node that executes the
+    /// client's scripts and transactions.
     pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
         let database = |number| self.server.table_name(number);
         self.login.user.rights_in(self.selection.table.name(), &database)
     }
 
-    // MERGED: Connections whose database number can still be given to another table.
-    //
-    // A client library sends `SELECT 4` when it connects, and gets the default table `db4`. Later the
-    // program sends `TOMBOLO CREATE rooms INDEX 4`, perhaps on that very connection. The connection
-    // must then use `rooms`, without an error and without a reconnect.
-    //
-    // So a session remembers each number that it has opened while the default table was unwritten.
-    // Before each command, it checks that such a number still means the same table, and otherwise
-    // selects the number again. The checks end with the first write to the default table, which makes
-    // the number permanent. All other connections pay one comparison with 0.
-    //
-    // A connection is closed instead if it has state in the old table: a write, a transaction, watched
-    // or cached keys, or a blocking command. Its client reconnects, and gets the new table.
+    // Provisional database numbers; see the module's overview.
 
     /// Returns true if any database number of this connection is provisional.
     #[inline]
@@ -1061,7 +1095,7 @@ impl Session {
     pub(crate) fn has_moved(&self) -> bool {
         self.provisional_number().is_some_and(|number| {
             let name = self.server.table_name(number);
-            // A strict default table is dropped before its number is given away.
+            // A strict placeholder is dropped before its number is reassigned.
             let was_released =
                 self.selection.table.is_strict() && self.selection.table.is_withdrawn();
             name != self.selection.table.name()
@@ -1082,7 +1116,8 @@ impl Session {
             || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
     }
 
-    /// Selects the provisional number again. Sets `closes` if the connection cannot move.
+    /// Selects the provisional number again, which may give another table now. If the connection
+    /// has state in the old table, it cannot move, and is marked for closing.
     pub(crate) async fn follow_number(&mut self) -> Done {
         let Some(number) = self.provisional_number() else { return Ok(()) };
         let old = self.selection.table.clone();
@@ -1092,7 +1127,8 @@ impl Session {
                 sleep(TABLE_POLL_INTERVAL).await;
             }
         };
-        // Without this wait, the connection would create the dropped table again at once.
+        // Wait for the new owner. Otherwise the connection would recreate the dropped placeholder
+        // at once.
         let _ = timeout(HANDOVER_TIMEOUT, given).await;
         let table = self.server.select_number(number).await?;
         if table.name() == old.name() && !old.is_withdrawn() {
@@ -1109,13 +1145,13 @@ impl Session {
         Ok(())
     }
 
-    /// Checks the provisional numbers after the writes of a batch were acknowledged, and forgets
+    /// Checks the provisional numbers after the connection's writes were acknowledged, and clears
     /// those that need no further checks.
     ///
     /// # Errors
     ///
-    /// If a write has raced with the creation of another table under its number. The replies must
-    /// not be sent then, because readers of that number will not find the write.
+    /// If a write to a placeholder has raced with the creation of another table under its number.
+    /// The replies must not be sent then, because readers of that number will not find the write.
     #[cold]
     pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
         let opened = self.selection.provisional;
@@ -1139,22 +1175,25 @@ impl Session {
 /// The user that a connection acts as.
 pub(crate) struct Login {
     name: String,
-    /// The [number](crate::resp::acl::user_number) under which the user has leases.
+    /// The [number](user_number) that identifies the user in its leases.
     number: u64,
     user: Arc<User>,
     /// False if the client still has to authenticate.
     is_authenticated: bool,
-    /// Cached result of [`Login::needs_no_checks`], which every command would have to compute.
+    /// The cached result of [`Login::needs_no_checks`], which every command needs.
+    ///
+    /// Invariant: it is true only if `is_authenticated` is true and `early` is `None`.
     is_unrestricted: bool,
-    /// Generation of the cluster's users at which `user` was looked up.
+    /// The generation of the cluster's users at which `user` was looked up.
     generation: u64,
-    /// Password that the client gave before this node knew the cluster's users. It is checked again
-    /// once they are known. `Some(None)` if the client gave none.
+    /// `Some` for an early login, with the password that the client gave, if any. The password is
+    /// checked again once the cluster's users are known.
     early: Option<Option<Box<[u8]>>>,
 }
 
 impl Login {
-    /// Login of a client that has not authenticated.
+    /// Returns the login of a client that has sent no credentials. It acts as the user `default`,
+    /// and is authenticated if that user needs no password.
     fn new(server: &ServerState, client: SocketAddr) -> Login {
         // Check this before reading the users. If they become known in between, `refresh_user`
         // checks again.
@@ -1250,11 +1289,9 @@ impl Selection {
     }
 }
 
-// MERGED: The session: who the client is, which table it has selected, and what it has begun.
-
-/// Copies of [`Session::server`] and [`Session::table`], which a batch borrows while its commands
-/// change the session. Cloning the originals for each batch would write to reference counts that
-/// all threads share.
+/// Clones of the session's server and table, which a batch can borrow while its commands mutate the
+/// session. Cloning the originals for each batch would write to reference counts that all threads
+/// share.
 pub(crate) struct BatchHandles {
     pub(crate) server: Arc<ServerState>,
     pub(crate) table: RawTable,
@@ -1320,8 +1357,7 @@ impl MemoryCharge {
     }
 }
 
-// MERGED: Reply modes that a client selects with CLIENT REPLY.
-
+/// Which replies the client wants, as set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyMode {
     #[default]
@@ -1357,18 +1393,22 @@ impl ReplyMode {
     }
 }
 
-// MERGED: The read barrier of strict tables. A read of this node's copy is linearizable if a barrier began
-// after the command had arrived. So one barrier serves all commands in the input.
-
-/// The latest barrier of a connection, if no input has arrived since it began.
+/// The latest read barrier of a connection, while it is still valid.
+///
+/// A read of this node's copy of a strict table is linearizable if a barrier began after the
+/// command had arrived; see rule "Strict tables". So one barrier covers all commands that are in
+/// the read buffer, and a pipeline of 100 `GET`s costs one round trip.
+///
+/// Invariant: the connection calls [`ReadBarrier::expire`] before it executes input that arrived
+/// after the barrier began.
 #[derive(Default)]
 pub(crate) struct ReadBarrier(Option<Box<BarrierResult>>);
 
-/// A table, its reloads at the end of the barrier, and the result.
+/// The table of a barrier, its count of reloads at the end of the barrier, and the result.
 type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
 impl ReadBarrier {
-    /// Notes that input may arrive, which the latest barrier does not cover.
+    /// Discards the barrier, because input may arrive that the barrier does not cover.
     #[inline]
     pub(crate) fn expire(&mut self) {
         self.0 = None;

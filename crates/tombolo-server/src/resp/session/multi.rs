@@ -1,4 +1,9 @@
-//! The commands that were queued since MULTI.
+//! The state of a Redis transaction: the commands since `MULTI`, and the keys of `WATCH`.
+//!
+//! A Tombolo transaction covers one table, but a client may queue `SELECT`. So [`MultiQueue`] sorts
+//! the data commands into *parts* as they arrive. For example, `SET a 1`, `PUBLISH c m`,
+//! `SELECT 1`, `SET b 2` gives a first part with `SET a 1`, and a later part with `SET b 2`.
+//! `PUBLISH` and `SELECT` belong to no part. `dispatch::exec` runs each part as one call.
 
 use std::collections::HashSet;
 use std::mem::swap;
@@ -21,40 +26,46 @@ const WATCHED_KEY_OVERHEAD: usize = 384;
 /// Memory of a [`KeyWatch`] beside its keys, in bytes.
 pub(crate) const KEY_WATCH_OVERHEAD: usize = 2_048;
 
-/// A transaction that waits for its EXEC.
+/// The commands that were queued since `MULTI`. The struct also serves as a later part of itself.
+///
+/// Invariant: `data_commands` has exactly the commands that `order` marks as `First`, in the same
+/// order.
 pub(crate) struct MultiQueue {
-    /// The table that was selected before MULTI. A SELECT counts only if EXEC succeeds.
+    /// The table that was selected before `MULTI`. `EXEC` and `DISCARD` return to it, and a
+    /// successful `EXEC` then replays the queued `SELECT`s.
     pub(crate) home: SelectedTable,
-    /// The table that the commands on data work in.
+    /// The table of the first part. `None` until a data command is queued.
     pub(crate) target: Option<SelectedTable>,
-    /// The commands on data, which run together.
+    /// The encoded data commands of the first part.
     pub(crate) data_commands: Commands,
-    /// All commands in their order.
+    /// All commands in the client's order, each with the part that runs it.
     pub(crate) order: Vec<(&'static Spec, QueuedCommand)>,
-    /// The commands on data that cannot run with the first ones: those of other tables, and those
-    /// behind a command that writes to several. Each part is a transaction of its own.
+    /// The later parts: data commands of other tables, and those behind a command that uses several
+    /// tables, such as `MOVE`. Each part is a transaction of its own.
     pub(crate) later: Vec<MultiQueue>,
-    /// The first of these parts that further commands may join. `None` if the first commands too.
+    /// Set by a command that uses several tables: further commands may join only the parts in
+    /// `later` from this index on. `None` while they may also join the first part.
     pub(crate) open_from: Option<usize>,
-    /// Texts of scripts that the commands bring. A later command may name them.
+    /// The script texts in the queued commands. They are stored before `EXEC` runs, because a later
+    /// `EVALSHA` may name them.
     pub(crate) scripts: Vec<Vec<u8>>,
     /// Size of all commands, in bytes.
     pub(crate) bytes: usize,
-    /// True if a command on data may write.
+    /// True if the first part may write.
     pub(crate) writes: bool,
-    /// True if the commands on data are known to need a long run.
+    /// True if the first part is known to need a long run.
     pub(crate) is_long: bool,
     /// True if a command was refused, so that EXEC has to fail.
     pub(crate) has_error: bool,
 }
 
-/// The way in which a queued command runs.
+/// Where a queued command runs.
 pub(crate) enum QueuedCommand {
-    /// With the first commands on data.
+    /// In the first part.
     First,
-    /// With the commands of the later part that has this index.
+    /// In the later part with this index.
     Later(usize),
-    /// By itself, once those before it have run. These are its words.
+    /// By itself on this node, once the commands before it have run.
     Alone(Command),
 }
 
@@ -75,7 +86,8 @@ impl MultiQueue {
         }
     }
 
-    /// Adds a command on data in the table `place`. `writes` and `is_long` are as in the queue.
+    /// Adds a data command for the table `target` to the part of that table, or starts a new part.
+    /// `writes` and `is_long` say whether the command may write, and needs a long run.
     pub(crate) fn push(
         &mut self,
         target: SelectedTable,
@@ -109,14 +121,15 @@ impl MultiQueue {
         self.writes || self.open_from.is_some() || self.later.iter().any(|part| part.writes)
     }
 
-    /// Returns the tables of the commands on data.
+    /// Returns the table of each part.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &RawTable> {
         let parts = std::iter::once(self).chain(&self.later);
         parts.filter_map(|part| Some(&part.target.as_ref()?.table))
     }
 
-    /// Makes the part that writes to a watched table the first, because only that one is checked
-    /// against the watches. Returns false if there are several, or one that must come later.
+    /// If a later part writes to a watched table, makes it the first part, because only that one is
+    /// checked against the watches. Returns false if several parts write to watched tables, or if
+    /// the part must stay behind a command such as `MOVE`.
     pub(crate) fn put_first(&mut self, is_watched: impl Fn(&RawTable) -> bool) -> bool {
         let is_guarded = |part: &MultiQueue| {
             part.writes && part.target.as_ref().is_some_and(|it| is_watched(&it.table))
@@ -147,7 +160,7 @@ impl MultiQueue {
         true
     }
 
-    /// Returns the rows of the first commands on data.
+    /// Returns the command table entries of the first part.
     pub(crate) fn data_specs(&self) -> impl Iterator<Item = &'static Spec> {
         self.order
             .iter()
@@ -155,7 +168,7 @@ impl MultiQueue {
             .map(|(spec, _)| *spec)
     }
 
-    /// Calls `visit` for each command on data, until it fails.
+    /// Calls `visit` for each command of the first part, until it fails.
     pub(crate) fn each_data_command(
         &self,
         mut visit: impl FnMut(&'static Spec, Args<'_>) -> Done,
@@ -167,15 +180,15 @@ impl MultiQueue {
     }
 }
 
-// MERGED: The keys that a connection watches for its next EXEC.
-
-/// The watched keys of all tables.
+/// The keys that a connection watches for its next `EXEC`, in all tables.
+///
+/// Invariant: `keys` and `bytes` are the totals over `tables`, and stay within their limits.
 #[derive(Default)]
 pub(crate) struct WatchedKeys {
     tables: Vec<TableWatches>,
     pub(super) keys: usize,
     bytes: usize,
-    /// Counts the connection for INFO.
+    /// A clone of the registry's counter, which counts the connection as watching in `INFO`.
     pub(crate) counted: Option<Arc<()>>,
 }
 
@@ -221,14 +234,13 @@ impl WatchedKeys {
         Ok(())
     }
 
-    /// Bytes of memory that the watches take.
     #[inline]
     pub(crate) fn memory_bytes(&self) -> usize {
         let watches: usize = self.tables.iter().map(|known| known.watches.len()).sum();
         3 * self.bytes + WATCHED_KEY_OVERHEAD * self.keys + KEY_WATCH_OVERHEAD * watches
     }
 
-    /// True if this node has seen a watched key change, or its table go.
+    /// Returns true if this node has seen a watched key change, or a watched table dropped.
     pub(crate) fn have_changed(&self) -> bool {
         let has_changed = |it: &TableWatches| {
             it.table.is_withdrawn() || it.watches.iter().any(KeyWatch::has_changed)
@@ -241,7 +253,7 @@ impl WatchedKeys {
         self.tables.iter().map(|known| &known.table)
     }
 
-    /// The watches in one table, which its leader can check.
+    /// Returns the watches on one table, for its leader to check.
     pub(crate) fn of(&self, table: &RawTable) -> Vec<&KeyWatch> {
         let here = self.tables.iter().filter(|known| known.table.name() == table.name());
         here.flat_map(|known| &known.watches).collect()

@@ -1,4 +1,12 @@
-//! Subscriptions of a connection, and the delivery of published messages.
+//! The pub/sub subscriptions of one connection, and the encoding of their messages.
+//!
+//! Each Redis channel is a topic of the cluster, so a message published on node A reaches the
+//! subscribers on node B. A shard channel is a topic with a prefix.
+//!
+//! A client expects every message that is published after its `SUBSCRIBE` was confirmed. That holds
+//! only once the other nodes know the subscription. So the confirmation stays in the reply buffer
+//! until then, and [`PendingConfirmations`] describes the part of the buffer that waits. The
+//! connection does the waiting.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -17,7 +25,7 @@ use crate::permissions::RecordPermissions;
 use crate::resp::node_events;
 use crate::resp::server::ServerState;
 
-/// Bytes of [`PendingConfirmations::ahead`] from which no further command runs before they are sent.
+/// Size of [`PendingConfirmations::ahead`] above which it must be sent before another command runs.
 const AHEAD_LIMIT: usize = 256 << 10;
 
 /// Refuses a subscription to a topic that nodes use among themselves.
@@ -47,8 +55,8 @@ impl SubscriptionKind {
         }
     }
 
-    /// True if the subscription counts as a shard channel. A plain SUBSCRIBE can also name a shard
-    /// topic.
+    /// Returns true if the subscription counts as a shard channel. A plain `SUBSCRIBE` can also
+    /// name the topic of one.
     fn counts_as_shard(self, topic: &[u8]) -> bool {
         self != SubscriptionKind::Pattern && topic.starts_with(SHARD_TOPICS)
     }
@@ -66,18 +74,18 @@ impl SubscriptionKind {
 
 /// The subscriptions whose confirmations wait in the reply buffer until other nodes know them.
 ///
-/// Invariant: from `withheld_from` on, the buffer has no message of a confirmed subscription. So later
-/// messages of those subscriptions may overtake that part of the buffer.
+/// Invariant: from `withheld_from` on, the buffer has no message of a confirmed subscription. So
+/// later messages of those subscriptions may overtake that part of the buffer.
 pub(crate) struct PendingConfirmations {
-    /// The topics, and then the patterns.
+    /// The unconfirmed topics, and the unconfirmed patterns.
     names: [BTreeSet<Vec<u8>>; 2],
     /// Offset in the reply buffer of the first reply that has to wait.
     pub(crate) withheld_from: usize,
     /// Messages of confirmed subscriptions that are to be inserted at `withheld_from`.
     pub(crate) ahead: Vec<u8>,
-    /// True if the connection had subscriptions before.
+    /// True if the connection already had subscriptions before these.
     pub(crate) was_subscribed: bool,
-    /// True if the reply to a transaction waits, which may contain values for the client's cache.
+    /// True if the reply of an `EXEC` is withheld, which may contain values for the client's cache.
     pub(crate) has_transaction: bool,
 }
 
@@ -90,20 +98,23 @@ impl PendingConfirmations {
     }
 }
 
-/// Subscriptions of a connection, with the messages that have come for them.
+/// The subscriptions of a connection, with the messages that have arrived for them.
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     subscriber: Option<Box<Subscriber>>,
 
     shards: usize,
     unconfirmed: Option<Box<PendingConfirmations>>,
-    /// The client's user, if there may be keys that it must not hear of.
+    /// The client's user, if it is restricted. Conflict events name keys, and are filtered by its
+    /// permissions.
     pub(super) permissions: Option<Box<(Arc<ServerState>, Arc<User>)>>,
 }
 
 impl Subscriptions {
-    /// Subscribes to a channel. The reply that confirms the subscription begins at the offset
-    /// `start` of the reply buffer. `open` is called for the first subscription.
+    /// Subscribes to a channel or pattern. Returns false if the subscription exists already.
+    ///
+    /// The confirmation will begin at the offset `start` of the reply buffer. `open` creates the
+    /// subscriber, and is called only for the connection's first subscription.
     pub(crate) fn subscribe(
         &mut self,
         kind: SubscriptionKind,
@@ -171,8 +182,8 @@ impl Subscriptions {
         subscriber.is_some_and(|it| !it.topics().is_empty() || !it.patterns().is_empty())
     }
 
-    /// True if the client may send only a few commands, because RESP2 cannot tell replies from
-    /// messages.
+    /// Returns true if the client may send only pub/sub commands and a few others. That applies to
+    /// a subscribed RESP2 client, which could not tell replies from messages.
     pub(crate) fn restricts(&self, protocol: Protocol) -> bool {
         protocol == Protocol::Resp2 && self.is_subscribed()
     }
@@ -193,8 +204,8 @@ impl Subscriptions {
         })
     }
 
-    /// Makes the reply to a transaction, which begins at `start`, wait with the confirmations that
-    /// it contains.
+    /// Withholds the entire reply of an `EXEC`, which begins at `start`, if it contains
+    /// confirmations.
     pub(crate) fn withhold_from(&mut self, start: usize) {
         if let Some(unconfirmed) = &mut self.unconfirmed {
             unconfirmed.withheld_from = start;
@@ -202,24 +213,27 @@ impl Subscriptions {
         }
     }
 
-    /// Returns [`PendingConfirmations::withheld_from`], for a caller that moves the replies in the buffer.
+    /// Returns [`PendingConfirmations::withheld_from`], for a caller that moves the replies in the
+    /// buffer.
     pub(crate) fn withheld_from(&mut self) -> Option<&mut usize> {
         self.unconfirmed.as_mut().map(|unconfirmed| &mut unconfirmed.withheld_from)
     }
 
-    /// Hands the waiting confirmations to the caller, which sends them once they are settled.
+    /// Hands the waiting confirmations to the caller, which sends them once other nodes know the
+    /// subscriptions.
     #[inline]
     pub(crate) fn take_unconfirmed(&mut self) -> Option<Box<PendingConfirmations>> {
         self.unconfirmed.take()
     }
 
-    /// See [`Subscriber::settled`]. `None` if the connection has never subscribed.
+    /// Returns a future that resolves when the other nodes know all subscriptions, or `None` if the
+    /// connection has never subscribed.
     pub(crate) fn settled(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
         self.subscriber.as_ref().map(|subscriber| subscriber.settled())
     }
 
-    /// Resolves when messages have come. Writes those of the `unconfirmed` subscriptions to `held`
-    /// and the others to `due`, up to about `limit` bytes in all.
+    /// Resolves when messages have arrived. Writes those of the `unconfirmed` subscriptions to
+    /// `withheld`, and the others to `due`, up to about `limit` bytes in total.
     pub(crate) fn poll_partition(
         &mut self,
         context: &mut Context<'_>,
@@ -238,8 +252,9 @@ impl Subscriptions {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes all messages that have come, within the reply to a command. While confirmations wait,
-    /// the messages of confirmed subscriptions go ahead of these instead.
+    /// Writes all messages that have arrived into the reply of the current command. While
+    /// confirmations are waiting, the messages of confirmed subscriptions are queued ahead of those
+    /// instead.
     pub(crate) fn write_all(&mut self, reply: &mut Reply) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while let Some(message) = subscriber.try_next() {
@@ -275,7 +290,8 @@ impl Subscriptions {
         }
     }
 
-    /// Resolves with an error when the client misses a message.
+    /// Resolves with an error when the client has missed a message, for example because its queue
+    /// overflowed.
     pub(crate) async fn cut_off(&self) -> io::Error {
         match &self.subscriber {
             Some(subscriber) => subscriber.cut_off().await,

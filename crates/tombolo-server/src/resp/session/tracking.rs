@@ -1,4 +1,16 @@
-//! The state of a connection whose client has a cache: CLIENT TRACKING.
+//! The state of a connection with `CLIENT TRACKING`, whose client caches what it reads.
+//!
+//! The dispatch calls [`Tracking::begins`] before a data command and [`Tracking::ends`] after it.
+//! `begins` registers the keys that the command will read, so that their next change sends the
+//! client an invalidation (see `notify::caches`).
+//!
+//! Invariant: a key is registered before it is read. A concurrent write can then cause a needless
+//! invalidation, but never a missed one.
+//!
+//! With `NOLOOP`, a client wants no invalidations for its own writes. The table's change feed does
+//! not say which client made a change. So the invalidations of the keys that a command may write
+//! are deferred while it runs, and `ends` compares each key's last write with the command's
+//! receipt.
 
 use std::sync::Arc;
 
@@ -19,15 +31,16 @@ pub(crate) struct Tracking {
     pub(crate) caching: Option<bool>,
     /// Choice of CLIENT CACHING for the current command or transaction.
     current: Option<bool>,
-    /// The selected table.
+    /// The selected table, with the keys that clients have read in it.
     followed: Arc<FollowedTable>,
     writing: Option<PendingOwnWrite>,
-    /// What the current command has used. Every read that is tracked must be recorded here.
+    /// The keys of the current command. Their invalidations go behind its reply, so every tracked
+    /// read must be recorded here.
     pub(crate) command: CommandKeys,
 }
 
-/// The keys that the current command of a NOLOOP client may write. Their invalidations are held
-/// back until it is known whose write they tell of.
+/// The keys that the current command of a `NOLOOP` client may write. Their invalidations are
+/// deferred until it is known whose write caused them.
 struct PendingOwnWrite {
     keys: Vec<Vec<u8>>,
     is_script: bool,
@@ -41,7 +54,7 @@ impl Drop for Tracking {
 }
 
 impl Tracking {
-    /// Replaces the tracking of a client by one with other options.
+    /// Turns tracking on for a client, or replaces its options.
     pub(crate) fn replace(
         old: &mut Option<Box<Tracking>>,
         notifier: &Arc<Notifier>,
@@ -71,7 +84,7 @@ impl Tracking {
         }));
     }
 
-    /// Bytes of memory that the prefixes take, here and in the list of all clients.
+    /// Returns the memory of the prefixes in bytes, here and in the list of all broadcast clients.
     pub(crate) fn memory_bytes(&self) -> usize {
         2 * self
             .options
@@ -87,7 +100,7 @@ impl Tracking {
         self.followed = self.notifier.follow(table);
     }
 
-    /// Begins the command or transaction that the latest CLIENT CACHING applies to.
+    /// Makes the latest `CLIENT CACHING` apply to the command or transaction that starts now.
     pub(crate) fn take_caching_choice(&mut self) {
         self.current = self.caching.take();
     }
@@ -113,7 +126,7 @@ impl Tracking {
         !prefixes.is_empty() && !spec.keys_of(args).any(has_prefix)
     }
 
-    /// Notes keys that are about to be read, unless the client does not cache them.
+    /// Registers keys that are about to be read, unless the client will not cache them.
     fn reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
         // A client in broadcast mode caches its reads too, although they need no tracking.
         self.command.is_cached |= self.options.broadcast || self.caches();
@@ -123,7 +136,7 @@ impl Tracking {
         }
     }
 
-    /// Notes the keys of a command on data that is about to run, alone or in a transaction.
+    /// Records the keys of a data command that is about to run, alone or in a transaction.
     pub(crate) fn uses(&mut self, spec: &Spec, args: Args<'_>) {
         self.command.keys.extend(spec.keys_of(args).map(Box::from));
         self.command.flushes |= spec.has(FLUSHES);
@@ -133,8 +146,8 @@ impl Tracking {
         }
     }
 
-    /// Notes a key that was read before this call. The client gets an invalidation if
-    /// `has_changed`, which is asked once the key is tracked, so that no change is missed.
+    /// Registers a key that a script has already read. `has_changed` is called after that, so that
+    /// no change is missed. If it returns true, the client gets an invalidation at once.
     pub(crate) fn has_read(&mut self, key: &[u8], has_changed: impl FnOnce() -> bool) {
         self.command.keys.insert(key.into());
         self.reads([key].into_iter());
@@ -143,7 +156,8 @@ impl Tracking {
         }
     }
 
-    /// Notes the keys of a command on data that is about to run. [`Tracking::ends`] must follow.
+    /// Records the keys of a data command that is about to run alone, and defers their
+    /// invalidations for a `NOLOOP` client. [`Tracking::ends`] must follow.
     pub(crate) fn begins(&mut self, spec: &Spec, args: Args<'_>) {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         self.uses(spec, args);
@@ -159,11 +173,13 @@ impl Tracking {
         self.writing = Some(PendingOwnWrite { keys, is_script });
     }
 
-    /// Ends an attempt of a command. `written` is its last write, if it has made any.
+    /// Ends an attempt of a command, and sends the deferred invalidations that other clients'
+    /// writes have caused. `written` is the command's last write, if it has made any.
     pub(crate) fn ends(&mut self, written: Option<Receipt>) {
         let Some(PendingOwnWrite { keys, is_script }) = self.writing.take() else { return };
         let FollowedTable { table, readers, .. } = &*self.followed;
-        // The changes of this write must be read while they are still held back.
+        // Read this write's changes from the feed now, while their invalidations are still
+        // deferred.
         self.notifier.catch_up(table);
         for key in keys {
             let is_own = written.is_some_and(|own| match table.last_write(&key) {
@@ -192,7 +208,7 @@ pub(crate) struct TrackingOptions {
 }
 
 impl TrackingOptions {
-    /// Parses the words after ON.
+    /// Parses the arguments after `ON`.
     pub(crate) fn parse(args: Args<'_>) -> Result<TrackingOptions, Failure> {
         let mut options = TrackingOptions::default();
         let mut words = args.from(3);

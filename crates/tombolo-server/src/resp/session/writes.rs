@@ -1,5 +1,15 @@
-//! The writes of a connection, and the replies that wait for their acknowledgements. If these do
-//! not come in time, a reply is replaced by an error.
+//! Withholds the replies to writes until other nodes have acknowledged the writes.
+//!
+//! A local write is applied at once, and its reply goes into the reply buffer. But the client must
+//! not see that reply before the nodes that the setting `ack` requires have the write. Waiting
+//! after each command would cost a round trip per write.
+//!
+//! So [`WriteTracker`] records each write with the position of its reply. Suppose that a client
+//! pipelines 100 `SET`s. Acknowledgements are cumulative, so the connection waits once, for the
+//! last write to each table, and then sends all replies. If that wait times out, the reply of each
+//! unacknowledged write is replaced with a `NOACK` error.
+//!
+//! Invariant: no reply to a write is sent before [`WriteTracker::settle`] has handled that write.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -19,14 +29,18 @@ use crate::resp::settings::Settings;
 const INITIAL_PENDING_CAPACITY: usize = 16;
 
 /// The writes of one connection.
+///
+/// Invariant: `ended <= pending.len()`, and the entry in `latest` of each pending write is awaited.
 #[derive(Default)]
 pub(crate) struct WriteTracker {
+    /// The latest write to each table. `WAIT` uses these entries, so they outlive the pending
+    /// writes.
     latest: Vec<LatestWrite>,
     /// Index in `latest` of the connection's last write.
     last: Option<usize>,
-    /// Index in `latest` of this node's writes to the selected table.
+    /// Index in `latest` of the local writes to the selected table, as a cache.
     selected: Option<usize>,
-    /// Writes of this batch that are not known to be acknowledged, in the order of their commands.
+    /// The writes whose replies are withheld, in the order of their commands.
     pending: Vec<PendingWrite>,
     /// Number of entries in `pending` whose commands have ended.
     ended: usize,
@@ -36,13 +50,14 @@ pub(crate) struct WriteTracker {
     has_written: bool,
 }
 
-/// The latest write to one table. Acknowledgements are cumulative, so it stands for the earlier
+/// The latest write to one table. Acknowledgements are cumulative, so it stands for all earlier
 /// ones.
 struct LatestWrite {
     table: RawTable,
     receipt: Receipt,
-    /// True for writes that were waited for already. They have a separate entry, because a leader
-    /// may have made them, and receipts of different processes are not comparable.
+    /// True for writes that were already awaited, such as forwarded ones. They have an entry of
+    /// their own, because another node may have made them, and receipts of different nodes are not
+    /// comparable.
     is_settled: bool,
     /// True if the write has to be acknowledged before the next replies are sent.
     is_awaited: bool,
@@ -51,13 +66,13 @@ struct LatestWrite {
 /// A write, with the position of its command's reply in the reply buffer.
 struct PendingWrite {
     reply: Range<usize>,
-    /// Index of the table in `WriteTracker::latest`.
+    /// Index of the write's table in [`WriteTracker::latest`].
     slot: usize,
     receipt: Receipt,
 }
 
 impl WriteTracker {
-    /// Records a write of this node. The reply is held back until the write is acknowledged.
+    /// Records a local write. Its reply is withheld until the write is acknowledged.
     pub(crate) fn wrote(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.slot(table, receipt, false);
         self.add_pending(slot, receipt);
@@ -76,7 +91,8 @@ impl WriteTracker {
         self.selected = None;
     }
 
-    /// Records a write, if there was one, whose acknowledgements were waited for already.
+    /// Records a write whose acknowledgements were already awaited. `receipt` is `None` if nothing
+    /// was written.
     pub(crate) fn settled(&mut self, table: &RawTable, receipt: Option<Receipt>) {
         if let Some(receipt) = receipt {
             let slot = self.slot(table, receipt, true);
@@ -117,14 +133,15 @@ impl WriteTracker {
             });
             return self.latest.len() - 1;
         };
-        // The handle of a dropped table gets no acknowledgements.
+        // The table may have been dropped and created again. The old handle would get no
+        // acknowledgements.
         if self.latest[slot].table.is_withdrawn() {
             self.latest[slot].table = table.clone();
         }
         slot
     }
 
-    /// Ends a command, whose reply has this position in the reply buffer.
+    /// Records that the current command has ended, and where its reply is in the reply buffer.
     #[inline]
     pub(crate) fn replied(&mut self, reply: Range<usize>) {
         debug_assert!(reply.start <= reply.end, "a reply has a position in the buffer");
@@ -148,7 +165,7 @@ impl WriteTracker {
         self.current
     }
 
-    /// The place of the current command's last write among the pending ones.
+    /// Returns the index of the current command's last write among the pending writes.
     pub(crate) fn index_of_current(&self) -> Option<usize> {
         (self.ended..self.pending.len()).next_back()
     }
@@ -158,7 +175,6 @@ impl WriteTracker {
         self.pending.len()
     }
 
-    /// Bytes of memory that the pending replies take.
     #[inline]
     pub(crate) fn memory_bytes(&self) -> usize {
         self.pending.capacity() * size_of::<PendingWrite>()
@@ -186,10 +202,11 @@ impl WriteTracker {
         self.latest.iter().map(|latest| (&latest.table, latest.receipt))
     }
 
-    /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write
-    /// that is not acknowledged in time. Returns the places of these writes.
+    /// Waits until all pending writes are acknowledged, for at most `ack_timeout`. In `reply`,
+    /// replaces the reply of each write that timed out with an error. Returns the indices of those
+    /// writes.
     ///
-    /// `offset` is the beginning of a reply in the buffer, and moves with that reply.
+    /// `offset` is the start of some reply in the buffer. It is updated if that reply moves.
     pub(crate) async fn settle(
         &mut self,
         settings: &Settings,
@@ -254,13 +271,12 @@ impl WriteTracker {
     }
 }
 
-// MERGED: The messages that the scripts of a connection have published.
-
-/// Messages that wait until the writes of their scripts are acknowledged. So every subscriber finds
-/// these writes, on whichever node it reads.
+/// The messages that the scripts of a connection have published. They wait here until the script's
+/// write is acknowledged, so that a subscriber that reacts to one finds the write on its own node.
 #[derive(Default)]
 pub(crate) struct ScriptOutbox {
-    /// Each with the place of its script among the connection's pending writes, if it has one.
+    /// Each message with the index of its script's write among the pending writes, if the script
+    /// wrote.
     messages: VecDeque<(Message, Option<usize>)>,
     bytes: usize,
 }
@@ -270,7 +286,6 @@ fn size(message: &Message) -> usize {
 }
 
 impl ScriptOutbox {
-    /// Bytes of memory that the messages take.
     #[inline]
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
@@ -281,7 +296,7 @@ impl ScriptOutbox {
             .extend(messages.inspect(|message| self.bytes += size(message)).map(|it| (it, write)));
     }
 
-    /// Drops the messages of the scripts whose writes have these places, which are sorted.
+    /// Discards the messages of the scripts whose writes have these indices, which must be sorted.
     pub(crate) fn drop_of(&mut self, unacknowledged: &[usize]) {
         let is_kept = |write: usize| unacknowledged.binary_search(&write).is_err();
         self.messages.retain(|(_, write)| write.is_none_or(is_kept));
