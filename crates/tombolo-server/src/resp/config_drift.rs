@@ -1,4 +1,9 @@
-//! Warnings of the settings and files of this node that the state of its cluster overrules.
+//! Warns when the state of the cluster overrides a setting of this node.
+//!
+//! Settings such as `--consistency`, `--acl-file` and `tables` apply only when something is
+//! created. For example, if database 0 exists as `ordered`, a node that restarts with
+//! `--consistency eventual` leaves it unchanged. Without a warning, the operator would believe that
+//! the setting is in effect.
 
 use tombolo_redis::DATABASES;
 
@@ -8,7 +13,7 @@ use crate::databases::{default_name, hidden_databases};
 use crate::strict_tables::supports_eviction;
 use crate::timeouts::CONFIG_DRIFT_INTERVAL;
 
-/// Logs each difference when it arises. Never returns.
+/// Logs each difference once, when it arises. Never returns.
 pub(super) async fn warn(server: &ServerState) {
     server.joined().await;
     let mut logged = Vec::new();
@@ -29,6 +34,7 @@ pub(super) async fn warn(server: &ServerState) {
     }
 }
 
+/// Compares `--consistency` and `--maxmemory-policy` with the numbered databases.
 fn of_databases(server: &ServerState) -> Vec<String> {
     let policy = server.settings().maxmemory_policy.filter(|_| server.has_set_policy());
     let hidden = hidden_databases(server.node());

@@ -1,7 +1,9 @@
-//! The functions of policies: those in Lua, and the check that some node has the others.
+//! Conflict policies that name a function: runs those in Lua, and checks that those in Rust exist.
 //!
-//! Each island can replace a library. So a policy names its function together with the digest of
-//! the library's text, and a table of its own keeps each such text for good.
+//! All nodes must resolve a conflict in the same way; see rule "Siblings". But during a partition
+//! each side can replace a library. So the policy `lua(pick)` is stored as `lua(pick@DIGEST)`,
+//! where the digest identifies the library's text. An internal table keeps every such text for
+//! good, so a later `FUNCTION LOAD REPLACE` changes no table until the table is altered.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, Weak};
@@ -18,27 +20,28 @@ use crate::lock::lock;
 use crate::permissions::RecordPermissions;
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Table of the texts of the libraries that policies have named, by their digests.
+/// The internal table with the text of every library that a policy has named, by its digest.
 pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;
 
-/// Number of the hexadecimal digits of a digest.
+/// Length of a digest in hexadecimal digits.
 const DIGEST_DIGITS: usize = 20;
 
-/// Bytes of the decisions that a node remembers, and those of each beside its value.
+/// Maximum size of the cache of decisions, in bytes. Each entry counts [`DECISION_OVERHEAD`]
+/// besides its value.
 const MAX_CACHED_DECISION_BYTES: usize = 16 << 20;
 const DECISION_OVERHEAD: usize = 160;
 
-/// The refusal of a user that may not.
+/// The error for a user that fails [`may_choose`].
 pub(crate) const LUA_PERMISSIONS_NEEDED: &str = "setting a Lua conflict function requires the permissions to run \
                                  FUNCTION LOAD, and to read and write all keys of the table";
 
 type Decision = Result<Option<Vec<u8>>, String>;
 
-/// The runner of conflict functions on a node.
+/// Runs Lua conflict functions for the node.
 pub(super) struct LuaInterpreter {
     node: Weak<Node>,
-    /// The latest decisions by the hashes of their questions, and their size. Every read of a key
-    /// asks, until its outcome is written.
+    /// Recent decisions by the hash of their inputs, and their total size in bytes. Every read of a
+    /// key in conflict needs the decision, until the resolution is written.
     decided: Mutex<(HashMap<String, Decision>, usize)>,
 }
 
@@ -83,8 +86,8 @@ impl Interpreter for LuaInterpreter {
     }
 }
 
-/// Returns true if a user may give a table a policy. A function in Lua reads and replaces every
-/// value in conflict, and runs for no user.
+/// Returns true if a user may give `table` this policy. A Lua function reads and replaces any value
+/// in conflict without ACL checks, so the user needs `FUNCTION LOAD` and all keys of the table.
 pub(crate) fn may_choose(permissions: RecordPermissions<'_>, table: &str, policy: &Policy) -> bool {
     let load = permissions.commands.named(b"function|load");
     !matches!(policy, Policy::Lua(_))
@@ -92,8 +95,8 @@ pub(crate) fn may_choose(permissions: RecordPermissions<'_>, table: &str, policy
             && load.is_some_and(|it| permissions.permit(it, None, None).is_ok())
 }
 
-/// Refuses a policy for `table` that no node can carry out. A function in Lua gets the digest of
-/// the library that has it now, whose text all linked nodes have afterwards.
+/// Prepares `policy` for `table`, or fails if no node can run it. For a Lua function, stores the
+/// current text of its library on all linked nodes, and adds the digest to `policy`.
 pub(crate) async fn prepare(
     node: &Node,
     table: &str,
@@ -137,9 +140,9 @@ pub(crate) async fn prepare(
 /// Does the same as [`prepare`] for a table that a client creates, perhaps not for the first time.
 ///
 /// If the table exists with `lua(NAME@DIGEST)`, then a request for `lua(NAME)` becomes that policy,
-/// whatever the library is now. So a program can load its library and create its table at each
-/// start. Only an alteration gives the table a new text: otherwise the old and the new version of a
-/// program would replace each other's function during a deployment.
+/// whatever the library is now. So an application can load its library and create its table at each
+/// start. Only `TOMBOLO ALTER` gives the table a new text. Otherwise the old and the new version of
+/// an application would keep replacing each other's function during a deployment.
 pub(super) async fn prepare_create(
     node: &Node,
     table: &str,
@@ -160,7 +163,8 @@ pub(super) async fn prepare_create(
                  is loaded now"
             );
         } else if find(node, function).is_none() {
-            // The cluster has lost the text, and the client has loaded it again.
+            // The cluster has lost the stored text, and the client has loaded the same library
+            // again.
             prepare(node, table, &mut policy.clone()).await?;
         }
     }
@@ -168,13 +172,13 @@ pub(super) async fn prepare_create(
     Ok(())
 }
 
-/// Returns true for `lua(NAME)` without the digest of a library. Requests have that form, and so
-/// has a table of the configuration until its function is loaded.
+/// Returns true for `lua(NAME)` without a digest. Requests have that form, and so has a table of
+/// the configuration until its function is loaded.
 pub(super) fn lacks_digest(policy: &Policy) -> bool {
     matches!(policy, Policy::Lua(function) if !function.contains('@'))
 }
 
-/// Returns true if `requested` is `lua(NAME)`, and `present` is that function with any text.
+/// Returns true if `requested` is `lua(NAME)`, and `present` is that function with any digest.
 pub(super) fn is_version_of(present: &Policy, requested: &Policy) -> bool {
     let (Policy::Lua(present), Policy::Lua(name)) = (present, requested) else { return false };
     present.split('@').next().is_some_and(|function| function.eq_ignore_ascii_case(name))

@@ -1,7 +1,9 @@
 //! `maxmemory-policy`: the eviction policy of all numbered databases.
 //!
-//! Each table has its policy in its declaration. The table of settings keeps the policy that was
-//! last set for all databases, for those that are first used later.
+//! Redis has one policy for the server, but in Tombolo each table has its own. So
+//! `CONFIG SET maxmemory-policy allkeys-lru` alters every numbered database. It also stores the
+//! policy in the internal table of settings, for databases that are created later. A background
+//! task repairs a database that some node created before it had received that record.
 
 use std::sync::Arc;
 
@@ -19,10 +21,10 @@ use crate::strict_tables::supports_eviction;
 use crate::table_spec::TableSpec;
 use crate::timeouts::EVICTION_POLICY_INTERVAL;
 
-/// Name of the setting.
+/// The name of the setting, which is also its key in the table of settings.
 pub(crate) const POLICY: &str = "maxmemory-policy";
 
-/// Key of the policy with which a node was last started.
+/// The key, in the table of settings, of the policy with which a node was last started.
 const POLICY_AT_START: &str = "maxmemory-policy-at-start";
 
 impl ServerState {
@@ -36,8 +38,10 @@ impl ServerState {
         str::from_utf8(&settings.get(key.as_bytes())?).ok()?.parse().ok()
     }
 
-    /// Sets the eviction policy of all numbered databases, on every node. A node that has the
-    /// returned write also has the alterations, which are sent before it.
+    /// Sets the eviction policy of all numbered databases, on every node.
+    ///
+    /// Returns the write to the table of settings. A node that has acknowledged it also has the
+    /// altered tables, because those changes are sent first.
     pub(crate) async fn set_eviction_policy(
         &self,
         evict: Evict,
@@ -61,7 +65,7 @@ impl ServerState {
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
-    /// Alters a database, unless it is a bag or strict, and so cannot evict.
+    /// Gives one database the policy, unless it cannot evict.
     async fn apply_policy(&self, table: &RawTable, evict: Evict) -> Result<(), AdminFailure> {
         let old = table.declaration();
         if !supports_eviction(table) || old.evict == evict {
@@ -70,15 +74,15 @@ impl ServerState {
         Ok(self.node().admin().alter(table.name(), TableConfig { evict, ..old }).await?)
     }
 
-    /// Sets the policy with which this node was started, unless a node was started with it before.
-    /// So a restart does not undo a later `CONFIG SET`.
+    /// Applies the policy from this node's settings, unless it equals the policy with which a node
+    /// was last started. So a restart does not undo a later `CONFIG SET`.
     async fn apply_policy_at_start(&self) -> Result<(), Failure> {
         let Some(evict) = self.settings().maxmemory_policy else { return Ok(()) };
         self.joined().await;
         let settings = internal_table(self.node(), SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(POLICY_AT_START) != Some(evict) {
-            // A table of the configuration has its own `evict` there.
+            // A table of the configuration has its own option `evict`, which wins.
             self.set_eviction_policy_except(evict, &self.settings().tables).await?;
             let stored =
                 settings.insert(POLICY_AT_START.as_bytes(), evict.to_string().as_bytes(), None);
@@ -87,8 +91,8 @@ impl ServerState {
         Ok(())
     }
 
-    /// Gives the policy to databases that a node created before it had heard of the policy. One
-    /// that was altered since keeps its own.
+    /// Applies the stored policy to databases that a node created before it had received the
+    /// policy. A database that was altered since keeps its own.
     async fn apply_policy_to_new_databases(&self) -> Result<(), AdminFailure> {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
         let tables =
@@ -101,7 +105,7 @@ impl ServerState {
     }
 }
 
-/// Keeps the policy of the databases as it was set. Never returns.
+/// Applies the policy at startup, and then to each new database. Never returns.
 pub(super) async fn keep_policy(server: Arc<ServerState>) {
     while let Err(error) = server.apply_policy_at_start().await {
         tracing::warn!("cannot apply --{POLICY} yet, will retry: {error}");

@@ -1,14 +1,15 @@
-//! Exports: the numbered databases at one moment, as a data file of Redis (RDB).
+//! Exports the numbered databases as a Redis data file (RDB), for `redis-cli --rdb` and
+//! `tombolo export`.
 //!
-//! `SYNC` calls [`begin`], which captures all numbered tables. A thread then writes the file as
-//! fast as the client reads it. The keys of a bag become sets, and leases become expiries: see
-//! [`TableExport`].
+//! `SYNC` calls [`begin`], which takes a copy-on-write snapshot of all numbered tables. A thread
+//! then encodes the file as fast as the client reads it, while writers continue. The keys of a bag
+//! become sets, and leases become expiries: see [`TableExport`].
 //!
-//! The reply to `SYNC` has no place for remarks, so the file itself has them, as notes that Redis
-//! ignores. A note of the name [`LEFT_OUT`] names data that the file lacks, such as a table without
-//! a number. `tombolo export` then does not end with status 0. A note of the name [`WARNING`] names
-//! data that is in the file, but stays in Redis longer than it would here. The node also logs these
-//! notes, because `redis-cli --rdb` does not read them.
+//! The reply to `SYNC` has no place for remarks, so they go into auxiliary fields of the file,
+//! which Redis ignores. A note named [`LEFT_OUT`] describes data that the file lacks, such as a
+//! table without a number; `tombolo export` then exits with an error status. A note named
+//! [`WARNING`] describes data that will live longer in Redis than it would here. The node also logs
+//! the notes, because `redis-cli --rdb` does not show them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};
@@ -29,18 +30,19 @@ use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 use super::libraries::{LIBRARIES, LoadedLibrary};
 use super::server::{ServerState, random_id};
 
-/// Number of keys after which the next table has its turn.
+/// Number of keys that are written of one table before the next table has its turn.
 const KEYS_PER_TURN: usize = 512;
-/// Largest piece of the file that waits for the connection, in bytes.
+/// Maximum size of one chunk of the file on its way to the connection, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
-/// The rest of the reply to SYNC, piece by piece. Nothing follows an error.
+/// The reply to `SYNC`, in chunks. Nothing follows an error.
 pub(crate) type ExportChunks = mpsc::Receiver<io::Result<Vec<u8>>>;
 
-/// The options that a client has set with REPLCONF, and the export that it has asked for.
+/// The options that a client has set with `REPLCONF`, and the export that it has requested.
 #[derive(Default)]
 pub(crate) struct ExportRequest {
-    /// True if the client knows a transfer that ends with a mark, instead of having a length.
+    /// True if the client accepts a file that ends with a mark, instead of starting with its
+    /// length.
     pub(crate) knows_mark: bool,
     /// True if the client expects no commands after the file.
     pub(crate) wants_only_file: bool,
@@ -50,15 +52,16 @@ pub(crate) struct ExportRequest {
     pub(crate) chunks: Option<ExportChunks>,
 }
 
-/// The captured tables of an export.
+/// The snapshots from which an export is written.
 struct Export {
-    /// The databases that have keys left. They take turns, so that none piles up replaced values.
+    /// The databases that have keys left. They take turns, because a snapshot keeps the old value
+    /// of every key that is overwritten before it is exported.
     databases: VecDeque<(u8, TableExport)>,
     libraries: Option<TableCapture>,
     left_out: Vec<String>,
 }
 
-/// Begins an export, which a thread writes as fast as the pieces are taken.
+/// Starts an export on a thread of its own, and returns the receiver of its chunks.
 pub(crate) async fn begin(
     server: &ServerState,
     only_functions: bool,
@@ -92,7 +95,8 @@ pub(crate) async fn begin(
     Ok(chunks)
 }
 
-/// Returns the tables of an export with their numbers, and a note for each other one with records.
+/// Returns the tables to export with their numbers, and a note for each table whose data is left
+/// out.
 fn choose(server: &ServerState) -> (Vec<(u8, RawTable)>, Vec<String>) {
     let names = server.databases();
     let mut numbered = Vec::new();
@@ -141,7 +145,7 @@ fn has_visible_records(table: &RawTable) -> bool {
     }
 }
 
-/// Returns the error reply for tables that cannot be captured.
+/// Returns the error reply for a snapshot that could not be taken.
 fn refusal(error: BackupError) -> String {
     match error {
         BackupError::Unconfirmed { table, error } => {
@@ -180,9 +184,9 @@ impl Export {
         sink.write_all(mark.as_bytes())
     }
 
-    /// Returns libraries of which no two have a function of one name. Two nodes may have loaded
-    /// such libraries at once, and Redis would not start from them. As in `FCALL`, the last name
-    /// wins.
+    /// Returns the libraries to export, without any that repeats a function name. Two nodes may
+    /// have loaded such libraries concurrently, and Redis would refuse the file. As in `FCALL`, the
+    /// library with the last name wins.
     fn loadable_libraries(&mut self) -> io::Result<Vec<LoadedLibrary>> {
         let mut all = Vec::new();
         if let Some(mut capture) = self.libraries.take() {
@@ -211,8 +215,8 @@ impl Export {
     }
 }
 
-/// Writes about [`KEYS_PER_TURN`] keys of a table to the database `number`. Returns false at its
-/// end.
+/// Writes the next [`KEYS_PER_TURN`] keys or so of a table, as database `number`. Returns false at
+/// the end of the table.
 fn write_keys(
     file: &mut rdb::Writer<impl Write>,
     number: u8,
@@ -237,7 +241,7 @@ fn write_keys(
     Ok(true)
 }
 
-/// Writes a note for each thing that the exported keys of a table do not express.
+/// Writes a note for each property of a table's data that the RDB format cannot express.
 fn write_losses(file: &mut rdb::Writer<impl Write>, table: &TableExport) -> io::Result<()> {
     let ExportLosses { unresolved, owned_by_nodes, member_expiries } = table.losses();
     let name = table.name();
@@ -273,7 +277,7 @@ fn write_note(file: &mut rdb::Writer<impl Write>, kind: &str, note: &str) -> io:
     file.aux(kind, note)
 }
 
-/// Passes bytes to the connection, and waits while that is behind.
+/// Passes the bytes of the file to the connection, and blocks while the client is behind.
 struct ChunkSink<'a>(&'a mpsc::Sender<io::Result<Vec<u8>>>);
 
 impl Write for ChunkSink<'_> {

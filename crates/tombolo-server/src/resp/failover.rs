@@ -1,22 +1,36 @@
-//! Chooses the master: the one node to which Sentinels and proxies send all clients.
+//! Chooses the *master*, the one node to which Sentinels and proxies send all clients.
 //!
-//! Every node accepts writes, but programs expect all their connections to reach one server. For
-//! example, `CLIENT TRACKING ON REDIRECT 7` names another connection of the same program.
+//! Every node accepts writes, but applications expect all their connections to reach one server.
+//! For example, `CLIENT TRACKING ON REDIRECT 7` names another connection of the same application.
+//!
+//! # The choice
 //!
 //! A node is a *candidate* while it is ready and has a majority. The candidate with the lowest name
 //! is the master, so all nodes on one side of a partition agree without a vote. With the failover
-//! scope `site`, only the candidates in the node's own site count. The
-//! [Sentinel](crate::resp::failover) and `/ready?master` both report this choice.
+//! scope `site`, only the candidates in the node's own site count. The [`Sentinel`] and
+//! `/ready?master` both report this choice.
 //!
-//! A [`Candidacy`] is a subscription to a private topic, whose name describes the node. Linked
-//! nodes know each other's subscriptions, so a candidacy ends with its link or its process.
+//! A [`Candidacy`] is a subscription to a private topic whose name describes the node. Linked nodes
+//! know each other's subscriptions, so a candidacy ends with its link or its process.
 //!
 //! Invariant: a node without a majority reports no master. [`MasterChoice::master`] checks the
 //! majority on every call, and does not wait for the next renewal of the candidacy.
 //!
-//! There are two exceptions to the lowest name. Nodes with a Sentinel port come before those
-//! without, because a Sentinel can only name the former. And a node that keeps losing its majority
-//! leaves the clients to the other nodes for a while.
+//! There are two exceptions to the lowest name. Nodes with a Sentinel port come first, because a
+//! Sentinel can name only those. And a node that keeps losing its majority stands back for a while.
+//!
+//! # Fencing
+//!
+//! Suppose that n3 is cut off from n1 and n2. A Sentinel or a Kubernetes Service then sends new
+//! connections to n1, but cannot close those that an application has open on n3. The application
+//! would use two nodes, even after the partition has healed. So n3 closes them itself
+//! ([`Fencing`]):
+//! - With a Sentinel port, it disconnects its clients once, so that they look up the master again.
+//!   A former master also rejects new clients for as long as other Sentinels may still name it.
+//! - With [`require_majority`](super::Settings::require_majority), it disconnects its clients and
+//!   rejects new ones until it has a majority again.
+//!
+//! Invariant: clients of the Sentinel port are never disconnected or rejected.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -76,7 +90,8 @@ impl Failover {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) node: String,
-    /// The addresses that Sentinels tell their clients. Empty if the node has no Sentinel port.
+    /// The node's Redis and Sentinel addresses, as `host port host port`. Empty if it has no
+    /// Sentinel port.
     addresses: String,
 }
 
@@ -128,7 +143,8 @@ impl MasterChoice {
         if let Some(best) = self.candidates().into_iter().next() {
             return Ok(best);
         }
-        // A node that has just become ready is a candidate only from its next renewal on.
+        // A node that has just become ready is listed only after its next renewal, but may serve
+        // already.
         match self.node.missing().first() {
             None => Ok(self.own.clone()),
             Some(why) => Err(format!("no node is ready; on this node, {why}")),
@@ -150,10 +166,10 @@ impl MasterChoice {
     }
 }
 
-/// The state of this node's majority, as a renewal of its [`Candidacy`] has found it.
+/// The state of this node's majority, as [`Candidacy::renew`] has found it.
 pub(super) enum Majority {
     Present,
-    /// The node has served since it last lacked a majority, and lacks one now, for this reason.
+    /// The node has just lost its majority, for this reason. It was ready to serve clients before.
     JustLost(String),
     Absent,
 }
@@ -175,7 +191,7 @@ impl<'c> Candidacy<'c> {
         Candidacy { choice, subscriber, has_served: false, lost_at: None, was_loss_repeated: false }
     }
 
-    /// Makes this node a candidate if it can be the master, and otherwise withdraws it.
+    /// Makes this node a candidate if it can be the master, and otherwise ends its candidacy.
     pub(super) fn renew(&mut self) -> Majority {
         let MasterChoice { node, own } = self.choice;
         if self.subscriber.is_cut_off() {
@@ -209,29 +225,24 @@ impl<'c> Candidacy<'c> {
     }
 }
 
-// MERGED: The node as a Redis Sentinel, which tells clients the address of the
-// [master](crate::resp::failover).
-//
-// A client asks once, and then stays with its node. So the Sentinel also announces each change of
-// the master, and a node that loses its majority [disconnects its clients](crate::resp::failover),
-// so that they ask again.
+// The Sentinel port.
 
-/// The port on which a node answers as a Redis Sentinel.
+/// The port on which a node acts as a Redis Sentinel.
 #[derive(Debug)]
 pub struct SentinelPort {
     /// The socket of the port.
     pub listener: Listener,
-    /// Names under which clients ask for the master.
+    /// The master names that clients may query, as in `SENTINEL GET-MASTER-ADDR-BY-NAME`.
     pub names: Vec<String>,
-    /// Address under which clients reach this node's data.
+    /// The address at which clients reach this node's Redis port.
     pub data: Address,
-    /// Address under which clients reach this port.
+    /// The address at which clients reach this Sentinel port.
     pub address: Address,
     /// Time for which other Sentinels may still name this node after it has lost its majority.
     pub named_after_loss: Duration,
 }
 
-/// An address that is told to clients.
+/// An address that a Sentinel gives to clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Address {
     /// A host name, or an IP address without brackets.
@@ -240,7 +251,7 @@ pub struct Address {
     pub port: u16,
 }
 
-/// Writes the address as the messages of a Sentinel have it: `host port`.
+/// Formats the address as in the messages of a Sentinel: `host port`.
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.host, self.port)
@@ -267,20 +278,23 @@ impl SentinelCandidate {
     }
 }
 
-/// The masters that a Sentinel has named.
+/// The masters that a Sentinel has reported to clients.
 #[derive(Default)]
 struct ReportedMasters {
     latest: Option<SentinelCandidate>,
-    /// The master before, and the time at which the change is to be announced.
+    /// The previous master, and the time at which the change is to be announced.
     replaced: Option<(SentinelCandidate, Instant)>,
 }
 
-/// The state of a node's Sentinel.
+/// Tells clients the address of the master, in the protocol of Redis Sentinel.
+///
+/// A client looks the master up once, and then stays with that node. So the Sentinel also announces
+/// each change of the master with `+switch-master`.
 pub(crate) struct Sentinel {
     choice: MasterChoice,
     pub(crate) names: Vec<String>,
     pub(crate) own: SentinelCandidate,
-    /// The channels of the port. Clients of the data can neither publish nor be heard here.
+    /// The pub/sub channels of the Sentinel port. They are separate from the cluster's channels.
     pub(crate) channels: LocalTopics,
     /// See [`SentinelPort::named_after_loss`].
     named_after_loss: Duration,
@@ -309,9 +323,10 @@ impl Sentinel {
         self.choice.candidates().into_iter().filter_map(SentinelCandidate::of).collect()
     }
 
-    /// Returns the master, or the reason why there is none. Notes a change for its announcement.
+    /// Returns the master, or the reason why there is none. If the master has changed, schedules
+    /// the announcement.
     pub(crate) fn master(&self) -> Result<SentinelCandidate, String> {
-        // Locked from the start, so that an older choice cannot be noted after a newer one.
+        // Lock before choosing, so that an older choice cannot be recorded after a newer one.
         let mut named = lock(&self.named);
         let master = SentinelCandidate::of(self.choice.master()?);
         let master = master.ok_or("no node with a Sentinel port is ready")?;
@@ -343,33 +358,21 @@ impl Sentinel {
     }
 }
 
-// MERGED: Disconnects the Redis clients of a node that has lost its majority.
-//
-// Suppose that n3 is cut off from n1 and n2. A Sentinel or a Kubernetes Service then sends new
-// connections to n1, but cannot close those that a program has open on n3. The program would use
-// two nodes, also after the partition has healed. So the node closes the connections itself:
-//
-// - With a Sentinel port, the node disconnects its clients once, so that they ask for the master
-//   again. A former master also turns new clients away while other Sentinels may still name it.
-// - With [`require_majority`](crate::resp::Settings::require_majority), the node disconnects its
-//   clients and turns new ones away until it has a majority again.
-//
-// The task that renews the node's candidacy calls [`Fencing::follow`] after each renewal.
-//
-// Invariant: clients of the Sentinel port are never disconnected or turned away.
+// Fencing.
 
-/// What [`Fencing::follow`] remembers between its calls.
+/// Disconnects the clients of a node that has lost its majority. The task that renews the candidacy
+/// calls [`Fencing::follow`] after each renewal.
 #[derive(Default)]
 pub(super) struct Fencing {
-    /// True if this node is the last master that its Sentinel has named.
+    /// True if this node is the last master that its Sentinel has reported.
     was_master: bool,
     /// The time until which other Sentinels may name this node, although it has no majority.
     named_until: Option<Instant>,
 }
 
 impl Fencing {
-    /// Disconnects the clients if `majority` calls for that, and sets
-    /// [`ServerState::rejects_clients`].
+    /// Disconnects the clients if `majority` calls for that, decides whether new ones are rejected,
+    /// and announces a change of the master.
     pub(super) fn follow(
         &mut self,
         majority: &Majority,
@@ -398,7 +401,8 @@ impl Fencing {
             let clients = registry.clients();
             clients.iter().filter(|client| !client.is_sentinel).for_each(|client| client.kill());
         }
-        // The majority may be lost just now, and the next call must still know the master.
+        // If there is no master, keep `was_master`: the majority may have been lost just now, and
+        // the next call needs the old value.
         if let Some(sentinel) = sentinel
             && let Ok(master) = sentinel.master()
         {

@@ -1,4 +1,8 @@
-//! The errors of the library as error replies.
+//! Converts the errors of the node into error replies.
+//!
+//! The first word of a reply tells the client what it may do. After `TRYAGAIN` or `LOADING` nothing
+//! has happened, and a retry is safe. After `NOACK` the write is in effect, but not yet on enough
+//! nodes. After `UNCERTAIN` the write may or may not take effect.
 
 use std::time::Duration;
 
@@ -8,9 +12,11 @@ use tombolo_redis::protocol::Failure;
 
 use crate::admin::AdminFailure;
 
+/// Returns the reply to a failed write on this node.
 pub(crate) fn of_write(error: WriteError) -> Failure {
     match error {
-        // A dropped table may have been created again, which the next command checks.
+        // A dropped table may have been created again. `LOADING` makes the client retry, which
+        // finds that out.
         WriteError::NotReady | WriteError::TableDropped => Failure::Loading,
         WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
         kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),
@@ -27,7 +33,7 @@ pub(crate) fn of_create(error: CreateError) -> Failure {
     AdminFailure::from(error).into()
 }
 
-/// Returns the reply to a request to the leader that was given `waited` in all.
+/// Returns the reply to a failed request to the leader, whose timeout was `waited`.
 pub(crate) fn of_call(error: WriteError, waited: Duration) -> Failure {
     match error {
         WriteError::Timeout(lacking) => unacknowledged(&lacking, waited),
@@ -66,7 +72,7 @@ impl From<AdminFailure> for Failure {
     }
 }
 
-/// Returns the reply to a command on the data of a typed table.
+/// Returns the reply to a data command on a typed table.
 #[cold]
 pub(crate) fn typed() -> Failure {
     Failure::other(

@@ -1,4 +1,4 @@
-//! Fuzz targets for `fuzz/`: whole connections. Only cargo-fuzz builds include them.
+//! Fuzz targets for `fuzz/`, which feed entire connections. Only cargo-fuzz builds include them.
 
 use std::{net::SocketAddr, sync::OnceLock};
 
@@ -63,7 +63,7 @@ impl Server {
         Server { runtime, address, secret }
     }
 
-    /// Sends `bytes` on a new connection, ends it, and returns all replies.
+    /// Sends `bytes` on a new connection, closes it, and returns all replies.
     fn answer(&self, bytes: &[u8]) -> Vec<u8> {
         self.runtime.block_on(async {
             let mut replies = Vec::new();
@@ -80,17 +80,17 @@ impl Server {
     }
 }
 
-/// Answers a client that does not know the password.
+/// Serves a client that does not know the password, and checks that it learns and changes nothing.
 pub fn unauthenticated(bytes: &[u8]) {
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| Server::start(Some("a password that no input has")));
     server.secret.check(&server.answer(bytes));
 }
 
-/// Words of commands that would change the server permanently and affect later inputs.
+/// Names of commands that would change the server permanently, and so affect later inputs.
 const LASTING: [&[u8]; 6] = [b"acl", b"drop", b"pause", b"rename", b"shutdown", b"sleep"];
 
-/// Answers a client that may do everything.
+/// Serves a client that has all permissions.
 pub fn commands(bytes: &[u8]) {
     static SERVER: OnceLock<Server> = OnceLock::new();
     let lower = bytes.to_ascii_lowercase();

@@ -1,4 +1,7 @@
-//! The tables in which the server keeps its users, scripts, functions and settings.
+//! The replicated tables in which the server stores its users, scripts, libraries and settings.
+//!
+//! Their names begin with `tombolo:`. Each is created at its first use, and replicates and merges
+//! like any other table. So `ACL SETUSER` on node A reaches node B without a protocol of its own.
 
 use std::io;
 
@@ -10,20 +13,23 @@ use super::failure;
 use crate::table_spec::{declare, internal_table_config};
 use crate::timeouts::{ADMIN_TIMEOUT, INTERNAL_TABLE_POLL_INTERVAL};
 
-/// Opens one of these tables, or creates it. They are `eventual`, so that a node can change them
-/// without a leader.
+/// Opens an internal table, or creates it. Internal tables are `eventual`, so that a node can
+/// change them without a leader.
 pub(crate) async fn internal_table(node: &Node, name: &str) -> Result<RawTable, Failure> {
     declare(node, name, internal_table_config(), ADMIN_TIMEOUT).await.map_err(failure::of_create)
 }
 
-/// Fails while this node may lack records of one of these tables. Others can be served before.
+/// Fails with `LOADING` while this node may lack records of an internal table. Other tables can be
+/// ready earlier.
 pub(crate) fn check_synced(node: &Node, name: &str) -> Result<(), Failure> {
     let is_synced = node.raw_table(name).map_or_else(|| node.has_joined(), |it| it.is_writable());
-    // The first record creates the table. A ready node refuses no client while it opens.
+    // An internal table can be created at any time. A node that is ready must not refuse clients
+    // during the brief initial sync of such a table.
     if is_synced || node.missing().is_empty() { Ok(()) } else { Err(Failure::Loading) }
 }
 
-/// Puts a change of one of these tables on this node's disk, before a client is told of it.
+/// Saves an internal table to this node's disk. Call this before a client is told that its change
+/// succeeded.
 pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
     let saved = tokio::time::timeout(ADMIN_TIMEOUT, node.admin().save(name)).await;
     saved.unwrap_or_else(|_| Err(io::Error::other("the disk does not respond"))).map_err(|error| {
@@ -34,8 +40,8 @@ pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
     })
 }
 
-/// Calls `changed` and saves the table after its changes, whichever node has made them. Returns
-/// when the node ends.
+/// After each change of the table `name`, made on any node, calls `changed` and saves the table to
+/// disk. Returns when the node stops.
 pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> Option<()> {
     loop {
         let table = existing(node, name).await?;
@@ -43,7 +49,7 @@ pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> O
         let mut changes = table.watch_changes(Filter::All);
         loop {
             changed();
-            // The status and the log have the error, and each periodic snapshot tries again.
+            // The status and the log report the error, and the next periodic snapshot tries again.
             let _ = node.admin().save(name).await;
             if changes.next().await.is_none() {
                 break;
@@ -56,13 +62,13 @@ pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> O
     }
 }
 
-/// Waits until a table exists. Returns `None` if the node ends first.
+/// Waits until a table exists. Returns `None` if the node stops first.
 async fn existing(node: &Node, name: &str) -> Option<RawTable> {
     let mut events = node.events();
     loop {
         match node.raw_table(name) {
             Some(table) => return Some(table),
-            // No event tells of a table that a node without peers creates.
+            // Poll as well, because a node without peers emits no event when it creates a table.
             None => {
                 if let Ok(None) =
                     tokio::time::timeout(INTERNAL_TABLE_POLL_INTERVAL, events.next()).await
@@ -74,7 +80,8 @@ async fn existing(node: &Node, name: &str) -> Option<RawTable> {
     }
 }
 
-/// Returns the bytes that each of these may take: loaded scripts, scripts of EVAL, and libraries.
+/// Returns the memory limit in bytes that applies separately to loaded scripts, to cached `EVAL`
+/// scripts and to libraries: 1/32 of `maxmemory`, but between 1 and 32 MiB.
 pub(crate) fn script_memory_limit(node: &Node) -> usize {
     node.memory().limit.map_or(u64::MAX, |limit| limit / 32).clamp(1 << 20, 32 << 20) as usize
 }

@@ -1,7 +1,8 @@
-//! The libraries of functions of the cluster, in a replicated table.
+//! The libraries of `FUNCTION LOAD`, which all nodes share through an internal table.
 //!
-//! A record begins with the names of the library's functions, so a function can be found without
-//! running the library.
+//! Each library is one record under its name. The record lists the library's functions before its
+//! source, so `FCALL f` can find the library of `f` without running any Lua. [`Libraries`] caches
+//! the parsed records, and reads them again whenever the table's fingerprint has changed.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +17,7 @@ use super::failure;
 use super::internal_tables::{check_synced, internal_table, script_memory_limit};
 use crate::lock::lock;
 
-/// Table of the libraries, by their names.
+/// The internal table of the libraries. Its keys are their names.
 pub(crate) const LIBRARIES: &str = "tombolo:functions";
 
 /// Maximum number of libraries in a cluster.
@@ -32,8 +33,8 @@ pub(crate) struct LoadedLibrary {
     pub(crate) source: Vec<u8>,
     /// The SHA1 of the source, in hexadecimal digits.
     pub(crate) sha1: String,
-    /// The fingerprint of the table when the library was read. So one that is loaded again begins
-    /// with fresh variables.
+    /// The fingerprint of the table when the library was read. A library that is loaded again thus
+    /// has a new version, and starts with fresh Lua variables.
     pub(crate) version: u64,
 }
 
@@ -70,8 +71,8 @@ impl LoadedLibrary {
         let mut source = Vec::new();
         let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
         let Ok(()) = each_command::<std::convert::Infallible>(record, |args| {
-            // In the record, the source is the only command with one word. All others describe a
-            // function.
+            // The record is a list of RESP arrays. The source is the only array with one element,
+            // and each other array describes a function.
             let Some(flags) = args.get(1) else {
                 source = args.at(0).to_vec();
                 return Ok(());
@@ -92,19 +93,19 @@ impl LoadedLibrary {
     }
 }
 
-/// The libraries, as a node knows them.
+/// This node's cached view of the libraries.
 pub(crate) struct Libraries {
     node: Node,
     cache: Mutex<LibraryCache>,
 }
 
-/// Content of the table when it was read last.
+/// The parsed content of the table, as of `fingerprint`.
 #[derive(Default)]
 struct LibraryCache {
     fingerprint: u64,
     /// The libraries, sorted by name.
     all: Vec<Arc<LoadedLibrary>>,
-    /// The library of each function, by its name in lower case, and true if it only reads.
+    /// For each function name in lower case: its library, and whether the function only reads.
     functions: HashMap<Vec<u8>, (Arc<LoadedLibrary>, bool)>,
 }
 
@@ -148,13 +149,13 @@ impl Libraries {
         check_synced(&self.node, LIBRARIES)
     }
 
-    /// Returns all libraries, sorted by name. Fails as [`Libraries::check_synced`].
+    /// Returns all libraries, sorted by name. Fails as [`Libraries::check_synced`] does.
     pub(crate) fn all(&self) -> Result<Vec<Arc<LoadedLibrary>>, Failure> {
         self.check_synced()?;
         Ok(self.cache().all.clone())
     }
 
-    /// Returns the library that has a function, and true if the function only reads.
+    /// Returns the library that has `function`, and whether the function only reads.
     pub(crate) fn with_function(&self, function: &[u8]) -> Option<(Arc<LoadedLibrary>, bool)> {
         self.cache().functions.get(&function.to_ascii_lowercase()).cloned()
     }
@@ -170,7 +171,7 @@ impl Libraries {
         internal_table(&self.node, LIBRARIES).await
     }
 
-    /// Checks that the nodes can keep these libraries together.
+    /// Checks that these libraries together stay within the limits, and share no function name.
     pub(crate) fn check<'l>(&self, all: impl Iterator<Item = &'l LoadedLibrary>) -> Done {
         let max_bytes = script_memory_limit(&self.node).min(MAX_LIBRARY_BYTES);
         let mut names = HashSet::new();

@@ -1,4 +1,7 @@
-//! The channels on which a node tells its clients of other nodes, and of conflicts.
+//! Publishes the events of the node to its Redis subscribers.
+//!
+//! For example, a subscriber of `__tombolo__:node` receives `down n2` when this node stops reaching
+//! n2. Events are not forwarded: each node publishes its own view, to its own clients.
 
 use tombolo::{Node, NodeEvent};
 use tombolo_redis::EVENT_CHANNELS;
@@ -8,11 +11,12 @@ use crate::permissions::RecordPermissions;
 /// The channel of `up NAME` and `down NAME`.
 const NODES: &str = "__tombolo__:node";
 
-/// The beginning of the channel with the unresolved keys of a table, whose name follows.
+/// The prefix of the channels that report keys with an unresolved conflict. The table's name
+/// follows.
 const CONFLICTS: &str = "__tombolo__:conflict:";
 
-/// Publishes an event to the subscribers on this node, if it has a channel. Each node tells what it
-/// sees itself.
+/// Publishes an event to the subscribers on this node. If the server has missed events, disconnects
+/// those subscribers instead, so that they notice the gap.
 pub(super) fn publish(node: &Node, event: &NodeEvent) {
     match event {
         NodeEvent::NodeUp { node: name } => _ = node.publish_here(NODES, format!("up {name}")),

@@ -1,7 +1,12 @@
-//! Signs that clients keep locks or queues in a table that is not strict.
+//! Detects clients that keep locks or job queues in a table that is not strict.
 //!
-//! A node that has seen one subscribes to a private topic that names the use and the table. Linked
-//! nodes know each other's subscriptions, so each of them can name the risk.
+//! Such a table works until a partition, when two clients can get the same lock. So the server
+//! looks for typical commands, such as `SET lock:report TOKEN NX PX 30000` or `BRPOP jobs 0`, and
+//! `tombolo check` then lists a risk for an hour. The detection is a heuristic, and never changes a
+//! command.
+//!
+//! To tell the other nodes, a node subscribes to a private topic that names the use and the table.
+//! Linked nodes know each other's subscriptions, so each of them can list the risk.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -16,19 +21,20 @@ use tombolo_redis::spec::Spec;
 
 use crate::lock::lock;
 
-/// Beginning of the topics. The name of the use, a space and the name of the table follow.
+/// The prefix of the topics. The name of the use, a space and the name of the table follow.
 const USE_TOPICS: &str = "\0tombolo:uses ";
 
-/// Seconds for which a use is named after its latest sign.
+/// Seconds for which a use is listed after it was last seen.
 const USE_RETENTION_SECONDS: u64 = 3_600;
 
-/// Number of uses that a node keeps.
+/// Maximum number of pairs of use and table that a node keeps.
 const MAX_USES: usize = 64;
 
-/// Bytes of a key that are searched for the name of a lock, and most bytes of a lock's token.
+/// Number of leading bytes of a key that are searched for a lock's name. Also the longest lock
+/// token.
 const MAX_INSPECTED_BYTES: usize = 128;
 
-/// A use of a table that needs it to be strict.
+/// A use of a table that is safe only if the table is strict.
 #[derive(Clone, Copy)]
 pub(crate) enum RiskyUse {
     Locks,
@@ -56,7 +62,7 @@ impl RiskyUse {
     }
 }
 
-/// The way in which a command can show a use.
+/// The kinds of commands that can indicate a risky use.
 #[derive(Clone, Copy)]
 enum UseSignal {
     Pop,
@@ -84,7 +90,8 @@ impl UseSignal {
 /// Returns true if a key has a word such as `lock`, `redlock` or `mutex`.
 fn is_named_lock(key: &[u8]) -> bool {
     let key = &key[..key.len().min(MAX_INSPECTED_BYTES)];
-    // Splitting the key into words takes several times as long as this search.
+    // A quick filter: each such word has a `k` or an `x`, and splitting the key takes several times
+    // as long.
     let may_end_word = |byte: &u8| matches!(byte | 0x20, b'k' | b'x');
     if !key.iter().skip("loc".len()).any(may_end_word) {
         return false;
@@ -114,13 +121,14 @@ fn sets_lock(args: Args<'_>) -> bool {
         && (args.has_option(3, "px") && is_token(args.at(2)) || is_named_lock(args.at(1)))
 }
 
-/// The uses that the clients of this node have shown.
+/// The risky uses that this node has seen from its clients.
 pub(crate) struct UsageDetector {
-    /// The sign of each command, by its number.
+    /// The signal of each command, by the command's number.
     signs: Vec<Option<UseSignal>>,
-    /// Seconds since the start, from 1 on. A connection reports a use once in each.
+    /// Seconds since the start, counted from 1. A connection reports each use at most once a
+    /// second.
     second: AtomicU64,
-    /// The topic of each use, with its latest second and its subscription.
+    /// For each topic: the second in which its use was last seen, and the subscription.
     seen: Mutex<BTreeMap<String, (u64, Subscriber)>>,
 }
 
@@ -130,7 +138,8 @@ impl UsageDetector {
         UsageDetector { signs, second: AtomicU64::new(1), seen: Mutex::default() }
     }
 
-    /// Returns the use that a client's command shows. The number of its words must be right.
+    /// Returns the use that a client's command indicates. The command's arity must have been
+    /// checked.
     #[inline]
     pub(crate) fn detect(&self, spec: &Spec, args: Args<'_>) -> Option<RiskyUse> {
         let is_lock = match self.signs[usize::from(spec.number)]? {
@@ -142,7 +151,7 @@ impl UsageDetector {
         is_lock.then_some(RiskyUse::Locks)
     }
 
-    /// Returns the use that a script shows by calling a command. Its arguments are not known.
+    /// Returns the use that a script indicates by calling a command, whose arguments are not known.
     pub(crate) fn detect_in_script(&self, spec: &Spec) -> Option<RiskyUse> {
         matches!(self.signs[usize::from(spec.number)], Some(UseSignal::Pop))
             .then_some(RiskyUse::Queues)
@@ -152,7 +161,7 @@ impl UsageDetector {
         self.second.load(Relaxed)
     }
 
-    /// Tells all nodes of a use.
+    /// Makes a use known to all linked nodes.
     #[cold]
     pub(crate) fn report(&self, node: &Node, table: &str, shown: RiskyUse) {
         let topic = format!("{USE_TOPICS}{} {table}", shown.name());
@@ -163,11 +172,11 @@ impl UsageDetector {
         let (latest, subscriber) =
             seen.entry(topic.clone()).or_insert_with(|| (0, node.subscriber(0)));
         *latest = self.second();
-        // A node without room for the subscription tries again at the next report.
+        // If the node has no memory for the subscription, the next report tries again.
         let _ = subscriber.subscribe(topic);
     }
 
-    /// Begins the next second, and forgets the uses that have ended.
+    /// Advances the second, and forgets the uses that were not seen for an hour.
     pub(crate) fn end_second(&self) {
         let now = self.second.fetch_add(1, Relaxed) + 1;
         let mut seen = lock(&self.seen);

@@ -1,7 +1,13 @@
-//! The texts that EVALSHA and FCALL name. They are records of replicated tables.
+//! Finds, stores and kills Lua scripts.
 //!
-//! A short call has only references to them. A long one brings the texts, so that it also succeeds
-//! on a leader that lacks them.
+//! `EVALSHA` may arrive at any node, and its script may run on the leader. So scripts are records
+//! of an internal table, under their SHA1 ([`ScriptStore`]). Only scripts that compile are stored.
+//! Those of `SCRIPT LOAD` stay until `SCRIPT FLUSH`. Those of `EVAL` form a cache with a TTL and a
+//! size limit of its own.
+//!
+//! A forwarded command should not carry its script each time. So a short call has only a
+//! *reference*: the SHA1, and for a library also its name and version ([`StoredScript`]). If the
+//! leader lacks the text, the command is restarted as a long call, which carries the text itself.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -26,11 +32,12 @@ use crate::timeouts::{EVAL_CACHE_TTL, SCRIPT_SITE_ACK_TIMEOUT};
 const SCRIPTS: &str = "tombolo:scripts";
 /// Maximum number of loaded scripts.
 const MAX_LOADED: usize = 10_000;
-/// Maximum number of scripts of EVAL. Redis keeps 500.
+/// Maximum number of cached `EVAL` scripts. Redis keeps 500.
 const MAX_CACHED: usize = 1_000;
 /// Memory of a stored script beside its text, in bytes.
 const SCRIPT_OVERHEAD: usize = 128;
-/// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
+/// Number of tombstones in the table of scripts from which `EVAL` caches no more scripts.
+/// Tombstones pile up while a node is down.
 const MAX_TOMBSTONES: usize = 4 * MAX_CACHED;
 
 /// Number of SHA1s that a thread remembers.
@@ -38,13 +45,13 @@ const RECENT_SLOTS: usize = 127;
 
 const KILL_TOPIC: &[u8] = b"\0tombolo:kill";
 
-/// Bytes of messages that may wait for a script. More end it, too.
+/// Bytes of kill messages that may be queued for a script. An overflow counts as a kill too.
 const MAX_UNREAD_KILL_BYTES: usize = 4_096;
 
 /// Length of a SHA1 in hexadecimal digits.
 const SHA1_DIGITS: usize = 40;
 
-/// A script or a library, under the name by which a command has asked for it.
+/// The script or library that an `EVALSHA` or `FCALL` names.
 pub(crate) struct StoredScript {
     name: Vec<u8>,
     text: Text,
@@ -59,7 +66,8 @@ enum Text {
 }
 
 impl StoredScript {
-    /// Finds the text that a command names. `None` if it names none, or an unknown one.
+    /// Finds the script or library that a command names. Returns `None` if it names none, or an
+    /// unknown one.
     pub(crate) fn named_by(
         server: &ServerState,
         spec: &Spec,
@@ -88,12 +96,12 @@ impl StoredScript {
         Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
     }
 
-    /// The source with a reference in the place of the text.
+    /// Returns the source for a short call, with a reference instead of the text.
     pub(crate) fn reference(&self) -> Source<'_> {
         Source { text: &self.reference, ..self.source() }
     }
 
-    /// The source with the whole text.
+    /// Returns the source for a long call, with the entire text.
     pub(crate) fn source(&self) -> Source<'_> {
         let text: &[u8] = match &self.text {
             Text::Script(text) => text,
@@ -104,8 +112,8 @@ impl StoredScript {
     }
 }
 
-/// Refuses the call of a function that may still be on its way to this node. A client loads a
-/// missing script again, but not a function.
+/// Fails with `LOADING` for an `FCALL` whose library may not have reached this node yet. `EVALSHA`
+/// needs no such check, because clients send a missing script again.
 #[inline]
 pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Args<'_>) -> Done {
     if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
@@ -126,13 +134,13 @@ pub(crate) fn text_of(node: &Node, reference: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// True if a command on data may write. `stored` is the text that it names.
+/// Returns true if a data command may write. `stored` is the script or library that it names.
 pub(crate) fn writes(spec: &Spec, args: Args<'_>, stored: Option<&StoredScript>) -> bool {
     !matches!(spec.route(args), Route::Read) && !stored.is_some_and(|stored| stored.only_reads)
 }
 
-/// True if a command is a script that has to take the long way: its text is not stored yet, or its
-/// client has a cache.
+/// Returns true for a script that must start as a long run: if its text has to be stored first, or
+/// if its client has a cache, so that its keys have to be watched.
 #[inline]
 pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let spec::Run::Script(kind) = spec.run else { return false };
@@ -140,14 +148,12 @@ pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> 
         || kind == ScriptKind::Text && !ScriptStore(session.server().node()).is_fresh(args.at(1))
 }
 
-// MERGED: The scripts of the cluster, in a replicated table under their SHA1.
-//
-// Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are
-// a cache with a room of its own, and have an expiry.
+// Storing scripts.
 
 thread_local! {
-    /// The SHA1s of the texts that EVAL has brought recently, each at the [slot](slot_of) of its
-    /// text. An entry is only a guess, which the comparison with the stored text confirms.
+    /// The SHA1s of recent `EVAL` scripts, each at the [slot](slot_of) of its text, to avoid
+    /// hashing the text again. An entry is only a guess, which is confirmed by comparing the stored
+    /// text.
     static RECENT_NAMES: RefCell<[[u8; SHA1_DIGITS]; RECENT_SLOTS]> =
         const { RefCell::new([[0; SHA1_DIGITS]; RECENT_SLOTS]) };
 }
@@ -158,7 +164,7 @@ fn slot_of(text: &[u8]) -> usize {
     (text.len() + 31 * usize::from(middle)) % RECENT_SLOTS
 }
 
-/// The scripts, as a node knows them.
+/// Reads the internal table of scripts on one node.
 pub(crate) struct ScriptStore<'n>(pub(crate) &'n Node);
 
 impl ScriptStore<'_> {
@@ -173,8 +179,8 @@ impl ScriptStore<'_> {
         self.0.raw_table(SCRIPTS)?.get(&sha1)
     }
 
-    /// True if a script is stored, and needs no renewal: a write per call would cost more than most
-    /// scripts.
+    /// Returns true if a script is stored, and is not close to expiring. Renewing the TTL on every
+    /// call would cost more than most scripts.
     fn is_fresh(&self, text: &[u8]) -> bool {
         let is_far = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
         self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far))
@@ -191,7 +197,7 @@ impl ScriptStore<'_> {
         })
     }
 
-    /// Forgets all scripts, on all nodes. Returns the write, if there were any.
+    /// Deletes all scripts, on all nodes. Returns the write, if there were any.
     pub(crate) fn flush(&self) -> Result<Option<(RawTable, Receipt)>, Failure> {
         check_synced(self.0, SCRIPTS)?;
         let Some(table) = self.0.raw_table(SCRIPTS) else { return Ok(None) };
@@ -203,7 +209,7 @@ impl ScriptStore<'_> {
     }
 }
 
-/// Keeps a script on all nodes until SCRIPT FLUSH.
+/// Executes `SCRIPT LOAD`: stores a script on all nodes until `SCRIPT FLUSH`.
 pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     let max_bytes = script_memory_limit(session.server().node());
     let is_full = || {
@@ -237,7 +243,8 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
         session.writes_mut().wrote(&table, receipt);
         return Ok(());
     };
-    // The nodes of this site answer first. If one does not, its clients load the script again.
+    // In a zonal table, wait only for the nodes of this site, and only briefly. The clients of a
+    // node that lacks the script load it again.
     let neighbours = table.info().other_nodes.into_iter().filter(|name| site.contains(name));
     let _ = table
         .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
@@ -246,16 +253,17 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     Ok(())
 }
 
-/// Creates the table of the scripts once the cluster has zonal tables and several sites. That waits
-/// for all sites, which the first script must not.
+/// Creates the table of scripts as soon as the cluster has zonal tables and several sites. Creating
+/// a table waits for all sites, and the first script of a client should not.
 pub(crate) async fn prepare_for_sites(node: &Node) {
     while node.site_members().is_none() || !node.has_joined() || table(node).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Keeps a script that came with EVAL, so that the client can use EVALSHA the next time. If it is
-/// not kept, EVALSHA is refused, and clients send the whole script again.
+/// Caches the script of an `EVAL`, so that the client can use `EVALSHA` next time. The oldest
+/// cached scripts are evicted if necessary. Caching may fail silently: the client then gets
+/// `NOSCRIPT`, and sends the text again.
 ///
 /// # Errors
 ///
@@ -268,7 +276,8 @@ pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
     }
     let Ok(table) = table(node).await else { return Ok(()) };
     compile(session, &table, text).await?;
-    // Another client may have loaded it meanwhile, and it must not get an expiry then.
+    // Check again: another client may have loaded the script meanwhile, and it must not get a TTL
+    // then.
     if table.tombstones() >= MAX_TOMBSTONES || ScriptStore(session.server().node()).is_fresh(text) {
         return Ok(());
     }
@@ -295,12 +304,13 @@ pub(crate) async fn cache_script(session: &mut Session, text: &[u8]) -> Done {
 
 async fn table(node: &Node) -> Result<RawTable, Failure> {
     let table = internal_table(node, SCRIPTS).await?;
-    // The table has its own limits, and a script may be what frees memory.
+    // Accept writes even at `maxmemory`: the table has its own limits, and a script may be what
+    // frees memory.
     table.accept_writes_when_full();
     Ok(table)
 }
 
-/// Compiles a script under the limits of one that runs.
+/// Checks that a script compiles, under the same limits as a running script.
 async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
     session.charge_memory(text.len())?;
     let server = Arc::clone(session.server());
@@ -317,15 +327,16 @@ async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Done {
     session.run_blocking(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)
 }
 
-// MERGED: SCRIPT KILL: a message on a private topic, to which every long script on any node
-// listens.
+// Killing scripts.
 
-/// Ends the scripts that run on any linked node. Returns false if there is none.
+/// Executes `SCRIPT KILL`: publishes on a private topic to which long scripts on all linked nodes
+/// listen. Returns false if none is listening.
 pub(crate) fn kill_scripts(node: &Node) -> bool {
     node.publish(KILL_TOPIC, b"").is_ok_and(|scripts| scripts > 0)
 }
 
-/// The ear of a script. It subscribes at its first use, which most scripts do not live to see.
+/// Tells a running script whether `SCRIPT KILL` was sent. It subscribes only when it is first
+/// polled, and most scripts end before that.
 #[derive(Default)]
 pub(crate) struct KillSignal {
     subscriber: RefCell<Option<Subscriber>>,
@@ -337,14 +348,14 @@ impl KillSignal {
     pub(crate) fn poll_killed(&self, node: &Node) -> bool {
         let mut subscriber = self.subscriber.borrow_mut();
         let subscriber = subscriber.get_or_insert_with(|| node.subscriber(MAX_UNREAD_KILL_BYTES));
-        // A node without room for the subscription is asked again at the next call.
+        // If the node has no memory for the subscription, the next call tries again.
         let _ = subscriber.subscribe(KILL_TOPIC);
         self.was_killed
             .set(self.was_killed() || subscriber.try_next().is_some() || subscriber.is_cut_off());
         self.was_killed()
     }
 
-    /// Returns what [`KillSignal::poll_killed`] has returned last.
+    /// Returns the latest result of [`KillSignal::poll_killed`].
     pub(crate) fn was_killed(&self) -> bool {
         self.was_killed.get()
     }

@@ -1,4 +1,4 @@
-//! The options of the Redis server.
+//! The options of the Redis server, and the Redis options that it accepts without effect.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,44 +14,52 @@ use crate::lock::lock;
 use crate::password::Password;
 use crate::table_spec::TableSpec;
 
-/// Options of the Redis server.
+/// The options of the Redis server.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Password of the user `default`. Without one, every client on this machine has full access,
-    /// unless a user was changed.
+    /// The password of the user `default`. Without one, every client on this machine has full
+    /// access, unless that user was changed. Default: none.
     pub password: Option<Password>,
-    /// ACL file. Its users apply until the first change of a user in the cluster.
+    /// The ACL file. Its users apply until the first change of a user in the cluster. Default:
+    /// none.
     pub acl_file: Option<AclFile>,
-    /// True if clients on other machines are also served without a password.
+    /// Whether clients on other machines are served without a password too. Default: false.
     pub open: bool,
-    /// Certificate for clients. With one, clients on other machines must use TLS.
+    /// The certificate for clients. With one, clients on other machines must use TLS. Default:
+    /// none.
     pub tls: Option<Tls>,
-    /// Maximum number of open connections. At the limit, an unauthenticated connection is closed to
-    /// make room. If there is none, the new connection is refused.
+    /// Maximum number of open connections. At the limit, the oldest unauthenticated connection is
+    /// closed in favour of a new one. If there is none, the new connection is refused. Default:
+    /// 16,384.
     pub max_connections: usize,
-    /// Longest bulk string that a request may announce. A longer one closes the connection.
+    /// Maximum length that a request may announce for a bulk string, in bytes. A longer one closes
+    /// the connection. Default: 512 MiB.
     pub max_bulk: usize,
-    /// Longest value. A longer one is skipped while it arrives, and its command refused.
+    /// Maximum size of an argument, in bytes. A longer one is skipped while it arrives, and its
+    /// command is refused. Default: 64 MiB.
     pub max_value: usize,
-    /// Maximum size of a reply, unless it is a single value. A command that exceeds this size gets
-    /// an error.
+    /// Maximum size of a reply in bytes, unless it is a single value. A command that exceeds it
+    /// gets an error. Default: 256 MiB.
     pub max_reply: usize,
     /// Maximum bytes of messages queued for a subscriber. A subscriber that exceeds them is
-    /// disconnected.
+    /// disconnected. Default: 32 MiB.
     pub max_unread: usize,
-    /// Consistency of the numbered databases that this node creates. An existing database keeps
-    /// its own.
+    /// The consistency mode of the numbered databases that this node creates. An existing database
+    /// keeps its own. Default: ordered.
     pub consistency: Consistency,
-    /// Database numbers under which this node serves only strict tables.
+    /// The database numbers under which this node serves only strict tables. Default: none.
     pub strict_databases: Vec<u8>,
-    /// Tables that the node creates at its start, unless they exist. It is not ready before that.
+    /// Tables that the node creates at startup, unless they exist. It is not ready before that.
     pub tables: Vec<TableSpec>,
-    /// Eviction policy of all numbered databases of the cluster. It applies once, and again only
-    /// after a node was started with another.
+    /// The eviction policy of all numbered databases of the cluster. It is applied only if it
+    /// differs from the value with which a node last started, so a restart does not undo
+    /// `CONFIG SET maxmemory-policy`. Default: none.
     pub maxmemory_policy: Option<Evict>,
-    /// Nodes that must have acknowledged a write before its reply is sent.
+    /// The nodes that must have acknowledged a write before its reply is sent. Default:
+    /// [`Ack::All`].
     pub ack: Ack,
-    /// Time limit for these acknowledgements. After it the reply is a NOACK error.
+    /// The time limit for these acknowledgements. After it the reply is a `NOACK` error, although
+    /// the write stays in effect. Default: 5 s.
     pub ack_timeout: Duration,
     /// Time after which a connection without requests is closed. By default, connections stay open.
     pub idle_timeout: Option<Duration>,
@@ -59,12 +67,13 @@ pub struct Settings {
     /// default, every side of a network partition serves its clients.
     pub require_majority: bool,
     /// Time after which a connection is closed whose client does not read its replies, or does not
-    /// finish a request.
+    /// finish a request. Every 64 KiB of progress restart it. Default: 60 s.
     pub stall_timeout: Duration,
     /// Time after which an unauthenticated connection is closed, if a password is required.
+    /// Default: 10 s.
     pub login_timeout: Duration,
-    /// Figures of this server. Share them with [`http::Settings`](crate::http::Settings), for the
-    /// metrics and the dashboard.
+    /// Access to the statistics of this server. Share it with
+    /// [`http::Settings`](crate::http::Settings), for the metrics and the dashboard.
     pub activity: Arc<ServerMetrics>,
     /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
     /// adds the refused HTTP requests.
@@ -72,12 +81,12 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the consistency with which this node creates a numbered database.
+    /// Returns the consistency mode with which this node creates a numbered database.
     pub(crate) fn consistency_of(&self, number: u8) -> Consistency {
         if self.strict_databases.contains(&number) { Consistency::Strict } else { self.consistency }
     }
 
-    /// Refuses a table that is not strict under a number of `strict_databases`.
+    /// Fails if `number` is in `strict_databases`, and its table is not strict.
     pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), AdminFailure> {
         if is_strict || !self.strict_databases.contains(&number) {
             return Ok(());
@@ -117,10 +126,7 @@ impl Default for Settings {
     }
 }
 
-// MERGED: Settings of how Redis stores small collections, and of its housekeeping. They have no
-// effect here, but tools and test suites set them and read them back.
-
-/// The settings with Redis's defaults.
+/// The ignored settings, with the defaults of Redis.
 const IGNORED_DEFAULTS: &[(&str, &str)] = &[
     ("activedefrag", "no"),
     ("activerehashing", "yes"),
@@ -156,18 +162,19 @@ const IGNORED_DEFAULTS: &[(&str, &str)] = &[
     ("zset-max-ziplist-value", "64"),
 ];
 
-/// Values that clients of this node have set.
+/// The values that clients of this node have set for Redis options without effect, such as
+/// `hash-max-listpack-entries`. Tools and test suites set such options, and read them back.
 #[derive(Default)]
 pub(crate) struct IgnoredSettings(Mutex<BTreeMap<&'static str, String>>);
 
 impl IgnoredSettings {
-    /// Finds a setting by its name in any case.
+    /// Returns the canonical name of an ignored setting. The comparison ignores case.
     pub(crate) fn name(name: &[u8]) -> Option<&'static str> {
         let mut names = IGNORED_DEFAULTS.iter().map(|(known, _)| *known);
         names.find(|known| known.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Returns the settings whose names are wanted, with their values.
+    /// Returns the settings whose names satisfy `is_wanted`, with their values.
     pub(crate) fn find(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(&'static str, String)> {
         let set = lock(&self.0);
         let wanted = IGNORED_DEFAULTS.iter().filter(|(name, _)| is_wanted(name));

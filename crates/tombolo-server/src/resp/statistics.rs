@@ -1,7 +1,9 @@
-//! Statistics of commands, for INFO, SLOWLOG and LATENCY.
+//! The statistics of commands, for `INFO`, `SLOWLOG`, `LATENCY` and the metrics.
 //!
-//! Reading the clock costs as much as a short command. So consecutive short commands in a pipeline
-//! are timed together, and share the time equally.
+//! All connections share these values. To keep atomic operations off the path of a command, each
+//! connection collects its counts in its own `CommandMeter`, and adds them here once per batch.
+//! Consecutive short commands are timed together and share the time equally, so the durations of
+//! pipelined commands are averages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +28,7 @@ const BUCKETS_PER_POWER: u32 = 4;
 /// Number of powers of two that have buckets. The last bucket also counts all longer durations.
 const POWERS: u32 = 34;
 
-/// Maximum number of words kept per command. `MAX_LOGGED_ARG_BYTES` limits the bytes kept of each.
+/// Maximum number of arguments that are kept of a command. [`MAX_LOGGED_ARG_BYTES`] limits each.
 const MAX_LOGGED_ARGS: usize = 32;
 const MAX_LOGGED_ARG_BYTES: usize = 128;
 /// If the slow log's threshold is below this many microseconds, every command is timed
@@ -36,17 +38,17 @@ const PRECISE_TIMING_MICROS: i64 = 1_000;
 /// Number of per-second samples that are kept of each event, as in Redis.
 const MAX_LATENCY_SAMPLES: usize = 160;
 
-/// Counters since the start of the server, or since CONFIG RESETSTAT.
+/// The statistics of each command, since the start of the server or since `CONFIG RESETSTAT`.
 pub(crate) struct Statistics {
     table: &'static CommandTable,
-    /// The figures of each command, by its number.
+    /// The statistics of each command, by its number.
     commands: Vec<CommandStats>,
     errors: Mutex<BTreeMap<String, u64>>,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitor: LatencyMonitor,
 }
 
-/// Figures of one command.
+/// The statistics of one command.
 #[derive(Default)]
 pub(crate) struct CommandStats {
     pub(crate) calls: AtomicU64,
@@ -71,7 +73,7 @@ impl Statistics {
         }
     }
 
-    /// The figures of the command with this number.
+    /// Returns the statistics of the command with this number.
     pub(crate) fn of(&self, number: u16) -> &CommandStats {
         &self.commands[usize::from(number)]
     }
@@ -111,7 +113,7 @@ impl Statistics {
         lock(&self.errors).clone()
     }
 
-    /// The commands that were called, by their names, with their figures.
+    /// Returns the name and the statistics of each command that was called or rejected.
     pub(crate) fn used(&self) -> impl Iterator<Item = (&'static str, &CommandStats)> {
         let named = self.table.all().iter().zip(&self.commands);
         let was_used = |(_, it): &(&Spec, &CommandStats)| {
@@ -141,9 +143,9 @@ impl Statistics {
     }
 }
 
-// MERGED: Histogram of durations, with exponentially growing buckets.
+// The histogram of durations.
 
-/// Number of calls by their durations.
+/// Counts calls by their duration, in buckets that grow exponentially.
 pub(crate) struct Histogram([AtomicU64; (POWERS * BUCKETS_PER_POWER) as usize]);
 
 impl Default for Histogram {
@@ -201,7 +203,7 @@ impl Histogram {
         Histogram(std::array::from_fn(|at| AtomicU64::new(added(at))))
     }
 
-    /// Duration in microseconds within which this share of the calls ended.
+    /// Returns the duration in microseconds within which the fraction `share` of the calls ended.
     pub(crate) fn percentile(&self, share: f64) -> f64 {
         let counts: Vec<u64> = self.0.iter().map(|count| count.load(Relaxed)).collect();
         let wanted = (counts.iter().sum::<u64>() as f64 * share).ceil() as u64;
@@ -229,8 +231,9 @@ impl Histogram {
     }
 }
 
-// MERGED: The latest commands that took long, for SLOWLOG.
+// The slow log.
 
+/// The latest commands that took long, for `SLOWLOG`.
 pub(crate) struct SlowLog {
     /// Minimum duration of a logged command, in microseconds. A negative value turns the log off.
     pub(crate) threshold: AtomicI64,
@@ -257,18 +260,18 @@ pub(crate) struct SlowLogEntry {
     pub(crate) client: String,
 }
 
-/// Words of a command, truncated as in Redis and with passwords redacted.
+/// The arguments of a command, truncated as in Redis and with passwords redacted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RedactedArgs(pub(crate) Vec<Vec<u8>>);
 
 impl RedactedArgs {
-    /// Keeps the words of a command. Those from the position `secret` on are redacted.
+    /// Copies the arguments of a command. Those from the position `secret` on are redacted.
     pub(crate) fn of<'a>(
         all: impl ExactSizeIterator<Item = &'a [u8]>,
         secret: Option<usize>,
     ) -> RedactedArgs {
         let count = all.len();
-        // As in Redis, the last word says how many are left out.
+        // As in Redis, the last argument says how many are left out.
         let kept = if count > MAX_LOGGED_ARGS { MAX_LOGGED_ARGS - 1 } else { count };
         let is_secret = |at| secret.is_some_and(|secret| at >= secret);
         let shown = |(at, word)| if is_secret(at) { b"(redacted)".to_vec() } else { cut(word) };
@@ -320,7 +323,7 @@ impl SlowLog {
         entries.latest.truncate(self.max_entries.load(Relaxed) as usize);
     }
 
-    /// The newest entries, at most `most`.
+    /// Returns up to `max_entries` entries, the newest first.
     pub(crate) fn latest(&self, max_entries: usize) -> Vec<SlowLogEntry> {
         lock(&self.entries).latest.iter().take(max_entries).cloned().collect()
     }
@@ -334,7 +337,7 @@ impl SlowLog {
     }
 }
 
-// MERGED: The latency monitor: the times at which commands took long, by second.
+// The latency monitor.
 
 /// Latency monitor, which records slow commands by second. It is off until a client sets a
 /// threshold.

@@ -1,22 +1,37 @@
-//! The one way to create a table, for `TOMBOLO CREATE`, for HTTP and for the configuration.
+//! Creates tables and gives them their database numbers: for `TOMBOLO CREATE`, for HTTP, and for
+//! the tables of the configuration.
 //!
-//! A program may create its tables at each start. So a create never changes an existing table, and
-//! succeeds if the table has the requested settings. It can still give such a table a number.
+//! An application may create its tables at each start. So a create never changes an existing table,
+//! and succeeds if the table has the requested settings. It can still give such a table a number.
 //!
-//! The number may belong to a *placeholder*: a default table such as `db4` that clients have
-//! selected, but never written to. For example, clients are connected to database 4 on nodes A and
-//! B, and A gets `TOMBOLO CREATE rooms INDEX 4`:
+//! # Taking a number from a placeholder
 //!
+//! A *placeholder* is a default table such as `db4` that clients have selected, but never written
+//! to. For example, clients are connected to database 4 on nodes A and B, and A gets
+//! `TOMBOLO CREATE rooms INDEX 4`:
 //! 1. A checks that `db4` is unwritten, and creates `rooms`.
 //! 2. A records the number, and waits until all linked nodes have that record. From then on, each
-//!    connection moves to `rooms` before its next command (see `session/provisional.rs`).
+//!    connection moves to `rooms` before its next command (see `session`).
 //! 3. A checks `db4` again, because a write on B may have raced with step 2. B makes the same check
 //!    before it replies to that write.
 //!
 //! Invariant: if writes wait for all nodes, then either the create or the racing write fails.
 //!
 //! `db4` is not dropped, because a node that is cut off may have written to it. A strict `db4` is
-//! dropped, because it has its number in the Raft log, which orders the drop with all writes.
+//! dropped, because the Raft log orders the drop with all writes.
+//!
+//! # Tables of the configuration
+//!
+//! On a new cluster, or after a restart without data directories, a client could send `SELECT 4`
+//! and write before anybody has created the table that should have the number 4. The setting
+//! `tables` prevents that: the node runs one create for each entry once it has joined its cluster
+//! ([`create_declared`]). The cluster's state wins over the setting: an existing table is never
+//! altered, and a number is never taken from a table with data. `config_drift` warns of such
+//! differences.
+//!
+//! Invariant: while such a table is in [`PendingTables`], this node gives its clients no default
+//! table under that table's number. They wait, and get `LOADING` with the reason if that takes too
+//! long.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -41,14 +56,16 @@ use crate::timeouts::{
     ADMIN_TIMEOUT, CREATE_RETRY_INTERVAL, FUNCTION_POLL_INTERVAL, TABLE_POLL_INTERVAL,
 };
 
-/// Number of times that a strict placeholder is dropped. A `SELECT` may create it again.
+/// Maximum number of times that one create drops a strict placeholder, which each `SELECT` may
+/// recreate.
 const MAX_DROPS: usize = 3;
 
-/// The reason why a table is pending before the first attempt, and while the node joins.
+/// The reason why a table is pending before the first attempt, and while the node joins its
+/// cluster.
 const JOINING: &str = "this node is joining its cluster";
 
-/// Creates a table unless it exists, and gives it its number. The caller checks permissions and
-/// free memory.
+/// Creates a table unless it exists, and gives it its number. The caller must have checked the
+/// user's permissions and the free memory.
 pub(crate) async fn create(
     node: &Node,
     settings: &Settings,
@@ -59,7 +76,8 @@ pub(crate) async fn create(
     else {
         return Ok(());
     };
-    // Another client may have created the table meanwhile, with another text of its Lua library.
+    // Another client may have created the table meanwhile, with another version of its Lua library.
+    // Preparing again then adopts that version.
     match prepared(node, spec).await {
         Ok(second) if second != first => {
             create_exactly(node, settings, spec.name(), &second, spec.number()).await
@@ -68,14 +86,15 @@ pub(crate) async fn create(
     }
 }
 
-/// Returns the declaration of `spec`, in which a Lua function has the digest of its library.
+/// Returns the configuration of `spec`, with the digest of its library added to a Lua conflict
+/// function.
 async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, AdminFailure> {
     let mut config = spec.config().clone();
     conflict_functions::prepare_create(node, spec.name(), &mut config.policy).await?;
     Ok(config)
 }
 
-/// Does the same as [`create`] for a declaration whose policy needs no further preparation.
+/// Does the same as [`create`] for a configuration whose conflict policy is already prepared.
 pub(crate) async fn create_exactly(
     node: &Node,
     settings: &Settings,
@@ -97,7 +116,8 @@ pub(crate) async fn create_exactly(
     }
     settings.check_fixed(number, config.is_strict())?;
     if let Some(table) = request.placeholder(number) {
-        // `check_free` reports an initial sync that takes longer.
+        // Only a synced placeholder is known to be unwritten. After a timeout, `check_free` reports
+        // the error.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
     }
     for _ in 0..MAX_DROPS {
@@ -116,7 +136,7 @@ pub(crate) async fn create_exactly(
     )))
 }
 
-/// A table that is being created.
+/// The arguments of one create.
 struct CreateRequest<'a> {
     node: &'a Node,
     settings: &'a Settings,
@@ -125,13 +145,14 @@ struct CreateRequest<'a> {
 }
 
 impl CreateRequest<'_> {
-    /// Returns true if any node may create a strict table under a number without asking the others.
+    /// Returns true if `number` is set aside for a strict table, which any node may create without
+    /// first reserving the number.
     fn is_fixed(&self, number: u8) -> bool {
         self.settings.consistency_of(number) == Consistency::Strict
             || self.node.admin().is_kept_strict(number)
     }
 
-    /// Returns the placeholder from which the table would take a number.
+    /// Returns the placeholder that has `number` now, if there is one.
     fn placeholder(&self, number: u8) -> Option<RawTable> {
         let owner = self.node.raw_table(&table_name(self.node, number))?;
         (owner.name() != self.name && is_placeholder(&owner, number)).then_some(owner)
@@ -162,7 +183,8 @@ impl CreateRequest<'_> {
         record_number(node, number, name, self.settings.ack_timeout).await
     }
 
-    /// Checks that the table has got the number, and that the number hides no write.
+    /// Checks that the table has got the number, and that no write to the placeholder has raced
+    /// with that.
     fn confirm(&self, number: u8) -> Result<(), AdminFailure> {
         let CreateRequest { node, name, .. } = *self;
         let owner = table_name(node, number);
@@ -182,7 +204,8 @@ impl CreateRequest<'_> {
     }
 }
 
-/// Records the number of a table that is not strict, on all linked nodes.
+/// Records the number of a table that is not strict, and waits until all linked nodes have the
+/// record.
 async fn record_number(
     node: &Node,
     number: u8,
@@ -214,21 +237,10 @@ fn taken(number: u8, owner: &str) -> AdminFailure {
     ))
 }
 
-// MERGED: The tables of the configuration, which a node creates at its start.
-//
-// Without them, a client could send `SELECT 4` and write before anybody has created the table that
-// should have the number 4. That happens on a new cluster, and after each restart of a cluster
-// without data directories.
-//
-// The configuration is a list of creates that the node runs once it has joined its cluster. So the
-// state of the cluster wins over the file: a table that exists is never altered, and a number is
-// never taken from a table that has data. `overruled.rs` warns of such differences.
-//
-// Invariant: while a table is pending, this node gives its clients no default table under that
-// table's number. They wait, and get `LOADING` with the reason if that takes too long.
+// Tables of the configuration.
 
-/// Creates one declared table, for as long as that takes. Each table has its own task, so that a
-/// strict table without a majority delays no other table.
+/// Creates one table of the configuration, and retries for as long as that takes. Each table has
+/// its own task, so that a strict table without a majority delays no other table.
 pub(super) async fn create_declared(
     node: &Node,
     settings: &Settings,
@@ -247,8 +259,9 @@ pub(super) async fn create_declared(
             }
             Err(error) => pending.postpone(name, error.to_string()),
         }
-        // The cluster has a strict table that this node cannot load yet. That is an outage of the
-        // strict tables, which must not keep the node from serving all others.
+        // The cluster may have this table as a strict one that is unavailable now. Stop requiring
+        // it for readiness, so that an outage of the strict tables does not keep the node from
+        // serving all others.
         if node.has_joined() && node.may_lack(Some(name)).is_some() {
             node.admin().waive_table(name);
         }
@@ -270,7 +283,7 @@ async fn try_create(
 ) -> Result<(), AdminFailure> {
     let name = spec.name();
     let existing = node.raw_table(name).map(|table| table.declaration());
-    // This comes first, so that a restart needs neither a leader nor a majority.
+    // Check this first, so that a restart needs neither a leader nor a majority.
     if existing.is_some() && spec.number().is_none_or(|number| table_name(node, number) == name) {
         return Ok(());
     }
@@ -283,8 +296,8 @@ async fn try_create(
     let config = match existing.clone() {
         Some(config) => config,
         None => match prepared(node, spec).await {
-            // The conflict function may be missing: libraries are loaded through a node that
-            // serves, and Rust programs join later.
+            // Create the table even if its conflict function is missing. A Lua library can only be
+            // loaded through a node that is ready, and a Rust application may join later.
             Err(AdminFailure::Bad(_)) => spec.config().clone(),
             other => other?,
         },
@@ -303,8 +316,9 @@ async fn try_create(
     create_exactly(node, settings, name, &config, number).await
 }
 
-/// Alters a table that was created before its Lua function was loaded, as soon as a library has
-/// that function. Until then the table keeps all values that conflict.
+/// Completes a table that was created before its Lua conflict function was loaded: waits until a
+/// library has the function, and then adds its digest to the table's policy. Until then, the
+/// table's conflicts stay unresolved.
 async fn bind_function(node: &Node, name: &str) {
     loop {
         let Some(table) = node.raw_table(name) else { return };
@@ -315,7 +329,7 @@ async fn bind_function(node: &Node, name: &str) {
         let mut bound = unbound.clone();
         if table.is_writable() && conflict_functions::prepare(node, name, &mut bound).await.is_ok()
         {
-            // Another node may have been first.
+            // Another node may have altered the table first.
             let change = |old: TableConfig| match old.policy == unbound {
                 true => TableConfig { policy: bound.clone(), ..old },
                 false => old,
@@ -328,12 +342,8 @@ async fn bind_function(node: &Node, name: &str) {
     }
 }
 
-// MERGED: The tables of the configuration that this node is still creating.
-//
-// `declared_tables.rs` creates the tables, and takes each off this list. `SELECT` and
-// `TOMBOLO CREATE` consult the list, so that they do not take a declared name or number first.
-
-/// The declared tables that this node has not created or found yet.
+/// The tables of the configuration that this node has not created or found yet. `SELECT` and
+/// `TOMBOLO CREATE` consult the list, so that they do not take such a name or number first.
 pub(crate) struct PendingTables {
     by_name: Mutex<BTreeMap<String, PendingTable>>,
 }
@@ -355,7 +365,7 @@ impl PendingTables {
         PendingTables { by_name: Mutex::new(specs.iter().map(entry).collect()) }
     }
 
-    /// Fails while a table is pending that has this name or this number.
+    /// Fails with `LOADING` while a pending table has this name or this number.
     pub(crate) fn check(&self, name: &str, number: Option<u8>) -> Result<(), Failure> {
         let pending = lock(&self.by_name);
         let found = pending
@@ -366,7 +376,7 @@ impl PendingTables {
         })
     }
 
-    /// Waits for a few seconds until [`PendingTables::check`] succeeds.
+    /// Waits until [`PendingTables::check`] succeeds, for at most [`ADMIN_TIMEOUT`].
     pub(crate) async fn wait_for(&self, name: &str, number: Option<u8>) -> Result<(), Failure> {
         let created = async {
             while self.check(name, number).is_err() {
@@ -383,12 +393,12 @@ impl PendingTables {
         }
     }
 
-    /// Notes that a table exists, or will never be created.
+    /// Removes a table from the list, because it exists or can never be created.
     pub(super) fn finish(&self, name: &str) {
         lock(&self.by_name).remove(name);
     }
 
-    /// Notes why a table is still pending, and logs each new reason.
+    /// Records why a table is still pending, and logs each new reason.
     fn postpone(&self, name: &str, reason: String) {
         if let Some(pending) = lock(&self.by_name).get_mut(name).filter(|it| it.reason != reason) {
             tracing::info!(

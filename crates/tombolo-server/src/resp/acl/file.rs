@@ -13,7 +13,7 @@ use tombolo_redis::acl::{User, has_spaces};
 /// Name of the user that clients act as before they authenticate.
 pub(crate) const DEFAULT_USER: &str = "default";
 
-/// Maximum number of users in a summary.
+/// Maximum number of users that a summary or a warning lists.
 pub(super) const MAX_LISTED_USERS: usize = 20;
 
 /// Users, by name.
@@ -29,7 +29,7 @@ pub struct AclFile {
     shortest_password: Option<usize>,
 }
 
-/// Error of an ACL file. No user was changed.
+/// The error of reading an ACL file. No user was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum AclFileError {
     /// The file cannot be read.
@@ -78,8 +78,7 @@ impl AclFile {
         self.users.get(DEFAULT_USER).is_some_and(|user| !user.needs_no_password())
     }
 
-    /// Describes each user's rights, without passwords. Only the first `MAX_LISTED_USERS` users are
-    /// described.
+    /// Describes each user's permissions, without passwords. Only the first 20 users are listed.
     pub fn summary(&self) -> impl Iterator<Item = String> {
         let more = self.users.len().saturating_sub(MAX_LISTED_USERS);
         let rest = (more > 0).then(|| format!("and {more} more users"));

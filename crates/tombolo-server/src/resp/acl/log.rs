@@ -1,4 +1,7 @@
-//! The latest commands, HTTP requests and logins that were refused, for ACL LOG.
+//! The log of refused commands, HTTP requests and logins, for `ACL LOG`.
+//!
+//! Each node has its own log. As in Redis, repeated refusals of the same kind share one entry with
+//! a count, so a client that retries in a loop does not push out the other entries.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -40,11 +43,11 @@ impl Context {
     }
 }
 
-/// The reasons that INFO counts, each with its name there.
+/// The reasons that `INFO` counts, each with its name in the field `acl_access_denied_…`.
 const COUNTED_REASONS: [(&str, &str); 4] =
     [("auth", "auth"), ("command", "cmd"), ("key", "key"), ("channel", "channel")];
 
-/// Refusals of the same kind.
+/// An entry of the log: one or more equal refusals.
 #[derive(Clone, Debug)]
 pub(crate) struct AclLogEntry {
     pub(crate) id: u64,
@@ -69,7 +72,7 @@ pub(crate) struct Refusal {
     pub(crate) latest: Instant,
 }
 
-/// The refusals of a node, which `ACL LOG` shows.
+/// The refusals of a node, which `ACL LOG` shows. It keeps 128 entries by default.
 #[derive(Debug)]
 pub struct AclLog {
     /// Maximum number of entries: the setting `acllog-max-len`.
@@ -104,7 +107,6 @@ struct WrongPasswords {
 impl AclLog {
     /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
     pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
-        // A count and a time are valid even if another thread has panicked.
         let mut wrong = lock(&self.wrong_passwords);
         wrong.count += 1;
         if wrong.logged.is_none_or(|at| at.elapsed() >= WRONG_PASSWORD_LOG_INTERVAL) {

@@ -1,5 +1,23 @@
-//! The users of the cluster, for Redis clients and HTTP: their table, the ACL file, and the log of
-//! refusals. The rules themselves are in `tombolo_redis::acl`.
+//! The users of the cluster, for Redis clients and HTTP. The ACL rules themselves are in
+//! `tombolo_redis::acl`.
+//!
+//! Users are records of an internal table, so `ACL SETUSER` on one node applies to all nodes. Until
+//! the first change of a user, that table is empty, and each node uses its own ACL file. The first
+//! change copies the file's users into the table.
+//!
+//! # Merging
+//!
+//! Users can change on both sides of a partition, and the merge must not restore access that one
+//! side has revoked. So a user such as `chat` is spread over several records:
+//! - `chat` has the user's *id*, which counts the creations of that name. It is written only when
+//!   the user is created or deleted.
+//! - `credentials 1 chat` and `rights 1 chat` have the passwords and the permissions of the user
+//!   with the id 1.
+//! - `file chat` is the copy from an ACL file. The other records take precedence over it, because a
+//!   side may copy its file after the other side has changed the user.
+//!
+//! Invariant: a concurrent change never brings back a deleted user, and a change of the permissions
+//! never brings back a removed password.
 
 mod file;
 pub(crate) mod log;
@@ -37,7 +55,7 @@ const COPIED: &str = "file ";
 /// Key of the marker record which says that the ACL file was copied and no longer applies.
 const IN_USE: &str = "in use";
 
-/// Last word in the record of a deleted user, which keeps the id.
+/// The suffix of the record of a deleted user. That record keeps the user's id.
 const DELETED: &str = " deleted";
 
 /// The bits of a user's number that contain the id.
@@ -70,7 +88,8 @@ impl UserWrite {
     }
 }
 
-/// The users, as this node knows them.
+/// This node's cached view of the users. [`Users::refresh`] reads the table again when its
+/// fingerprint has changed.
 pub(crate) struct Users {
     node: Node,
     commands: &'static CommandTable,
@@ -79,17 +98,16 @@ pub(crate) struct Users {
     file: Option<AclFile>,
     /// The users that the ACL file had when it was last read or written.
     in_file: Mutex<UserMap>,
-    /// Held while the ACL file is written, so that older users cannot replace newer ones.
+    /// Locked while the ACL file is written, so that an older state cannot overwrite a newer one.
     saving: tokio::sync::Mutex<()>,
     cache: Mutex<UserCache>,
-    /// Counter that increases with every change of the users. It is 0 until their table has a
-    /// record.
+    /// Increases with every change of the users. It is 0 until their table has had a record.
     generation: AtomicU64,
-    /// True once the users of the cluster were known.
+    /// True once this node has known the users of its cluster. It never changes back.
     has_joined: AtomicBool,
 }
 
-/// Content of the table when it was read last.
+/// The parsed content of the table, as of `fingerprint`.
 #[derive(Default)]
 struct UserCache {
     table: Option<RawTable>,
@@ -157,11 +175,12 @@ impl Users {
         users
     }
 
-    /// Number that changes whenever a user changes.
+    /// Returns a number that changes whenever a user changes. Connections compare it to notice
+    /// changes.
     pub(crate) fn generation(&self) -> u64 {
         match self.generation.load(Ordering::Relaxed) {
-            // The table of users does not exist yet. The periodic `refresh` finds it within a
-            // second.
+            // The table of users has no record yet. The periodic `refresh` notices the first within
+            // a second.
             0 => 0,
             _ => self.refresh(),
         }
@@ -205,8 +224,8 @@ impl Users {
         if cache.records.is_empty() {
             return self.initial();
         }
-        // Keep the ACL file's default user, so that a change on another node does not remove its
-        // protection.
+        // Keep the ACL file's default user, so that a change of another user on another node does
+        // not remove its password here.
         let mut users = self.initial();
         users.retain(|name, _| name == DEFAULT_USER);
         let records = cache.records.iter().map(|(key, record)| (key.as_str(), record));
@@ -259,19 +278,21 @@ impl Users {
         self.find(DEFAULT_USER).unwrap_or_else(unrestricted)
     }
 
-    /// Returns true if neither this node nor a linked one has ever changed a user.
+    /// Returns true if neither this node nor a linked one has ever changed a user, so that only the
+    /// configuration defines the users.
     pub(crate) fn are_as_configured(&self) -> bool {
         self.node.raw_table(USERS).is_none()
     }
 
-    /// False until this node has joined its cluster and knows the users there.
+    /// Returns true once this node has joined its cluster, and has received the users from there.
     pub(crate) fn are_known(&self) -> bool {
         if self.has_joined.load(Ordering::Relaxed) {
             return true;
         }
         let is_ready = |name| self.node.raw_table(name).map(|table| table.is_writable());
         let [default, users] = [DEFAULT_TABLE, USERS].map(is_ready);
-        // The users' table may be created later. A ready node refuses no client while it opens.
+        // The table of users can be created at any time. A ready node must not refuse clients
+        // during its initial sync.
         let are_known = self.node.has_joined()
             && default != Some(false)
             && (users != Some(false) || self.node.missing().is_empty());
@@ -281,8 +302,8 @@ impl Users {
         are_known
     }
 
-    /// Changes users on all nodes. Returns the latest write, if any, and the result of `change`. If
-    /// `change` fails, nothing is changed.
+    /// Calls `change` on a copy of the users, and writes the differences to the table. Returns that
+    /// write, if there was any, and the result of `change`. If `change` fails, nothing is written.
     pub(crate) async fn change<R>(
         &self,
         change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,
@@ -291,7 +312,8 @@ impl Users {
         if !table.is_writable() {
             return Err(Failure::Loading);
         }
-        // An operator must be able to lock out the user who has filled the memory.
+        // Accept writes even at `maxmemory`, so that an operator can lock out the user who has
+        // filled the memory.
         table.accept_writes_when_full();
         self.refresh();
         // Hold the lock until the changes are written, so that a concurrent local change cannot
@@ -345,7 +367,8 @@ impl Users {
         for (name, new) in after {
             let old = before.get(name);
             let last_id = cache.records.get(name).map_or(0, |(_, user)| user.id);
-            // Two islands that create a user choose the same id, so later changes of both count.
+            // If both sides of a partition create the user, they choose the same id. So their later
+            // changes merge.
             let id = old.map_or(last_id.saturating_add(1), |old| old.id);
             if old.is_none() {
                 writes.push(UserWrite::put(name.clone(), format!("{ID}{id}").into()));
@@ -359,7 +382,8 @@ impl Users {
         }
         for (name, old) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
             writes.extend(change_keys(name, old.id).map(|key| UserWrite::Delete { key }));
-            // The record masks a copy from the ACL file, for as long as there is one.
+            // This record masks a copy from the ACL file, so it must not expire if there is such a
+            // copy.
             let is_copied =
                 copies.contains_key(name) || cache.records.contains_key(&format!("{COPIED}{name}"));
             let expires = (!is_copied).then(|| cluster_time() + DELETED_USER_TTL);
@@ -398,20 +422,21 @@ impl Users {
         Ok(())
     }
 
-    /// Notes the present content of the ACL file.
+    /// Records the current content of the ACL file, for the comparison in [`Users::overruled`].
     pub(crate) fn note_file(&self, users: UserMap) {
         *lock(&self.in_file) = self.with_default(users);
     }
 
-    /// Returns true if rules for the default user are meant to remove the password that the
-    /// configuration gives it, which no command can.
+    /// Returns true if `rules` would remove the default user's password from the configuration.
+    /// That password would stay valid, so the command must be refused.
     pub(crate) fn would_revoke_configured_password(&self, rules: &[&[u8]]) -> bool {
         let Some(password) = &self.password else { return false };
         let mut user = User::clone(&self.default_user());
         user.apply_all(rules, self.commands).is_ok() && user.is_on() && !user.accepts_hash(password)
     }
 
-    /// Describes where the users differ from this node's ACL file and password.
+    /// Returns a warning for each way in which the cluster's users override this node's ACL file or
+    /// password.
     pub(crate) fn overruled(&self) -> Vec<String> {
         let default = self.default_user();
         let of_password = self.password.and(if !default.is_on() {
@@ -446,7 +471,7 @@ impl Users {
     }
 }
 
-/// Returns the keys of the records with the credentials and the rights of a user.
+/// Returns the keys of the two records with a user's credentials and permissions.
 fn change_keys(name: &str, id: u64) -> [String; 2] {
     ["credentials", "rights"].map(|part| format!("{part} {id} {name}"))
 }
@@ -455,28 +480,24 @@ fn unrestricted() -> Arc<User> {
     Arc::new(User::unrestricted())
 }
 
-// MERGED: The numbers by which leases name their users, and the test whether such a user was
-// deleted.
-//
-// A lease stores a 64-bit number for its user. If that number came from the name alone, then after
-// `ACL DELUSER chat` and `ACL SETUSER chat` the new user would own the leases of the old one. So
-// the number has two parts: 48 bits of a hash of the name, and 16 bits of the user's id, which
-// counts the creations of that name. The default user cannot be deleted, and has the number 0.
-//
-// A node revokes a lease only if it has proof that the user was deleted. It is not enough that the
-// node does not know the user. Users and leases are in different tables, so node B may receive the
-// lease of a new user before it receives the user. The proof is the user's record in the table of
-// users: either the record says `deleted`, or it has a later id than the lease.
-
-/// Returns the number of the user with this name and id. It is the same on every node.
+/// Returns the number that identifies a user in its leases. It is the same on every node.
+///
+/// If the number came from the name alone, then after `ACL DELUSER chat` and `ACL SETUSER chat` the
+/// new user would own the leases of the old one. So it has 48 bits of a hash of the name, and 16
+/// bits of the user's id. The default user cannot be deleted, and has the number 0.
 pub(crate) fn user_number(name: &str, id: u64) -> u64 {
     if name == DEFAULT_USER { 0 } else { (Manners::number_of(name) & !ID_BITS) | (id & ID_BITS) }
 }
 
-/// The users that are known to have been deleted.
+/// The users that are proven to be deleted, so that their leases may be revoked.
+///
+/// It is not enough that a node does not know a user. Users and leases are in different tables, so
+/// node B may receive the lease of a new user before the user. The proof is the user's record:
+/// either it says `deleted`, or it has a later id than the lease.
 #[derive(Default)]
 pub(crate) struct DeletedUsers {
-    /// The id of the latest deleted user of each name, by the name's part of the number.
+    /// For each name, the id of the latest deleted user. The key is the hash part of the user's
+    /// number.
     latest_ids: BTreeMap<u64, u16>,
 }
 

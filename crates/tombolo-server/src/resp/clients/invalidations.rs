@@ -1,5 +1,5 @@
-//! Queue of the invalidations that have yet to be sent to a tracking client, and their order among
-//! the client's replies.
+//! The invalidations that wait to be sent to a client with a cache, and their order among its
+//! replies.
 //!
 //! A worker has cached `price`, and waits in `BLPOP jobs`. Another client changes `price`, and then
 //! pushes a job. If the job reached the worker first, the worker would use the old price. So
@@ -22,7 +22,7 @@ use tombolo_redis::protocol::{Protocol, Reply};
 
 use crate::lock::lock;
 
-/// Maximum bytes of queued keys. Beyond this limit, the client's whole cache is invalidated
+/// Maximum bytes of queued keys. Beyond this limit, the client's entire cache is invalidated
 /// instead.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// Estimated memory per queued key besides the key itself, in bytes.
@@ -31,7 +31,7 @@ const KEY_OVERHEAD: usize = 64;
 /// Channel on which RESP2 clients receive invalidations.
 const CHANNEL: &str = "__redis__:invalidate";
 
-/// The stale keys of one client.
+/// The invalidations that one client has not been sent yet. Any thread may add to the queue.
 pub(crate) struct InvalidationQueue {
     waiting: Mutex<QueuedInvalidations>,
     account: Account,
@@ -55,7 +55,9 @@ struct QueuedInvalidations {
     /// The keys of each message.
     messages: Vec<Vec<Arc<[u8]>>>,
     bytes: usize,
-    /// True if all that the client has cached is stale.
+    /// True if the client's entire cache is invalid.
+    ///
+    /// Invariant: `messages` is empty then.
     all: bool,
     /// Id of the client's redirect target, if that connection has closed.
     lost_redirect: Option<u64>,
@@ -94,7 +96,7 @@ impl InvalidationQueue {
         self.change(|waiting| waiting.lost_redirect = Some(id));
     }
 
-    /// Wakes the connection, so that it rechecks its user's rights.
+    /// Wakes the connection, so that it rechecks its user's permissions.
     pub(crate) fn wake(&self) {
         self.change(|_| {});
     }
@@ -116,7 +118,7 @@ impl InvalidationQueue {
     }
 
     fn charge_memory(&self, bytes: usize) {
-        // An account that is closed has ended its connection.
+        // If the budget refuses, it has already closed the connection.
         let _ = self.account.hold(bytes);
     }
 
@@ -140,8 +142,8 @@ impl InvalidationQueue {
         }
     }
 
-    /// Writes the queued messages around the reply to `command`, which begins at `start` and ends
-    /// the buffer. The protocol must be RESP3. Returns the new position of that reply.
+    /// Writes the queued messages before and after the reply to `command`, which is the end of the
+    /// buffer from `start` on. The protocol must be RESP3. Returns the new position of that reply.
     pub(crate) fn write_around(
         &self,
         command: &CommandKeys,

@@ -1,5 +1,12 @@
-//! The connections of a node as other connections see them: their list, their queues of
-//! invalidations and MONITOR lines, and the pauses that they impose on each other.
+//! The connections of a server, as other connections see them.
+//!
+//! A connection's `Session` is private to its task. But `CLIENT LIST`, `CLIENT KILL` and
+//! `CLIENT UNBLOCK` act on other connections, and a write must reach the clients that cache its
+//! key. So each connection also has a shared [`ClientInfo`], which [`ClientRegistry`] lists. The
+//! connection updates it once per batch, so single commands pay nothing for it.
+//!
+//! The submodules have the other ways in which clients affect each other: [`invalidations`] of
+//! caches, [`pauses`], and the [`scheduling`] of busy connections.
 
 pub(crate) mod invalidations;
 pub(crate) mod pauses;
@@ -105,23 +112,27 @@ impl Clients {
     }
 }
 
-// MERGED: The registry of connections, for CLIENT LIST and the limit of connections.
+// The registry of connections.
 
-/// All open connections. Locked when one opens, authenticates or closes, and by CLIENT LIST.
+/// All open connections. The lock is taken when one opens, authenticates or closes, and for lookups
+/// by other connections.
 #[derive(Default)]
 pub(crate) struct ClientRegistry {
     latest_id: AtomicU64,
     connections: Mutex<Connections>,
-    /// Each connection with subscriptions holds a clone, so that INFO need not visit them all.
+    /// Each connection with subscriptions has a clone, so that `INFO` can count them by the
+    /// reference count.
     pub(crate) subscribed: Arc<()>,
-    /// Each connection that watches keys holds a clone.
+    /// The same for connections that watch keys.
     pub(crate) watching: Arc<()>,
 }
 
 #[derive(Default)]
 struct Connections {
     all: BTreeMap<u64, Arc<ClientInfo>>,
-    /// Ids of the connections that still have to authenticate.
+    /// The ids of the connections that still have to authenticate.
+    ///
+    /// Invariant: each is a key of `all`.
     unauthenticated: BTreeSet<u64>,
 }
 
@@ -180,7 +191,7 @@ impl ClientRegistry {
         [&self.subscribed, &self.watching].map(|count| Arc::strong_count(count) - 1)
     }
 
-    /// Finds a connection that still serves its client.
+    /// Finds a connection by its id, unless it is about to close.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
         let connections = lock(&self.connections);
         connections.all.get(&id).filter(|client| !client.has_ended.load(Ordering::Relaxed)).cloned()
@@ -192,7 +203,7 @@ impl ClientRegistry {
     }
 }
 
-/// Information on a connection for CLIENT LIST and CLIENT INFO.
+/// The part of a connection that other connections can see and act on.
 pub(crate) struct ClientInfo {
     pub(crate) id: u64,
     pub(crate) address: SocketAddr,
@@ -201,11 +212,12 @@ pub(crate) struct ClientInfo {
     pub(crate) is_sentinel: bool,
     descriptor: i32,
     created: u64,
-    /// Start time of the latest batch and number of its last command. Updated once per batch, which
-    /// keeps the cost away from single commands.
+    /// The time of the latest batch, in milliseconds since the Unix epoch. `command` is the number
+    /// of that batch's last command.
     last_active: AtomicU64,
     command: AtomicU16,
-    /// The fields of [`ClientActivity`], which are updated at the same time.
+    /// This and the next two fields are copies from the latest [`ClientActivity`]. -1 means "not in
+    /// `MULTI`".
     queued: AtomicI64,
     watched: AtomicUsize,
     memory_bytes: AtomicUsize,
@@ -214,7 +226,7 @@ pub(crate) struct ClientInfo {
     details: Mutex<ClientDetails>,
     /// Invalidations that are waiting to be sent to the client.
     pub(crate) invalidations: InvalidationQueue,
-    /// Ends the wait of the client's blocking command, if there is one.
+    /// Ends the wait of the client's blocking command, for `CLIENT UNBLOCK`.
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
     pub(crate) task: ConnectionTask,
@@ -233,7 +245,7 @@ pub(crate) struct ClientActivity {
     pub(crate) memory_bytes: usize,
 }
 
-/// The task of a connection, once it is spawned.
+/// A handle for aborting the task of a connection. It is empty until the task is spawned.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
 
@@ -246,7 +258,8 @@ impl ConnectionTask {
         self.0.get().inspect(|task| task.abort());
     }
 
-    /// Opens an account that ends the task if the budget of clients closes it.
+    /// Opens an account in the memory budget for clients. If the budget closes the account, the
+    /// task is aborted.
     fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
         let task = self.clone();
         node.account(move || {
@@ -259,7 +272,7 @@ impl ConnectionTask {
     }
 }
 
-/// End of a client's wait by CLIENT UNBLOCK.
+/// How `CLIENT UNBLOCK` ends a client's wait.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unblock {
     /// The command ends as if it had timed out.
@@ -273,7 +286,8 @@ pub(crate) struct ClientDetails {
     pub(crate) name: String,
     /// Name of the user that the client has authenticated as.
     pub(crate) user: String,
-    /// The id of that user. `None` without a login that the cluster's users have confirmed.
+    /// The id of that user. `None` unless the client has a login that was checked against the
+    /// cluster's users.
     pub(crate) user_id: Option<u64>,
     pub(crate) library_name: String,
     pub(crate) library_version: String,
@@ -359,17 +373,19 @@ impl ClientInfo {
         self.task.abort();
     }
 
-    /// Opens an account for the connection, which is closed if the account is.
+    /// Opens an account in the memory budget for clients. If the budget closes the account, it
+    /// closes this connection.
     pub(crate) fn open_account(&self, node: &Node) -> Account {
         self.task.open_account(node, self.address)
     }
 
-    /// Marks the next reply as the connection's last.
+    /// Marks the connection as closing, so that [`ClientRegistry::find`] no longer returns it.
     pub(crate) fn ends(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// Prepares a wait that [`ClientInfo::unblock`] can end.
+    /// Marks the client as blocked, until the returned receiver is dropped. [`ClientInfo::unblock`]
+    /// sends to it.
     pub(crate) fn expect_unblock(&self) -> oneshot::Receiver<Unblock> {
         let (sender, receiver) = oneshot::channel();
         *lock(&self.unblock) = Some(sender);
@@ -403,8 +419,9 @@ impl ClientInfo {
         lock(&self.details)
     }
 
-    /// The line of CLIENT LIST. The fields on Redis's buffers are 0, and are there because clients
-    /// fail without them. `databases` has the names of the tables with a number.
+    /// Returns the connection's line of `CLIENT LIST`. `databases` has the table name of each
+    /// database number. The fields about the buffers of Redis are 0, and exist only because client
+    /// libraries fail without them.
     pub(crate) fn line(&self, databases: &[String], commands: &CommandTable) -> String {
         let ClientInfo { id, address, local_address, descriptor, .. } = self;
         let details = self.details().clone();
@@ -442,12 +459,12 @@ fn seconds_since(then: u64) -> u64 {
     unix_millis().saturating_sub(then) / 1000
 }
 
-// MERGED: MONITOR: a stream of the commands that this node receives, including those that scripts
-// call.
+// `MONITOR`.
 
 type Line = Arc<str>;
 
-/// The clients that have sent MONITOR.
+/// The clients that have sent `MONITOR`. They see the commands that this node receives, including
+/// those that its clients' scripts call.
 #[derive(Default)]
 pub(crate) struct Monitors {
     clients: Mutex<Vec<mpsc::Sender<Line>>>,
@@ -469,12 +486,13 @@ impl Monitors {
         MonitorReceiver(lines)
     }
 
-    /// Number of commands that are shown of a script that begins now.
+    /// Returns how many of its commands a script that starts now should report: none without
+    /// monitors.
     pub(crate) fn shown_of_script(&self) -> usize {
         if self.count.load(Relaxed) > 0 { MAX_LINES_PER_SCRIPT } else { 0 }
     }
 
-    /// Shows a command that `client` has sent in a database.
+    /// Sends all monitors the line for a command that `client` has sent.
     pub(crate) fn show(
         &self,
         database: Option<u8>,
@@ -493,7 +511,8 @@ impl Monitors {
 pub(crate) struct MonitorReceiver(mpsc::Receiver<Line>);
 
 impl MonitorReceiver {
-    /// Resolves when a line has come, and writes it.
+    /// Resolves when a line has arrived, and writes it. Fails if the client has fallen too far
+    /// behind.
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
@@ -515,7 +534,7 @@ impl MonitorReceiver {
     }
 }
 
-/// The line for a command, in the form of Redis.
+/// Formats a command as Redis does for `MONITOR`.
 fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String {
     let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.

@@ -1,4 +1,10 @@
-//! CLIENT PAUSE and UNPAUSE: the commands of all clients of this node wait.
+//! The two ways in which a client can pause others.
+//!
+//! `CLIENT PAUSE` suspends the commands of all clients of this node, as in Redis ([`ClientPause`]).
+//!
+//! `TOMBOLO PAUSE` freezes one table on this node ([`TimedPause`]), which also delays the writers
+//! on other nodes. Each such pause is limited to ten minutes, but a client could renew it without
+//! end. So the node also has a [`PauseBudget`] for the total time.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,17 +19,17 @@ use tombolo_platform::task;
 
 use crate::lock::lock;
 
-/// Longest pause in milliseconds. A pause holds up the writers of all nodes, so a hung client must
-/// not keep it for ever.
+/// The longest pause, in milliseconds. A client that hangs must not block writers for ever.
 pub(crate) const MAX_PAUSE_MILLIS: i64 = 600_000;
 
-/// Longest time without a break between pauses: two pauses of the greatest length.
+/// The size of the budget: two pauses of the maximum length.
 const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MILLIS as u64);
 
-/// Factor by which the budget returns more slowly than pauses spend it. A pause on any node holds
-/// up the writers of all nodes, so a client must gain little by pausing the nodes in turn.
+/// The budget refills this many times more slowly than a pause spends it. A pause on any node
+/// delays the writers of all nodes, so a client must gain little by pausing the nodes in turn.
 pub(crate) const REFILL_FACTOR: u32 = 100;
 
+/// The state of `CLIENT PAUSE` on this node.
 #[derive(Default)]
 pub(crate) struct ClientPause {
     ends: Mutex<PauseDeadlines>,
@@ -32,7 +38,7 @@ pub(crate) struct ClientPause {
     ended: Notify,
 }
 
-/// The end of the pause of each mode, if there is one.
+/// The end of the current pause in each mode, `ALL` and `WRITE`.
 #[derive(Clone, Copy, Default)]
 struct PauseDeadlines {
     all: Option<Instant>,
@@ -40,14 +46,15 @@ struct PauseDeadlines {
 }
 
 impl ClientPause {
-    /// Returns false if no pause is active. A pause that has run out counts until the next call of
+    /// Returns false if no pause is active. An expired pause still counts until the next call of
     /// [`ClientPause::blocks`].
     #[inline]
     pub(crate) fn may_be_active(&self) -> bool {
         self.may_be_active.load(Relaxed)
     }
 
-    /// True if a command has to wait. `writes` is asked only during a pause of writes.
+    /// Returns true if a command has to wait. `writes` says whether it writes, and is called only
+    /// during a pause of writes.
     pub(crate) fn blocks(&self, writes: impl FnOnce() -> bool) -> bool {
         if !self.may_be_active() {
             return false;
@@ -56,7 +63,7 @@ impl ClientPause {
         ends.all.is_some() || ends.writes.is_some() && writes()
     }
 
-    /// Begins a pause. Of two in one mode, the later end applies.
+    /// Begins a pause. If one of the same mode is active, the later end applies.
     pub(crate) fn begin(&self, time: Duration, only_writes: bool) {
         let mut ends = lock(&self.ends);
         let end = if only_writes { &mut ends.writes } else { &mut ends.all };
@@ -69,7 +76,7 @@ impl ClientPause {
         self.ended.notify_waiters();
     }
 
-    /// Waits for the end of a pause that holds a command. Another one may hold it then.
+    /// Waits for the end of the pause that blocks a command. Another pause may block it afterwards.
     pub(crate) async fn ended(&self, is_write: bool) {
         // Register before checking, so that a CLIENT UNPAUSE in between is not missed.
         let ended = self.ended.notified();
@@ -89,10 +96,7 @@ impl ClientPause {
     }
 }
 
-// MERGED: The limit of the time for which clients can keep tables paused. Each pause is limited
-// too, but a client could renew it without end.
-
-/// A leaky bucket of the time for which any table of this node was paused by a client.
+/// A leaky bucket for the time during which clients have paused any table of this node.
 #[derive(Clone, Default)]
 pub(crate) struct PauseBudget(Arc<Mutex<Bucket>>);
 
@@ -132,11 +136,12 @@ impl Bucket {
     }
 }
 
-/// Guard of one pause, which spends the budget until it is dropped.
+/// Spends the budget until it is dropped.
 pub(crate) struct PauseCharge(PauseBudget);
 
 impl PauseBudget {
-    /// Begins a pause that lasts for `time` at most. The error is the time that is left.
+    /// Starts to charge a pause that lasts at most `time`. If the budget is too small, returns the
+    /// time that is left in it.
     pub(crate) fn charge(&self, time: Duration) -> Result<PauseCharge, Duration> {
         lock(&self.0).begin(Instant::now(), time).map(|()| PauseCharge(self.clone()))
     }
@@ -148,7 +153,7 @@ impl Drop for PauseCharge {
     }
 }
 
-/// Pause of a table. It ends after its time, or when it is dropped.
+/// The pause of a table. It ends after its time, or when it is dropped.
 pub(crate) struct TimedPause {
     table: String,
     timer: AbortOnDropHandle<()>,
@@ -170,7 +175,7 @@ impl TimedPause {
         self.timer.is_finished()
     }
 
-    /// True while the pause holds up writes to `table`.
+    /// Returns true while this pause blocks writes to `table`.
     pub(crate) fn blocks(&self, table: &str) -> bool {
         self.table == table && !self.timer.is_finished()
     }

@@ -1,4 +1,12 @@
-//! The turns that connections take at the processor, so that a busy one starves no other.
+//! Shares the processor fairly among the connections.
+//!
+//! Many connections run on one thread, so three things could make a quiet client wait:
+//! - Busy connections. Each runs for one *turn* of about a millisecond, and then queues in
+//!   [`Scheduler::yield_turn`]. With 100 busy connections, a quiet one waits for one turn, not for
+//!   100.
+//! - A slow command. It gets a limited allowance of work, and is restarted on a thread of its own
+//!   if that is not enough. [`Scheduler::reserve_thread`] limits those threads for each user.
+//! - The order in which tokio runs woken tasks. [`in_order`] restores the order of arrival.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -14,20 +22,20 @@ use tombolo_data::Allowance;
 
 use crate::lock::lock;
 
-/// Least number of threads on which the long reads of one user run at the same time.
+/// Lower bound for the number of threads that one user's long reads may occupy at the same time.
 const MIN_THREADS_PER_USER: usize = 2;
 
-/// A 32nd of [`Allowance::SHORT`].
+/// The allowance of a short run while long reads are running: 1/32 of [`Allowance::SHORT`].
 const REDUCED_ALLOWANCE: Allowance = Allowance::Fixed(1 << 12);
 
 pub(crate) struct Scheduler {
-    /// Held by the busy connections that wait for the next round of the scheduler: one for each of
-    /// its threads.
+    /// Admits one yielding connection for each worker thread to the runtime's run queue. The other
+    /// busy connections wait here, where they cannot delay a quiet one.
     yield_queue: Semaphore,
-    /// The threads of each user that has long work.
+    /// For each user with long work, the permits for its threads.
     of_users: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
-    /// Has a clone for each long read that runs or waits.
+    /// Each long read that runs or waits has a clone, so the reference count counts them.
     long_reads: Arc<()>,
 }
 
@@ -46,31 +54,32 @@ impl Default for Scheduler {
 }
 
 impl Scheduler {
-    /// Lets other tasks run. On each thread busy connections pass one at a time, so that a quiet
-    /// one waits for the turn of one of them, however many there are.
+    /// Lets other tasks run. Busy connections resume one at a time on each thread, so a quiet
+    /// connection waits for only one of their turns, however many there are.
     pub(crate) async fn yield_turn(&self) {
         let _first = self.yield_queue.acquire().await;
         tokio::task::yield_now().await;
     }
 
     /// Returns the work that a command may do on the thread of its connection. It shrinks while
-    /// long reads run, so that a crowd of connections does not spend a full one each in vain.
+    /// long reads run: many connections probably send the same slow command, and each would waste a
+    /// full short run on it.
     #[inline]
     pub(crate) fn allowance(&self) -> Allowance {
         if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }
     }
 
-    /// Returns the [allowance](Scheduler::allowance) of a command that runs under the same hold of
-    /// a table's lock as earlier ones, which have `spent` so many units. Together they get no more
-    /// than [`Allowance::SHORT`].
+    /// Returns the [allowance](Scheduler::allowance) of a command that shares one hold of a table's
+    /// lock with earlier commands, which have `spent` units of work. Together they get no more than
+    /// [`Allowance::SHORT`].
     #[inline]
     pub(crate) fn allowance_after(&self, spent: u64) -> Allowance {
         let units = |(Allowance::Fixed(units) | Allowance::Proportional(units))| units;
         Allowance::Fixed(units(self.allowance()).min(units(Allowance::SHORT).saturating_sub(spent)))
     }
 
-    /// Waits until `user` may occupy another thread. The long reads of one user never wait for
-    /// those of another.
+    /// Waits until `user` may occupy another thread, and returns guards to keep while it does. The
+    /// long reads of one user never wait for those of another.
     pub(crate) async fn reserve_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
         let counted = Arc::clone(&self.long_reads);
         let threads = {
@@ -86,17 +95,13 @@ impl Scheduler {
     }
 }
 
-// MERGED: Connections are served in the order in which their input has arrived, as in Redis.
-//
-// A program may send UNSUBSCRIBE on one connection and PUBLISH on another without waiting in
-// between. Of several tasks that wake together, tokio runs the last one first.
-
 thread_local! {
-    /// Number of connections that this thread has woken since it ran one, and the last of them.
+    /// The number of connections that this thread has woken since it last ran one, and the last of
+    /// them.
     static WOKEN: Cell<(usize, *const RecordingWaker)> = const { Cell::new((0, std::ptr::null())) };
 }
 
-/// The waker of a connection's task.
+/// Wraps the waker of a connection's task, and records each wake in [`WOKEN`].
 struct RecordingWaker(Waker);
 
 impl Wake for RecordingWaker {
@@ -110,9 +115,14 @@ impl Wake for RecordingWaker {
     }
 }
 
-/// Runs the whole future of a task, which goes back in line whenever it would overtake others.
+/// Wraps the future of a connection's task, so that connections run in the order in which their
+/// input arrived, as in Redis.
+///
+/// An application may send `UNSUBSCRIBE` on one connection and `PUBLISH` on another without waiting
+/// in between. If both tasks wake together, tokio runs the last one first. So that task yields
+/// once, which moves it to the end of the queue.
 pub(crate) fn in_order<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    // An `async fn` would keep room for the future twice.
+    // Not an `async fn`, which would reserve space for the future twice.
     let mut future = Box::pin(future);
     let mut own = None;
     poll_fn(move |context| {

@@ -1,4 +1,4 @@
-//! ACL: users and their rights.
+//! `ACL`: lists and changes the users. A change applies to all nodes; see [`crate::resp::acl`].
 
 use std::sync::Arc;
 
@@ -247,8 +247,8 @@ async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
     Ok(())
 }
 
-/// Ends the leases of deleted users before the reply, so that a read after `ACL DELUSER` finds none
-/// of their records. What is left after the timeout is revoked in the background.
+/// Revokes the leases of deleted users before the reply, so that a read after `ACL DELUSER` finds
+/// none of their records. Any that are left after the timeout are revoked in the background.
 async fn revoke_leases_of_deleted(server: &ServerState) {
     let revoking = server.users().revoke_leases_of_deleted(server.settings().ack);
     let _ = tokio::time::timeout(ADMIN_TIMEOUT, revoking).await;
@@ -280,7 +280,8 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let server = Arc::clone(session.server());
     let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
-    // At a start the snapshot overrules the file, so it must not be the older one.
+    // Save the table of users first. At startup its snapshot overrides the file, so it must not be
+    // older.
     internal_tables::save(server.node(), USERS).await?;
     on_the_disk(move || server.users().save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
@@ -293,7 +294,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// Runs a step with the ACL file on a thread. A step that is given up may still end later.
+/// Runs an operation on the ACL file on a blocking thread. After a timeout, it may still complete.
 async fn on_the_disk<R: Send + 'static>(
     step: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, Failure> {
@@ -306,6 +307,8 @@ async fn on_the_disk<R: Send + 'static>(
     ended.map_err(hangs)?.map_err(|_| Failure::Stopped)
 }
 
+/// Changes the users on all nodes, applies the change to this node's connections, and saves it to
+/// disk.
 async fn change_users<R>(
     session: &mut Session,
     change: impl FnOnce(&mut UserMap) -> Result<R, Failure>,

@@ -1,4 +1,7 @@
-//! TOMBOLO subcommands on the cluster and its tables.
+//! The `TOMBOLO` subcommands that manage the cluster, its tables and their leases.
+//!
+//! These handlers parse arguments and encode replies. Operations that HTTP offers too are in
+//! [`crate::admin`], [`crate::leases`] and `table_creation`.
 
 use std::time::Duration;
 
@@ -317,8 +320,8 @@ async fn drop_table(session: &mut Session, args: Args<'_>, reply: &mut Reply) ->
 const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY, MAX_MEMORY, \
                        EVICT, ENCODING or INDEX, each with a value";
 
-/// Parses the options of CREATE and ALTER. The database number is returned separately, because it
-/// is not part of a declaration.
+/// Parses the options of `CREATE` and `ALTER`. The database number is returned separately, because
+/// it is not part of a table's configuration.
 fn parse_changes(args: Args<'_>) -> Result<(ConfigChanges, Option<u8>), Failure> {
     let mut changes = ConfigChanges::default();
     let mut index = None;
@@ -371,7 +374,7 @@ fn parse_size(value: &[u8]) -> Result<u64, Failure> {
     parse_memory(value).ok_or_else(|| Failure::Other(refused()))
 }
 
-// MERGED: TOMBOLO PAUSE and UNPAUSE.
+// `TOMBOLO PAUSE` and `UNPAUSE`.
 
 #[rustfmt::skip]
 pub(super) const PAUSE_COMMANDS: &[CommandEntry] = &[
@@ -381,7 +384,7 @@ pub(super) const PAUSE_COMMANDS: &[CommandEntry] = &[
         "Ends a PAUSE of this connection.").scope(|_| Scope::Named(2))),
 ];
 
-/// Limit of the pauses that one connection holds.
+/// Maximum number of pauses that one connection may have at a time.
 const MAX_PAUSES: usize = 1024;
 
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -431,10 +434,9 @@ fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-// MERGED: TOMBOLO LEASES and TOMBOLO REVOKE: an operator lists and ends the leases of all users.
-//
-// Unlike TOMBOLO LEASE, these commands name their table. So they also reach the typed tables of
-// Rust programs, in which Redis clients cannot run commands on data.
+// `TOMBOLO LEASES` and `REVOKE`, with which an operator lists and ends the leases of all users.
+// They name their table, so they also reach typed tables, in which Redis clients cannot run data
+// commands.
 
 #[rustfmt::skip]
 pub(super) const LEASE_COMMANDS: &[CommandEntry] = &[
@@ -469,7 +471,8 @@ fn parse_options(args: Args<'_>) -> Result<ListOptions<'_>, Failure> {
             b"after" => options.after = Some(value),
             b"limit" => {
                 let limit = parse_i64(value).ok_or(Failure::NotInteger)?;
-                // The listing refuses 0, and names the valid range.
+                // Turn a negative limit into 0, which the listing refuses with an error that names
+                // the valid range.
                 options.limit = Some(usize::try_from(limit).unwrap_or(0));
             }
             _ => return Err(wrong()),

@@ -1,4 +1,4 @@
-//! FLUSHALL.
+//! `FLUSHALL` and `SYNC`: the commands that act on all numbered databases.
 
 use tombolo_redis::check_flush_mode;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
@@ -16,8 +16,8 @@ pub(super) const FLUSH_COMMANDS: &[CommandEntry] = &[
         .listed_in(&[Category::Keyspace, Category::Dangerous]).scope(|_| Scope::All)),
 ];
 
-/// Empties the selected table and all tables with a database number, each in one transaction. Other
-/// tables stay, because they may belong to programs that do not use the Redis protocol.
+/// Empties the selected table and all tables with a database number, one after the other. Other
+/// tables stay, because they may belong to applications that do not use the Redis protocol.
 async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     check_flush_mode(args)?;
     session.server().databases_known().await?;
@@ -26,10 +26,11 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> D
     let others = others.filter_map(|name| session.server().node().raw_table(&name));
     let mut tables: Vec<_> =
         others.chain([session.table().clone()]).filter(|table| !table.is_typed()).collect();
-    // A node without a majority refuses the first table then, and has done nothing.
+    // Flush the strict tables first. A node without a majority then fails before it has emptied
+    // anything.
     tables.sort_by_key(|table| !table.is_strict());
     if tables.iter().any(|table| session.has_paused(table)) {
-        // The deletes would wait for this very connection.
+        // This connection has paused a table, so the flush would wait for itself.
         return Err(Failure::Paused);
     }
     for (emptied, table) in tables.iter().enumerate() {
@@ -59,7 +60,7 @@ pub(super) fn is_mode(word: &[u8]) -> bool {
     word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync")
 }
 
-// MERGED: SYNC and REPLCONF, as far as `redis-cli --rdb` and `tombolo export` need them.
+// `SYNC` and `REPLCONF`, as far as `redis-cli --rdb` and `tombolo export` need them.
 
 #[rustfmt::skip]
 pub(super) const SYNC_COMMANDS: &[CommandEntry] = &[
@@ -95,12 +96,13 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// Begins an export. The connection sends it in place of a reply.
+/// Starts an export. The connection streams it instead of a reply.
 async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
     if session.queue().is_some() {
         return Err(Failure::NotInside("sync"));
     }
-    // A replica would take the file, see the connection end, and ask again for ever.
+    // Refuse real replicas. One would load the file, see the connection close, and start again for
+    // ever.
     if !session.export().knows_mark || !session.export().wants_only_file {
         return Err(Failure::other(
             "ERR this server has no replicas, and SYNC only sends a file after REPLCONF capa eof \

@@ -1,4 +1,6 @@
-//! CLIENT: commands on connections, with their number, name and library.
+//! `CLIENT`: names, lists, closes and pauses connections, and turns client-side caching on.
+//!
+//! As in Redis, these commands act only on the connections of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -166,8 +168,8 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// NO-EVICT and NO-TOUCH: accepted without effect. The budget of clients spares nobody, and every
-/// read counts as a use of its key.
+/// Executes `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`, which have no effect: any client can be
+/// disconnected for its memory, and every read counts as a use of its key.
 fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
         return Err(Failure::Syntax);
@@ -198,7 +200,7 @@ fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-// MERGED: CLIENT LIST and CLIENT KILL, which choose connections by the same filters.
+// `CLIENT LIST` and `CLIENT KILL`, which select connections by the same filters.
 
 /// A condition on a connection. Most are on a field of its [line](ClientInfo::line).
 #[derive(Debug, PartialEq, Eq)]
@@ -208,7 +210,7 @@ enum ClientCondition {
     AtLeast(&'static str, i64),
     Flags(String),
     Ip(Option<IpAddr>),
-    /// `None` is a type of connection that this server does not have.
+    /// The filter `TYPE`. `None` stands for a type that never matches here, such as `replica`.
     IsSubscribed(Option<bool>),
 }
 
@@ -268,13 +270,14 @@ impl ClientCondition {
 /// Conditions that must all hold.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ClientFilter {
-    /// The tests by their words. One whose word begins with `not-` must fail.
+    /// The conditions by their keywords. One whose keyword begins with `not-` is negated.
     conditions: BTreeMap<Vec<u8>, ClientCondition>,
     skips_self: Option<bool>,
 }
 
 impl ClientFilter {
-    /// As in Valkey, a word that comes again replaces its test, and further ids are added.
+    /// Parses the filters. As in Valkey, a repeated keyword replaces its condition, but repeated
+    /// ids add up.
     fn parse(args: Args<'_>) -> Result<ClientFilter, Failure> {
         let mut filter = ClientFilter::default();
         let mut words = args.from(2).peekable();
@@ -307,7 +310,7 @@ impl ClientFilter {
         Ok(filter)
     }
 
-    /// Returns the connections that pass, with their lines.
+    /// Returns the connections that match, each with its line of `CLIENT LIST`.
     fn apply(&self, session: &Session) -> Result<Vec<(Arc<ClientInfo>, String)>, Failure> {
         let server = session.server();
         for condition in self.conditions.values() {
@@ -372,7 +375,7 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-// MERGED: Commands for the caches of clients: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
+// `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
 
 pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if args.at(2).eq_ignore_ascii_case(b"off") {

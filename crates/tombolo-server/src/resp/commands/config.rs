@@ -1,4 +1,8 @@
-//! CONFIG: the settings that Redis clients and tools ask for. A few can be changed.
+//! `CONFIG`: the settings that Redis clients and tools read, under their Redis names.
+//!
+//! Most are fixed while the node runs. `CONFIG SET` changes `maxmemory-policy`,
+//! `notify-keyspace-events` and `requirepass` on all nodes, and the other mutable settings only on
+//! this node. The file also has the commands that exist only to be refused, such as `CLUSTER`.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
@@ -56,13 +60,13 @@ struct Setting {
     parse: Option<Parse>,
 }
 
-/// A validated change of a setting.
+/// A change of a setting whose value has been validated, but not applied yet.
 enum SettingChange {
     Local(Box<dyn FnOnce(&Session) + Send>),
-    /// Eviction policy of the selected table and of all numbered databases, on every node. The
-    /// change can still fail.
+    /// A new eviction policy for the selected table and all numbered databases, on every node.
+    /// Applying it can still fail.
     Policy(Evict),
-    /// Change of the notifications on every node.
+    /// New classes of keyspace notifications, on every node.
     Notifications(EventClasses),
 }
 /// Parses a value. The error says why it is refused.
@@ -180,7 +184,7 @@ fn local_change(change: impl FnOnce(&Session) + Send + 'static) -> Result<Settin
     Ok(SettingChange::Local(Box::new(change)))
 }
 
-/// Maximum number of bytes that are kept of a [`IgnoredSettings`] value.
+/// Maximum number of bytes that are kept of the value of an ignored setting.
 const MAX_IGNORED_VALUE_BYTES: usize = 64;
 
 /// Maximum number of slow log entries, each of which may take several kilobytes.
@@ -240,8 +244,8 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             Some(parse) => {
                 changes.push(parse(value).map_err(|why| refusal(setting.name, &why))?);
             }
-            // Accept an immutable setting if the value is unchanged: tools often set what already
-            // holds.
+            // Accept an immutable setting if the value is unchanged, because tools often set the
+            // current value.
             None if (setting.get)(session).as_bytes() == value => {}
             None => {
                 let why = "can't set immutable config: it cannot change while the node runs; \
@@ -344,7 +348,6 @@ pub(crate) fn parse_memory(text: &[u8]) -> Option<u64> {
     let (count, unit) = text.split_at(digits);
     let scale: u64 = match unit {
         "" | "b" => 1,
-        // As in Redis, `k` is 1,000 and `kb` is 1,024.
         "k" => 1_000,
         "kb" => 1 << 10,
         "m" => 1_000_000,
@@ -356,15 +359,16 @@ pub(crate) fn parse_memory(text: &[u8]) -> Option<u64> {
     count.parse::<u64>().ok()?.checked_mul(scale)
 }
 
-/// Returns the tables that a CONFIG SET concerns.
+/// Returns the tables on which a `CONFIG SET` needs permissions: all of them for the eviction
+/// policy.
 fn scope_of_set(args: Args<'_>) -> Scope {
     let mut names = args.from(2).step_by(2);
     let alters = names.any(|name| name.eq_ignore_ascii_case(POLICY.as_bytes()));
     if alters { Scope::All } else { Scope::None }
 }
 
-/// Returns the position of the first password in a CONFIG SET. `masterauth` is refused, but the
-/// client has sent a password by then.
+/// Returns the position of the first password in a `CONFIG SET`. `masterauth` is refused, but its
+/// value must be redacted all the same.
 fn password_in(args: Args<'_>) -> Option<usize> {
     let is_secret = |name: &[u8]| {
         [PASSWORD, "masterauth"].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(name))

@@ -1,4 +1,7 @@
-//! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
+//! `TOMBOLO CONFLICTS`, `SIBLINGS`, `RESOLVE` and `UNDO`: list and resolve conflicts.
+//!
+//! These handlers parse arguments and encode replies. The operations are in [`crate::admin`], which
+//! HTTP uses too.
 
 use tombolo::raw::Choice;
 use tombolo::status::{Conflict, KeyEvent, Unresolved};
@@ -36,7 +39,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in
 /// [`ListOptions::parse`], the last TABLE option counts.
 fn listed_table(args: Args<'_>) -> Scope {
-    // The check of an HTTP request passes the table without the keyword.
+    // The ACL check of an HTTP request builds this command without the keyword `TABLE`.
     if args.len() == 3 {
         return Scope::Named(2);
     }
@@ -131,7 +134,8 @@ fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// Parses the new content of a key, as given to RESOLVE, and the dots behind IF.
+/// Parses the arguments of `RESOLVE`: the new content of the key, and the dots of the expected
+/// siblings after `IF`.
 fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failure> {
     let is = |name: &[u8]| args.at(4).eq_ignore_ascii_case(name);
     let dot = |at| str::from_utf8(args.get(at)?).ok().filter(|dot| dot.len() <= 512);

@@ -1,4 +1,4 @@
-//! Connection commands: PING, AUTH, HELLO, SELECT and the like.
+//! The commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING`, `RESET` and the like.
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{
@@ -40,7 +40,7 @@ pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     pong(args, reply)
 }
 
-/// Replies as a master without replicas, because every node takes writes.
+/// Executes `ROLE`. Every node accepts writes, so each reports a master without replicas.
 fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     if let Some(sentinel) = session.sentinel() {
         reply.array(2);
@@ -194,7 +194,7 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
     session.select(SelectedTable { table, number });
     match session.queue() {
         None => reply.ok(),
-        // Inside MULTI, EXEC selects the table again and sends the real reply.
+        // Inside `MULTI`, `EXEC` selects the table again and writes the real reply.
         Some(_) => reply.simple("QUEUED"),
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! SLOWLOG and LATENCY: commands that took long.
+//! `SLOWLOG`, `LATENCY` and `MONITOR`. They cover only the commands that this node has received.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -132,7 +132,7 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_wanted = |name: &str| {
-        // The name of a command stands for its subcommands, too.
+        // The name of a command also selects its subcommands.
         let command = name.split('|').next().unwrap_or_default();
         args.len() == 2
             || args.from(2).any(|word| {

@@ -1,4 +1,9 @@
-//! A row of the server's own commands: the facts of a command beside its function.
+//! The command table entry of a server command: its [`Spec`], and the function that runs it.
+//!
+//! An entry is built with [`now`] for a plain function, with [`later`] for an `async fn` that waits
+//! briefly, and with [`waits`] for one that waits as long as the client asks. A handler writes its
+//! reply and returns `Ok(())`. If it returns a failure, the dispatch replaces the partial reply
+//! with that error.
 
 use std::pin::Pin;
 
@@ -8,14 +13,14 @@ use tombolo_redis::spec::{Done, Spec};
 
 use crate::resp::session::Session;
 
-/// A command that is done when it returns.
+/// A handler that has written its reply when it returns.
 pub(crate) type SyncHandler = fn(&mut Session, Args<'_>, &mut Reply) -> Done;
-/// A command that has to wait.
+/// A handler that may wait. [`boxed`] makes one from an `async fn`.
 pub(crate) type AsyncHandler =
     for<'a> fn(&'a mut Session, Args<'a>, &'a mut Reply) -> BoxedResult<'a>;
 pub(crate) type BoxedResult<'a> = Pin<Box<dyn Future<Output = Done> + Send + 'a>>;
 
-/// Makes a [`AsyncHandler`] of an `async fn`.
+/// Makes an [`AsyncHandler`] from an `async fn`.
 macro_rules! boxed {
     ($run:path) => {
         |session, args, reply| Box::pin($run(session, args, reply))
@@ -23,32 +28,39 @@ macro_rules! boxed {
 }
 pub(crate) use boxed;
 
-/// The way in which a command runs.
+/// How the dispatch runs a command.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
+    /// The command never waits.
     Now(SyncHandler),
+    /// The command waits briefly, for example for other nodes.
     Later(AsyncHandler),
-    /// As `Later`, for as long as the client likes. The earlier replies are sent first, and the
-    /// command is given up if the client leaves.
+    /// The command waits as long as the client asks, like `WAIT`. Earlier replies are sent first,
+    /// and the command is cancelled if the client disconnects.
     Waits(AsyncHandler),
-    /// Makes the dispatch queue the further commands.
+    /// `MULTI`, after which the dispatch queues commands.
     Multi,
-    /// Runs the commands that were queued since MULTI.
+    /// `EXEC`, which runs the queued commands.
     Exec,
-    /// A command of `tombolo_redis`, in a transaction on the selected table.
+    /// A data command of `tombolo_redis`, which runs in a transaction on the selected table.
     Data,
 }
 
+/// The command table entry of a server command.
 pub(crate) struct CommandEntry {
     pub(super) spec: Spec,
     pub(super) run: Handler,
-    /// Returns the position of the first word that may be a password.
+    /// Returns the position of the first argument that may be a password. The slow log and
+    /// `MONITOR` redact the arguments from there on.
     pub(crate) secret_from: fn(Args<'_>) -> Option<usize>,
-    /// Position of the word that is the text of a script, for later commands to name.
+    /// The position of an argument that is a script's text, which a later command of the same
+    /// transaction may name.
     pub(crate) script_at: Option<usize>,
-    /// Maximum size of the command in bytes. No meter counts the work of these commands.
+    /// Maximum size of the command in bytes, 16 KiB by default. It bounds the work of a server
+    /// command, which is not metered.
     pub(crate) max_bytes: usize,
-    /// True if CLIENT CACHING applies to the command after this one.
+    /// True if the command does not use up a preceding `CLIENT CACHING`, which then applies to the
+    /// next one.
     pub(crate) keeps_caching: bool,
 }
 
@@ -91,7 +103,7 @@ pub(super) const fn exec(spec: Spec) -> CommandEntry {
     entry(Handler::Exec, spec)
 }
 
-/// HELP of a command with subcommands.
+/// Executes the subcommand `HELP` of any command.
 pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     session.server().commands().help(session.spec(), reply);
     Ok(())
@@ -109,7 +121,7 @@ impl CommandEntry {
         CommandEntry { script_at: Some(position), ..self }
     }
 
-    /// Allows a larger command, whose work must be in proportion to its size.
+    /// Raises the size limit of the command. Its work must be at most proportional to its size.
     pub(super) const fn takes_mib(self, mebibytes: usize) -> CommandEntry {
         CommandEntry { max_bytes: mebibytes << 20, ..self }
     }
@@ -119,15 +131,13 @@ impl CommandEntry {
     }
 }
 
-/// Calls `look` with the words of a command line.
+/// Calls `check` with the arguments of a command line.
 #[cfg(test)]
 pub(crate) fn with_args<R>(line: &str, check: impl FnOnce(Args<'_>) -> R) -> R {
     let words = tombolo_redis::protocol::words(line.as_bytes()).expect("the quotes are balanced");
     let command: tombolo_redis::protocol::Command = words.iter().map(Vec::as_slice).collect();
     check(command.args())
 }
-
-// MERGED: Patterns in the commands that list names.
 
 /// Keeps the items whose names match a pattern, if there is one.
 ///

@@ -1,4 +1,7 @@
-//! INFO: server statistics, with Redis's sections and field names.
+//! `INFO`: server statistics, with the sections and field names of Redis.
+//!
+//! Client libraries and exporters parse these fields, so those that have no meaning here, such as
+//! the counts of forks, are reported as 0. The section `Tombolo` adds the state of the cluster.
 
 use std::fmt::{self, Write as _};
 use std::process;
@@ -29,7 +32,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 
 type Section = fn(&Session, &mut String) -> fmt::Result;
 
-/// The smallest group of INFO sections that includes a given section, as in Redis.
+/// The smallest group that includes a section: `INFO`, `INFO all` or `INFO everything`.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum SectionGroup {
     Default,
@@ -158,7 +161,7 @@ fn read_proc_size(file: &str, name: &str) -> Option<u64> {
     Some(kibibytes * 1024)
 }
 
-/// Writes the fields that count what a node never has or does, such as forks and replicas.
+/// Writes fields that are always 0, such as the counts of forks and replicas.
 fn zeros(text: &mut String, names: &str) -> fmt::Result {
     names.split(' ').try_for_each(|name| write!(text, "{name}:0\r\n"))
 }
@@ -170,7 +173,7 @@ fn databases(server: &ServerState) -> impl Iterator<Item = (usize, RawTable)> {
 }
 
 /// Reports whether the node is loading. Clients delay their first command until loading ends. So a
-/// table that can never load, because its declarations conflict, is ignored.
+/// table that can never load, because of a configuration mismatch, is ignored.
 fn persistence(session: &Session, text: &mut String) -> fmt::Result {
     let server = session.server();
     let is_open = databases(server).all(|(_, table)| table.is_writable());
@@ -292,7 +295,7 @@ fn cpu(_: &Session, text: &mut String) -> fmt::Result {
 
 fn processor_ticks() -> Option<(u64, u64)> {
     let stat = disk::read_to_string("/proc/self/stat").ok()?;
-    // The second field, the name of the program, may contain spaces. It ends with a bracket.
+    // The second field is the process name in parentheses, and may contain spaces.
     let (_, fields) = stat.rsplit_once(')')?;
     // The remaining text starts at field 3, the state. Fields 14 and 15 are user and system time.
     let mut times = fields.split_whitespace().skip(11).map(str::parse);
@@ -370,16 +373,15 @@ fn keyspace(session: &Session, text: &mut String) -> fmt::Result {
     Ok(())
 }
 
-// MERGED: Number and expiry of a table's keys, for INFO.
-
-/// Number of keys in one step of a scan.
+/// Number of keys in one step of the sample.
 const KEYS_PER_SAMPLE_STEP: usize = 1024;
-/// Maximum number of steps. A census of fewer keys is exact.
+/// Maximum number of steps of the sample. The figures for a smaller table are exact.
 const MAX_SAMPLE_STEPS: usize = 4;
 
-/// Number and expiry of a table's keys. In a bag every object counts.
+/// The number and the expiry of a table's keys, for the section `Keyspace`. In a bag every value
+/// counts.
 ///
-/// For a large table the figures are estimates: expired keys count until they are swept, and
+/// For a large table the figures are estimates: expired keys count until they are freed, and
 /// expiries come from a sample.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeyspaceStats {
@@ -428,7 +430,7 @@ impl KeyspaceStats {
     }
 }
 
-/// Takes the first steps of a scan. Returns true if it has reached its end.
+/// Runs up to [`MAX_SAMPLE_STEPS`] steps of a scan. Returns true if the scan has reached its end.
 fn scan_sample(mut step: impl FnMut(u64) -> u64) -> bool {
     let mut cursor = 0;
     (0..MAX_SAMPLE_STEPS).any(|_| {

@@ -1,4 +1,4 @@
-//! COMMAND and the HELP subcommands: the command table as clients query it.
+//! `COMMAND`: describes the command table to clients, which use it to find the keys of a command.
 
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, Failure, Reply};
@@ -51,7 +51,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(args.len() - 2);
     for name in args.from(2) {
         match table.named(name) {
-            // A few bytes can ask for the same long description again and again.
+            // Stop early, because a short request can name the same long description many times.
             Some(_) if reply.has_overflowed() => break,
             Some(spec) => describe(table, spec, reply),
             None => reply.null(),
@@ -174,7 +174,7 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
         flags.push("pubsub");
     }
     if !spec.has(READ | WRITE) {
-        // Commands that touch no records also work while a table waits for its first sync.
+        // Commands that touch no records also work during a table's initial sync.
         flags.extend(["loading", "stale"]);
     }
     flags

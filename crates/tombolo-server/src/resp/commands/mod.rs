@@ -1,5 +1,11 @@
-//! The commands about the server and the connection. Each is one function and one row, side by side
-//! in the file of its group. The commands on data are in `tombolo_redis`.
+//! The server commands: those about the server or the connection, such as `INFO`, `CLIENT` and
+//! `SUBSCRIBE`. Data commands, such as `GET`, are in the crate `tombolo_redis`.
+//!
+//! Each file has a list of [`CommandEntry`] values beside their handlers. This module joins the
+//! lists, and the data commands, into one [`TABLE`]. To add a command, write its handler and add an
+//! entry to the list in the same file. For example, `CLIENT ID` is the function `id` and the entry
+//! `now(id, Spec::server("client|id", 2, …))`. The dispatch checks arity and permissions from the
+//! entry, and `COMMAND` and `HELP` describe it.
 
 mod acl;
 mod admin;
@@ -29,7 +35,7 @@ use tombolo_redis::spec::{self, Spec};
 
 use entry::{CommandEntry, Handler, boxed, help_text};
 
-/// The rows of all files. Subcommands must follow their command.
+/// The entries of all server commands. Subcommands must follow their parent command.
 static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
     let groups = [
         connection::COMMANDS,
@@ -61,7 +67,7 @@ static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
 pub(crate) static TABLE: LazyLock<CommandTable> =
     LazyLock::new(|| CommandTable::new(COMMANDS.iter().map(|entry| entry.spec)));
 
-/// Returns the row of one of the server's own commands.
+/// Returns the entry of a server command, or `None` for a command that `tombolo_redis` defines.
 pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
     match spec.run {
         spec::Run::Server(position) => Some(COMMANDS[position]),
@@ -69,7 +75,7 @@ pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
     }
 }
 
-/// Returns the way in which a client's command runs.
+/// Returns the handler of any command.
 #[inline]
 pub(super) fn handler_of(spec: &Spec) -> Handler {
     match spec.run {

@@ -1,4 +1,6 @@
-//! DISCARD, WATCH and UNWATCH. The dispatch runs MULTI and EXEC, and queues the commands between.
+//! The entries of `MULTI` and `EXEC`, and the handlers of `DISCARD`, `WATCH` and `UNWATCH`.
+//!
+//! The dispatch itself runs `MULTI` and `EXEC`, and queues the commands between them.
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};

@@ -1,5 +1,7 @@
-//! Channels: PUBLISH, SUBSCRIBE and their variants. A channel is a topic of the cluster, so that
-//! Rust programs share it.
+//! `PUBLISH`, `SUBSCRIBE` and their variants.
+//!
+//! A channel is a topic of the cluster, so a message reaches the subscribers on all linked nodes,
+//! including Rust applications. `session::subscriptions` has the state of a connection.
 
 use std::collections::BTreeMap;
 
@@ -68,6 +70,7 @@ pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     Ok(())
 }
 
+/// Executes `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 fn listen(
     kind: SubscriptionKind,
     session: &mut Session,
@@ -76,7 +79,8 @@ fn listen(
 ) -> Done {
     // Another node may just have turned notifications on.
     session.server().notifier().refresh();
-    // The subscriber must not hear of writes that came before.
+    // Publish the notifications of earlier writes now, so that the new subscriber does not get
+    // them.
     session.server().notifier().catch_up_all();
     args.from(1).try_for_each(check_channel)?;
     let start = reply.len();

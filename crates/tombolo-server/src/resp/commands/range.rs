@@ -1,4 +1,8 @@
-//! TOMBOLO RANGE, FIRST, LAST, NEXT and PREVIOUS: reads in the order of keys.
+//! `TOMBOLO RANGE`, `FIRST`, `LAST`, `NEXT` and `PREVIOUS`: reads in key order, for tables of the
+//! kind `ordered_set`.
+//!
+//! For example, `TOMBOLO RANGE [a (c LIMIT 10` returns the first ten records from `a` up to, but
+//! excluding, `c`.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -34,7 +38,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 
 /// Default limit of records in a range.
 const DEFAULT_LIMIT: usize = 1_000;
-/// Records read before other connections are served.
+/// Number of records that are read before other connections get a turn.
 const RECORDS_PER_STEP: usize = 512;
 
 /// Arguments of TOMBOLO RANGE.
@@ -90,11 +94,11 @@ fn parse_end(word: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
     }
 }
 
-/// Reads a range in steps and serves other connections in between. The result is no snapshot:
-/// writes made meanwhile may show in it.
+/// Reads a range in steps, and lets other connections run in between. The result is not a snapshot:
+/// it may include writes that were made meanwhile.
 async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut range = parse(args)?;
-    // Probe the table, so that an unordered table also fails for an empty range.
+    // Probe the table, so that a table of another kind fails even for an empty range.
     session.table().first(|_, _| ()).map_err(not_ordered)?;
     let start = reply.len();
     let mut count = 0;
@@ -137,8 +141,8 @@ fn slice(bound: &Bound<Vec<u8>>) -> Bound<&[u8]> {
     bound.as_ref().map(Vec::as_slice)
 }
 
-/// True if no key can lie between the ends. Such a range is answered without asking the index,
-/// which expects its ends in order.
+/// Returns true if no key can lie between the bounds. Such a range must not reach the index, which
+/// expects its bounds in order.
 fn is_empty(range: &RangeOptions) -> bool {
     match (&range.from, &range.to) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
@@ -185,7 +189,7 @@ fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> Done {
 
 fn not_ordered(error: ReadError) -> Failure {
     Failure::Other(match error {
-        // The error's own text advises a method of the Rust API.
+        // Reword this error, whose own text recommends a method of the Rust API.
         ReadError::NotSorted(kind) => format!(
             "WRONGTYPE the keys of the table are not sorted (kind={kind}); run TOMBOLO CREATE \
              name KIND ordered_set, and SELECT that table"

@@ -1,4 +1,7 @@
-//! SCRIPT: the scripts that EVALSHA can name.
+//! `SCRIPT` and `FUNCTION`: manage the scripts of `EVALSHA`, and the libraries of `FCALL`.
+//!
+//! Both are stored in replicated tables, so a change on one node applies to all nodes. The commands
+//! that run Lua, such as `EVAL`, are data commands.
 
 use std::sync::Arc;
 
@@ -70,7 +73,7 @@ fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
     Ok(())
 }
 
-// MERGED: FUNCTION: the libraries whose functions FCALL can name.
+// `FUNCTION`.
 
 #[rustfmt::skip]
 pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
@@ -100,7 +103,7 @@ pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
 /// Categories of the subcommands that change libraries.
 const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
 
-/// Change of the libraries on all nodes.
+/// A change of the libraries, which applies to all nodes.
 struct LibraryChange {
     /// The libraries to load.
     texts: Option<LibraryPayload>,
@@ -166,7 +169,7 @@ async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Rep
     }
     let text = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
     let policy = args.get(3).unwrap_or(b"append").to_ascii_lowercase();
-    // FLUSH deletes all libraries first, so none can be in the way.
+    // `FLUSH` deletes all libraries first, so no name can clash.
     let (replaces, flushes) = match &policy[..] {
         b"append" => (false, false),
         b"replace" => (true, false),
@@ -216,7 +219,8 @@ async fn apply(
     Ok(())
 }
 
-/// Runs the code of libraries, on a thread of its own. Refuses more than the nodes could keep.
+/// Runs the code of libraries on a blocking thread, to find their functions. Fails if they exceed
+/// the limits for libraries.
 async fn load_all(
     session: &mut Session,
     table: &RawTable,

@@ -1,4 +1,7 @@
-//! SENTINEL, and the commands that answer differently on the Sentinel port.
+//! `SENTINEL`, and the commands that reply differently on the Sentinel port.
+//!
+//! These handlers report the choice that `failover` makes, in the formats that client libraries
+//! expect.
 
 use std::fmt::Write as _;
 
@@ -31,7 +34,8 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("sentinel|help", Group::Server)),
 ];
 
-/// The other commands of the Sentinel port. Every user may send them there, whatever its rules.
+/// The commands besides `SENTINEL` that the Sentinel port accepts. ACL rules do not apply to them
+/// there.
 const OTHER_SENTINEL_COMMANDS: &[&str] = &[
     "auth",
     "client|getname",
@@ -68,7 +72,8 @@ fn sentinel_of(session: &Session) -> Result<&Sentinel, Failure> {
     session.sentinel().ok_or_else(|| Failure::other(text))
 }
 
-/// Returns the Sentinel, and the master's name that the client has given.
+/// Returns the Sentinel, and the master name that the client has given. Fails if that name is
+/// unknown.
 fn named<'s>(session: &'s Session, args: Args<'_>) -> Result<(&'s Sentinel, &'s str), Failure> {
     let sentinel = sentinel_of(session)?;
     let Some(name) = sentinel.names.iter().find(|name| name.as_bytes() == args.at(2)) else {
@@ -119,14 +124,15 @@ fn describe_master(session: &Session, name: &str, master: &SentinelCandidate, re
         ("role-reported", "master".to_owned()),
         ("config-epoch", "0".to_owned()),
         ("num-slaves", "0".to_owned()),
-        // Redis also counts the Sentinels that are down, and redis-py may ask for a minimum.
+        // Redis also counts the Sentinels that are down, and redis-py may require a minimum.
         ("num-other-sentinels", (nodes - 1).to_string()),
         ("quorum", (nodes / 2 + 1).to_string()),
     ];
     describe(name, &master.data, &master.node, "master", &more, reply);
 }
 
-/// Describes a server. The first fields are in the order of Redis, because Predis counts them.
+/// Describes a master or a Sentinel. The first fields are in the order of Redis, because Predis
+/// reads them by position.
 fn describe(
     name: &str,
     address: &Address,

@@ -1,4 +1,9 @@
-//! WAIT and WAITAOF: they wait until peers, or their disks, have this connection's writes.
+//! `WAIT`, `WAITAOF`, `TOMBOLO RECEIPT` and `TOMBOLO WAITFOR`: wait until other nodes have this
+//! connection's writes.
+//!
+//! Replies already wait for the nodes that the setting `ack` requires. These commands let one
+//! client wait for more. For example, on a server with `ack` set to `local`, `SET k v` and then
+//! `WAIT 2 1000` returns once two peers have `k`.
 
 use std::time::Duration;
 
@@ -64,13 +69,14 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     Ok(())
 }
 
-/// Replies that no peer has the script's writes: they are sent when it has ended.
+/// Executes `WAIT` inside a script. It replies 0, because the script's writes are sent only when it
+/// has ended.
 fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
     parse(args).map(|_| reply.integer(0))
 }
 
-/// Parses WAITAOF: its number of peers, and its timeout. `is_on_disk` is true if the writes were on
-/// disks when they were answered.
+/// Parses `WAITAOF`, and returns its number of peers and its timeout. `is_on_disk` is true if the
+/// connection's writes were on disk when they got their replies.
 fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Failure> {
     let local = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
     if !(0..=1).contains(&local) {
@@ -89,13 +95,14 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
     Ok((peers, timeout))
 }
 
-/// Executes WAITAOF. Only strict tables write to disks at once. One disk of their majority counts
-/// as the local one.
+/// Executes `WAITAOF`. Only strict tables write to disk before they reply. One disk of their
+/// majority counts as the local one.
 async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_on_disk = has_durable_writes(session.table())
         && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
-    // A client that asks again and again must not spin.
+    // The goal can never be reached. Wait all the same, so that a client that retries does not
+    // spin.
     if peers > 0 && !is_on_disk {
         tokio::time::sleep(timeout).await;
     }
@@ -108,14 +115,14 @@ fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
     parse_for_disks(args, false).map(|_| reply.each([0, 0], Reply::count))
 }
 
-/// Returns the number of peers that are sure to have each answered write to a strict table.
+/// Returns the size of a majority of the voters, less one: the number of peers that certainly have
+/// each successful write to a strict table.
 fn rest_of_majority(node: &Node) -> usize {
     let nodes = node.status().strict.unwrap_or_default().nodes;
     nodes.iter().filter(|node| node.votes).count() / 2
 }
 
-// MERGED: TOMBOLO RECEIPT and WAITFOR: the latest write of a connection, and the nodes that have
-// it.
+// `TOMBOLO RECEIPT` and `WAITFOR`.
 
 #[rustfmt::skip]
 pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
@@ -126,8 +133,8 @@ pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
         "Waits until other nodes have this connection's latest write.")),
 ];
 
-/// Replies with the receipt of the latest write: the process that made it, as 16 hexadecimal digits
-/// like in `/api/v1/digest`, and its sequence number.
+/// Replies with the receipt of the connection's latest write: the incarnation that made it, as 16
+/// hexadecimal digits like in `/api/v1/digest`, and its sequence number.
 fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.or_null(session.writes().latest(), |reply, (_, receipt)| {
         reply.array(2);

@@ -1,8 +1,15 @@
-//! Client-side caching: tracks the keys that clients have read, and sends invalidations.
+//! Client-side caching: remembers which clients have read which keys, and sends them invalidations.
 //!
-//! A client gets one invalidation for a key, and no more until it reads the key again. Each read
-//! records the value's version, so a change that the client has already seen causes no
-//! invalidation.
+//! For example, client 7 sends `CLIENT TRACKING ON` and `GET price`. [`TrackedKeys`] stores that
+//! client 7 has seen `price` at its current version. When `price` changes on any node, client 7
+//! gets one invalidation, and the entry is removed. The version prevents needless invalidations:
+//! the change feed lags a little, and may still report a write that the client has already seen.
+//!
+//! A client in broadcast mode (`BCAST`) registers prefixes instead, and gets an invalidation for
+//! every matching key.
+//!
+//! Invariant: whenever an entry is removed, for example to free memory, its client gets an
+//! invalidation. The only exception is the client's own write with `NOLOOP`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
@@ -19,14 +26,14 @@ use crate::resp::clients::invalidations::InvalidationQueue;
 /// Default and maximum number of tracked keys per table. Redis has the same default.
 pub(crate) const MAX_TRACKED_KEYS: usize = 1_000_000;
 
-/// Memory of a tracked key beside its bytes, and of each client that has read it, in bytes.
+/// Memory of a tracked key besides its bytes, and also of each client that has read it, in bytes.
 const TRACKED_KEY_OVERHEAD: usize = 128;
 
 /// Connections that receive invalidations. In broadcast mode they subscribe to key prefixes;
 /// otherwise they track the keys that they have read.
 pub(crate) struct TrackingClients {
     count: AtomicUsize,
-    /// Maximum number of tracked keys per table. Excess keys are invalidated to make room.
+    /// Maximum number of tracked keys per table. Excess keys are invalidated and forgotten.
     max_keys: AtomicUsize,
     /// Prefixes of the connections in broadcast mode. These get invalidations for all matching
     /// keys, even for those that they have not read.
@@ -87,7 +94,8 @@ impl TrackingClients {
         lock(&self.broadcasts).insert(client, prefixes);
     }
 
-    /// Sends invalidations for `keys` to the clients in broadcast mode, if they are `meant`.
+    /// Sends invalidations for `keys` to the clients in broadcast mode. `is_selected` can exclude
+    /// pairs of client and key.
     fn invalidate_broadcast(&self, keys: &[Arc<[u8]>], is_selected: impl Fn(u64, &[u8]) -> bool) {
         let mut invalidated = Vec::new();
         for (client, prefixes) in lock(&self.broadcasts).iter() {
@@ -104,7 +112,7 @@ impl TrackingClients {
             .for_each(|(client, keys)| self.update_queue(client, |it| it.add(keys)));
     }
 
-    /// Tells every tracking client that its whole cache is stale.
+    /// Invalidates the entire cache of every tracking client.
     fn flushed(&self) {
         if self.any() {
             self.registry
@@ -122,7 +130,7 @@ impl TrackingClients {
         }
     }
 
-    /// Updates a client's list of stale keys, or that of its REDIRECT target.
+    /// Applies `change` to the invalidation queue of a client, or to that of its `REDIRECT` target.
     fn update_queue(&self, client: u64, change: impl FnOnce(&InvalidationQueue)) {
         let Some(client) = self.registry.find(client) else { return };
         // The client may have turned tracking off since it read the key.
@@ -138,14 +146,14 @@ impl TrackingClients {
 /// A key that was written.
 pub(super) struct ChangedKey {
     pub(super) key: Arc<[u8]>,
-    /// True if the write was to a member of the collection under the key.
+    /// True if the write changed an element of the collection under the key.
     pub(super) is_element: bool,
 }
 
 /// A client id, and the version of a value that this client has read.
 type CachedVersion = (u64, Option<Receipt>);
 
-/// Clients that have read keys of one table.
+/// The keys of one table that clients have read, and may have cached.
 #[derive(Default)]
 pub(crate) struct TrackedKeys(Mutex<TrackingTable>);
 
@@ -153,12 +161,15 @@ pub(crate) struct TrackedKeys(Mutex<TrackingTable>);
 struct TrackingTable {
     /// For each key the clients that have read it, with the version that each has seen.
     readers: HashMap<Arc<[u8]>, Vec<CachedVersion>>,
-    /// For each key the NOLOOP clients that are writing it, each with true if a change was held
-    /// back from it.
+    /// For each key, the `NOLOOP` clients that are writing it now. The flag is true if an
+    /// invalidation for that client was deferred.
     deferred: HashMap<Arc<[u8]>, Vec<(u64, bool)>>,
-    /// Approximate memory of `readers`, in bytes.
+    /// The approximate memory of `readers`, in bytes.
+    ///
+    /// Invariant: it is 0 exactly if `readers` is empty.
     bytes: usize,
-    /// The account for these bytes. If it is closed, all keys are invalidated.
+    /// The account for these bytes in the budget for clients. If the budget closes it, all keys are
+    /// invalidated.
     account: Option<Account>,
 }
 
@@ -169,8 +180,9 @@ impl TrackedKeys {
         // invalidation, never a missed one.
         let seen = table.last_write(key);
         let mut tracked = lock(&self.0);
-        // An earlier read stays, because the client may still cache its reply. Its invalidation
-        // would otherwise be lost if the key has changed since, and that is not reported yet.
+        // Keep the version of an earlier read, whose reply the client may still cache. If the key
+        // has changed since, and the feed has not reported that yet, a newer version would suppress
+        // the invalidation.
         if tracked.readers.get(key).is_some_and(|all| all.iter().any(|(it, _)| *it == client)) {
             return;
         }
@@ -186,7 +198,8 @@ impl TrackedKeys {
     }
 
     /// Returns false if a change of `keys` would send the client no invalidation. The caller may
-    /// hold the table's lock, so this never waits: it returns true if another thread is in the way.
+    /// have the table's lock, so this never waits: it returns true if another thread has locked the
+    /// map.
     pub(crate) fn may_have_read<'k>(
         &self,
         client: u64,
@@ -198,8 +211,9 @@ impl TrackedKeys {
         keys.any(|key| tracked.readers.get(key).is_some_and(has_client))
     }
 
-    /// Sends a client the invalidation for a change that it missed, unless one was already sent. It
-    /// is held back like any other while the client is writing the key.
+    /// Sends a client the invalidation for a change that happened before the key was tracked,
+    /// unless one was already sent. It is deferred like any other while the client is writing the
+    /// key.
     pub(crate) fn invalidate_missed(&self, caches: &TrackingClients, client: u64, key: &[u8]) {
         let mut tracked = lock(&self.0);
         if let Some((_, has_missed)) = tracked.writers(key).iter_mut().find(|(it, _)| *it == client)
@@ -241,13 +255,13 @@ impl TrackedKeys {
         [tracked.readers.len(), tracked.readers.values().map(Vec::len).sum()]
     }
 
-    /// Holds back the invalidations of a key from a NOLOOP client that is about to write it.
+    /// Defers the invalidations of a key for a `NOLOOP` client that is about to write it.
     pub(crate) fn defer(&self, client: u64, key: &[u8]) {
         lock(&self.0).deferred.entry(key.into()).or_default().push((client, false));
     }
 
-    /// Ends a [`TrackedKeys::defer`]. `is_own` is true if the key's latest change is the client's.
-    /// Sends the invalidation that was held back, unless it is for that change.
+    /// Ends a [`TrackedKeys::defer`]. Sends the deferred invalidation, unless `is_own` says that
+    /// the key's latest change is the client's.
     pub(crate) fn release(&self, caches: &TrackingClients, client: u64, key: &[u8], is_own: bool) {
         let mut tracked = lock(&self.0);
         let Some(writers) = tracked.deferred.get_mut(key) else { return };
@@ -271,8 +285,8 @@ impl TrackedKeys {
         }
     }
 
-    /// Tells clients that keys have changed: clients that have read one of the keys, and clients in
-    /// broadcast mode.
+    /// Invalidates changed keys: for the clients that have read an older version, and for the
+    /// clients in broadcast mode.
     pub(super) fn invalidate(
         &self,
         caches: &TrackingClients,
@@ -304,7 +318,7 @@ impl TrackedKeys {
         caches.invalidate_broadcast(&keys, |client, key| !deferred_for.contains(&(client, key)));
     }
 
-    /// Invalidates the whole cache of every tracking client, because changes were missed.
+    /// Forgets all keys of this table, and invalidates the entire cache of every tracking client.
     pub(super) fn forget_all(&self, caches: &TrackingClients) {
         let mut tracked = lock(&self.0);
         *tracked =
@@ -323,7 +337,7 @@ impl TrackingTable {
         !self.remove(key, |(reader, _)| *reader == client).is_empty()
     }
 
-    /// Removes the readers of a key that are `meant`, and returns them.
+    /// Removes the readers of a key that satisfy `is_selected`, and returns their ids.
     fn remove(
         &mut self,
         key: &[u8],

@@ -1,4 +1,13 @@
-//! Keyspace notifications: messages on channels that name a key or an event.
+//! Keyspace notifications: their classes, their channels, and the names of inferred events.
+//!
+//! With `notify-keyspace-events KEA`, a change of `k` in database 0 is published on
+//! `__keyspace@0__:k` and on `__keyevent@0__:set`. Every node sees every change, so each publishes
+//! only to its own subscribers.
+//!
+//! A change that no command has announced, for example one from a sync, shows only as a changed
+//! record. The `names…` functions infer the Redis event from that. For example, an element that
+//! appears at the right end of a list is `rpush`. The inference is a best guess, because several
+//! commands have the same effect.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +28,7 @@ const CLASSES_OF_A: u16 = (1 << 10) - 1;
 /// for key-miss events.
 const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
 
-/// Set of classes of events, with the value of `notify-keyspace-events`.
+/// A set of event classes: the value of `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EventClasses(u16);
 
@@ -47,9 +56,10 @@ impl EventClasses {
         self.has(b'K') || self.has(b'E')
     }
 
-    /// The classes that need no announcement, for [`Manners::unwanted`].
+    /// Returns the classes that commands need not announce, as a bit set for [`Manners::unwanted`].
     pub(crate) fn unwanted(self) -> u64 {
-        // A `new` also shows that the expiry of its last field has deleted a key.
+        // `del` events need `new` too: a `new` reveals that the key was deleted by the expiry of
+        // its last field.
         let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
         let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * Manners::bit_of(*class);
@@ -66,7 +76,7 @@ impl EventClasses {
     }
 }
 
-/// The notifications that are enabled.
+/// Publishes the enabled classes of notifications to the subscribers on this node.
 #[derive(Default)]
 pub(crate) struct KeyspacePublisher(AtomicU16);
 
@@ -79,7 +89,7 @@ impl KeyspacePublisher {
         self.0.store(classes.0, Ordering::Relaxed);
     }
 
-    /// Cuts off the subscribers on this node that may have missed a change of a database.
+    /// Disconnects the subscribers on this node that may have missed a change of a database.
     pub(super) fn report_gap(&self, node: &Node, database: u8) {
         for (letter, form) in [(b'K', "keyspace"), (b'E', "keyevent")] {
             if self.classes().has(letter) {
@@ -88,7 +98,7 @@ impl KeyspacePublisher {
         }
     }
 
-    /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
+    /// Publishes the events `names` for `key`, as far as their classes are enabled.
     pub(super) fn publish(&self, node: &Node, database: u8, names: &[(u8, &str)], key: &[u8]) {
         let classes = self.classes();
         let wanted = names.iter().filter(|(class, _)| classes.has(*class));
@@ -108,8 +118,8 @@ pub(super) type EventName = (u8, &'static str);
 pub(super) const DELETED: &[EventName] = &[(b'g', "del")];
 const EXPIRED: &[EventName] = &[(b'x', "expired")];
 
-/// True if the event concerns a clear marker, or a counter record whose increments have all been
-/// cancelled.
+/// Returns true if the event concerns a record that only expresses a removal: a range tombstone, or
+/// a counter shard whose increments have all been cancelled.
 pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> bool {
     let (WatchEvent::Insert { value, .. }
     | WatchEvent::Update { value, .. }
@@ -120,7 +130,7 @@ pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> boo
     matches!(subject.aspect, Aspect::Increments(..) | Aspect::Cleared) && subject.is_removal(value)
 }
 
-/// True if the event only moves increments of a member from one record to another.
+/// Returns true if the event only compacts counter shards, which changes no value.
 pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
     let Aspect::Increments(_, name) = subject.aspect else { return false };
     let is_left = || collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
@@ -131,7 +141,7 @@ pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &Watc
     }
 }
 
-/// Returns the Redis event names for a change of a collection.
+/// Returns the Redis event names for a change of a collection's element.
 fn names_of_element_change(
     table: &RawTable,
     subject: Subject<'_>,
@@ -141,8 +151,8 @@ fn names_of_element_change(
     let is_left =
         |name| collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
     let aspect = match subject.aspect {
-        // A member may consist of increments alone. If the member remains, it was overwritten, and
-        // that write has its own event.
+        // An element may consist of counter shards alone, so removing them can delete it. If the
+        // element remains, it was overwritten, and that write has its own event.
         Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Member(of, name),
         aspect => aspect,
     };
@@ -226,7 +236,7 @@ fn names_in_stream(
             _ => &[],
         };
     }
-    // The delete of a whole stream is one event, and so is that of a whole group.
+    // Deleting an entire stream is one event, and so is deleting an entire group.
     let left = table.look(|at| at.stream(subject.key));
     let Some(left) = left.ok().filter(Stream::exists) else { return &[] };
     match part {
@@ -248,7 +258,7 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName
     match event {
         // A delete carries no reason, so a record that is past its expiry counts as expired.
         WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => EXPIRED,
-        // Its lease has ended, or its node is down.
+        // The record's lease has ended, or its owner is down.
         WatchEvent::Hidden { .. } => EXPIRED,
         WatchEvent::Delete { .. } => DELETED,
         WatchEvent::Insert { expires: Some(_), .. } => {
@@ -261,24 +271,25 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName
     }
 }
 
-// MERGED: Keyspace notifications for collections that expire or become empty.
-//
-// The table reports only changes of single records. Clients expect one `del` or `expired` event
-// for the whole key.
-
-/// The collections of a table that are expiring or losing members.
+/// Derives one `del` or `expired` event for a key that consists of several records.
+///
+/// The feed reports single records. For example, an expiring hash shows as a change of its TTL
+/// record, and later as the removal of each field. Clients expect exactly one `expired`, and no
+/// `hdel`. So the tracker remembers which keys it has reported, and which may have lost their last
+/// element.
 #[derive(Default)]
 pub(super) struct KeyEndTracker {
     /// Keys that were reported as expired, and whose remaining records are not deleted yet.
     expired: HashSet<Arc<[u8]>>,
-    /// Strings that were reported as expired, and of which nothing is left. The end of their
-    /// increments may be among the changes that are not read yet.
+    /// Strings that were reported as expired, and of which no record is left. The removal of their
+    /// counter shards may still be among the unread changes.
     freed: HashSet<Arc<[u8]>>,
-    /// Key of the collection from which the latest events deleted records.
+    /// The collection from which the latest changes deleted records. It may be empty now.
     shrunk: Option<Arc<[u8]>>,
-    /// Such keys that still had members, which a write that is not read yet may have given them.
+    /// Such collections that turned out not to be empty. A write that is still unread may have
+    /// refilled them.
     refilled: HashSet<Arc<[u8]>>,
-    /// Keys that were reported as expired, and that the present transaction has written since.
+    /// Keys that were reported as expired, and that the current transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
     /// See [`KeyEndTracker::mark_next`].
     is_marked: bool,
@@ -306,7 +317,7 @@ impl KeyEndTracker {
             if self.expired.contains(key) {
                 return &[];
             }
-            // The increments of a number that was set go after it.
+            // A string that was incremented has counter shards, which are removed after it.
             if is_over && table.look(|at| at.has_remains(key)) {
                 self.expired.insert(Arc::clone(key));
             } else if is_over {
@@ -333,7 +344,7 @@ impl KeyEndTracker {
                 self.shrunk = Some(Arc::clone(key));
                 &[(b's', "srem")]
             }
-            // As in Redis, a member that is added again is no event.
+            // As in Redis, adding an existing member again is no event.
             WatchEvent::Update { .. } => &[],
             _ => &[(b's', "sadd")],
         }
@@ -346,7 +357,8 @@ impl KeyEndTracker {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [EventName] {
-        // A sync brings back a freed lifetime if the peer has not swept its fields yet (rule 18).
+        // A sync can bring back a TTL record that this node has freed, if the peer still has the
+        // collection's elements; see rule "Expired collections".
         if let WatchEvent::Insert { value, .. } = event
             && table.look(|at| at.is_outlived(key, value))
         {
@@ -377,13 +389,14 @@ impl KeyEndTracker {
         }
     }
 
-    /// Notes that the next change is no write of the present transaction, but the expiry of a
-    /// record that it replaces.
+    /// Records that the next change is not a write of the current transaction, but the expiry of a
+    /// record that the transaction replaces.
     pub(super) fn mark_next(&mut self) {
         self.is_marked = true;
     }
 
-    /// Returns true if `event` is such an expiry, and `key` was not reported as expired.
+    /// Returns true if `event` is the expiry that [`KeyEndTracker::mark_next`] has marked, and
+    /// `key` was not reported as expired yet.
     pub(super) fn is_overtaken(
         &mut self,
         table: &RawTable,
@@ -401,8 +414,8 @@ impl KeyEndTracker {
         self.is_marked = false;
     }
 
-    /// Returns the key whose last member the latest events have deleted. `next` is the key of the
-    /// event that follows them, if there is one.
+    /// Returns the key whose last element the latest changes have deleted, if any. `next` is the
+    /// key of the following change: while that is the same collection, the decision is postponed.
     pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
         let exists = table.look(|at| {
@@ -417,16 +430,17 @@ impl KeyEndTracker {
         Some(key)
     }
 
-    /// Notes that `key` is reported as deleted, because it has lost its last member.
+    /// Records that `key` is reported as deleted, because it has lost its last element.
     pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
         self.refilled.remove(key);
-        // A hash whose fields have all expired does not expire once more.
+        // The key's own TTL may pass later, which must not give a second event.
         if table.look(|at| at.has_lifetime(key)) {
             self.expired.insert(Arc::clone(key));
         }
     }
 
-    /// Returns true if this announcement shows that its key was emptied before.
+    /// Returns true if the announcement `it` reveals that its key had become empty: it is a `new`
+    /// for a key that had lost elements.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
         let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
         (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"

@@ -1,12 +1,20 @@
-//! Table changes, as the source of keyspace notifications and cache invalidations.
+//! Turns the changes of tables into keyspace notifications and cache invalidations.
 //!
-//! No table is watched until a client asks for one of these. Then one task per table reads the
-//! changes from all nodes, until no client needs them. A connection that has written does the same
-//! work before it replies. So, as in Redis, a write's messages are on their way when its client
-//! gets the reply.
+//! A key can change through any node, so the source is each table's change feed, not the local
+//! commands. No feed is read until a client needs it. Then [`Notifier`] *follows* the table: a task
+//! reads its changes, publishes notifications (`keyspace`), and invalidates cached keys (`caches`).
+//! A connection that has written reads the feed itself before it replies. So, as in Redis, a
+//! write's messages are queued when its client gets the reply.
 //!
-//! Commands announce their events themselves. Other changes, such as those of a sync or of a Rust
-//! program, are told by their effects.
+//! # Event names
+//!
+//! The feed shows records, but clients expect the names of commands: `SET n 6` and `INCR n` must
+//! give `set` and `incrby`. So a command *announces* its events, in a special record that is
+//! replicated with its writes. Changes without an announcement, such as those of a sync or of a
+//! Rust application, get a name that is inferred from their effect.
+//!
+//! Invariant: no change is skipped silently. If the feed has a gap, the affected subscribers are
+//! disconnected, and if it is reset, all client-side caches are invalidated too.
 
 mod caches;
 mod keyspace;
@@ -37,18 +45,18 @@ use keyspace::{EventName, KeyEndTracker};
 
 /// Maximum number of changes that are reported before yielding to other tasks.
 const MAX_BATCH_CHANGES: usize = 256;
-/// Number of such turns beyond which a connection hands the other tasks of its thread over.
+/// Number of such batches above which a connection catches up in `block_in_place`.
 const MAX_INLINE_BATCHES: u64 = 16;
-/// Marker for a table that has no database number.
+/// The value of [`FollowedTable::database`] for a table without a database number.
 const UNNUMBERED: u8 = u8::MAX;
-/// Name of the setting with the classes of notifications.
+/// The name of the setting that selects the classes of notifications.
 pub(crate) const NOTIFY: &str = "notify-keyspace-events";
 
-/// The tables whose changes are followed, and the clients that want to know of them.
+/// The tables whose changes this node follows, and the clients that want to know of them.
 pub(crate) struct Notifier {
     node: Node,
     tables: Mutex<BTreeMap<String, Arc<FollowedTable>>>,
-    /// Held while the classes of `notices` are taken over from the table of settings.
+    /// Serialises [`Notifier::refresh`], so that older event classes cannot overwrite newer ones.
     refreshing: Mutex<()>,
     pub(crate) publisher: KeyspacePublisher,
     pub(crate) caches: TrackingClients,
@@ -59,33 +67,35 @@ pub(crate) struct FollowedTable {
     pub(crate) table: RawTable,
     /// Database number of the table, for notifications.
     database: AtomicU8,
-    /// True if the table had an outage at the last look.
+    /// True if the table had an outage at the last check.
     is_unserved: AtomicBool,
     /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
     reported: AtomicU64,
     pub(crate) readers: TrackedKeys,
-    /// State of the watch. Lock it before `readers`.
+    /// The position in the table's feed. Lock it before `readers`.
     reading: Mutex<FeedPosition>,
 }
 
-/// The position in the changes of a table.
+/// The position in the change feed of a table, with the state for naming events.
 struct FeedPosition {
     watch: Watch,
     endings: KeyEndTracker,
     /// The announcements of the transaction whose changes are being read, if it has made any.
     announced: Option<Vec<u8>>,
-    /// The table's [skips](RawTable::skips) at the last look.
+    /// The table's count of [skipped writes](RawTable::skips) at the last check.
     skips: u64,
-    /// Waker of the table's task. Connections also use this waker when they poll the watch.
+    /// The waker of the table's task. Connections poll the feed with this waker too, so that the
+    /// task stays registered.
     task: Waker,
 }
 
-/// A batch of changes that are reported together, usually those of one command.
+/// Changes that are reported together, usually those of one command.
 #[derive(Default)]
 struct ChangeBatch {
-    /// Keys that are stale in the caches of clients.
+    /// The keys to invalidate in the caches of clients.
     written: Vec<ChangedKey>,
-    /// The latest notification, if it was on a collection or a counter.
+    /// The latest notification, if it concerns a collection or a counter. It is not repeated for
+    /// further records of that key.
     latest: Option<(Arc<[u8]>, EventName)>,
 }
 
@@ -121,7 +131,7 @@ impl Notifier {
         lock(&self.tables).get(table).cloned()
     }
 
-    /// Number of the keys that clients have cached, and of the copies that they have.
+    /// Returns the number of keys that clients have cached, and the number of cached copies.
     pub(crate) fn cached(&self) -> [usize; 2] {
         let counts = self.followed().into_iter().map(|followed| followed.readers.count());
         counts.fold([0, 0], |[keys, copies], [more, of_them]| [keys + more, copies + of_them])
@@ -151,13 +161,14 @@ impl Notifier {
         self.trim_caches();
     }
 
-    /// Invalidates the cached keys that are beyond their limit, or beyond the budget of clients.
+    /// Invalidates the cached keys that exceed `tracking-table-max-keys`, or the memory budget for
+    /// clients.
     pub(crate) fn trim_caches(&self) {
         self.followed().iter().for_each(|followed| followed.readers.evict_excess(&self.caches));
     }
 
-    /// Invalidates all caches when an outage of a strict table begins, because its changes do not
-    /// arrive any more.
+    /// Invalidates all caches when an outage of a strict table begins, because this node then no
+    /// longer learns of the table's changes.
     pub(crate) fn invalidate_unserved(&self) {
         for followed in self.followed() {
             let is_unserved = followed.table.outage().is_some();
@@ -181,7 +192,7 @@ impl Notifier {
         // The task of a dropped table has ended, and another table may have its name now.
         tables.retain(|name, it| !it.table.is_withdrawn() && it.table.name() == name);
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
-            // The watch begins here and not in the task, because the client may read at once.
+            // Start the watch here and not in the task, because the client may read at once.
             let skips = table.skips();
             let watch = watch(table).with_announcements().without_payloads();
             let task = Waker::noop().clone();
@@ -228,7 +239,8 @@ impl Notifier {
                 continue;
             };
             let followed = match were_on {
-                // A table that appears later is followed from its first record on.
+                // Notifications were already on, so report a new table's existing records too: they
+                // were written after that.
                 true => self.follow_by(&table, |table| table.watch(Filter::All)),
                 false => self.follow(&table),
             };
@@ -238,15 +250,16 @@ impl Notifier {
         }
     }
 
-    /// Follows a database that may be new, so that its first writes are notified one by one.
+    /// Starts to follow a database that may be new, so that its first writes get their own
+    /// notifications.
     pub(crate) fn opened(self: &Arc<Notifier>, table: &RawTable) {
         if self.publisher.classes().any() && self.find(table.name()).is_none() {
             self.refresh();
         }
     }
 
-    /// Sets the notification classes on every node. Programs set them only at startup, but their
-    /// subscribers may fail over to another node.
+    /// Sets the notification classes on every node. Applications set them only at startup, but
+    /// their subscribers may fail over to another node.
     pub(crate) async fn set_classes(
         self: &Arc<Notifier>,
         classes: EventClasses,
@@ -284,7 +297,7 @@ fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
     if is_long { aside(step) } else { step() }
 }
 
-/// Reports the changes of a table until the table is dropped or no client needs them.
+/// The task of a followed table. Reports its changes until it is dropped, or no client needs them.
 async fn run(
     notifier: Weak<Notifier>,
     followed: Weak<FollowedTable>,
@@ -300,12 +313,14 @@ async fn run(
             return Poll::Ready(());
         }
         lock(&followed.reading).task.clone_from(context.waker());
-        // `tell` is ready once the table was dropped, which invalidates everything cached from it.
+        // `report_changes` is ready once the table was dropped, which invalidates everything cached
+        // from it.
         followed.report_changes(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
     });
     tokio::select! {
         () = invalidated => {}
-        // A drop of the table ends both, and caches have to be told of it.
+        // Dropping the table ends both futures. Let the first one finish, because it invalidates
+        // the caches.
         () = async { expiries.await; pending::<()>().await } => {}
     }
 }
@@ -325,7 +340,7 @@ impl FollowedTable {
         // `tell` is ready for a dropped table, which the table's task handles.
         let is_done_after_batch =
             || self.report_changes(notifier).is_ready() || self.has_reported(version);
-        // The first turn waits for the table's lock, which a large transaction may have.
+        // The first batch waits for the table's lock, which a large transaction may have.
         if run_step(self.table.is_congested(), is_done_after_batch) {
             return;
         }
@@ -333,8 +348,8 @@ impl FollowedTable {
         run_step(batches > MAX_INLINE_BATCHES, || (0..batches).any(|_| is_done_after_batch()));
     }
 
-    /// Reports pending changes to clients, and registers the task's waker for further changes.
-    /// Returns `Ready` if the table was dropped.
+    /// Reports up to [`MAX_BATCH_CHANGES`] pending changes, and makes sure that the table's task is
+    /// woken for further ones. Returns `Ready` if the table was dropped.
     fn report_changes(&self, notifier: &Notifier) -> Poll<()> {
         let FeedPosition { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
         let version = self.table.feed_version();
@@ -350,7 +365,8 @@ impl FollowedTable {
         {
             let Some(event) = event else { return Poll::Ready(()) };
             if event == WatchEvent::Reset {
-                // The content that may follow a reset is no change.
+                // After a reset, the watch would replay the table's content. Those records are not
+                // changes.
                 let from_now = self.table.watch_changes(Filter::All);
                 *watch = from_now.with_announcements().without_payloads();
                 *announced = None;
@@ -413,7 +429,8 @@ impl FollowedTable {
         }
     }
 
-    /// Tells what the table has `announced` about expired fields, which are all of one hash.
+    /// Publishes the events that the table has `announced` for expired fields, which all belong to
+    /// one hash.
     fn publish_expired_fields(
         &self,
         notifier: &Notifier,
@@ -425,7 +442,8 @@ impl FollowedTable {
         let key = Arc::from(last.key);
         self.publish_emptied(notifier, endings, Some(&key));
         self.publish_announced(notifier, endings, announced);
-        // Only notifications make `endings` forget a key again.
+        // Only with notifications on does `endings` forget the key again, so it must not learn it
+        // otherwise.
         if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
             endings.deleted(&self.table, &key);
         }
@@ -433,8 +451,8 @@ impl FollowedTable {
         batch.latest = None;
     }
 
-    /// Tells subscribers of a change unless it `is_announced`, and notes its key for the caches of
-    /// clients.
+    /// Handles one change: publishes an inferred notification unless the change `is_announced`, and
+    /// records its key for invalidation.
     fn on_event(
         &self,
         notifier: &Notifier,
@@ -464,20 +482,21 @@ impl FollowedTable {
             WatchEvent::Hidden { .. } => is_element,
             _ => false,
         };
-        // The removal was reported with the reset of the increments, or with the clear marker.
+        // This only frees a record. The removal was reported earlier, when its counter shards were
+        // reset or its range tombstone was written.
         if is_freed {
             return;
         }
         if keyspace::is_compaction(&self.table, subject, event) {
             return;
         }
-        // Clients know a collection only by its key, not by the record keys of its members.
+        // Clients know a collection only by its key, not by the record keys of its elements.
         let key = if is_element { subject.key.into() } else { Arc::clone(key) };
         let is_element = is_element || self.table.kind() == tombolo::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
         let is_announced = is_announced && !matches!(event, WatchEvent::Shown { .. });
         let is_news = !is_announced || endings.is_overtaken(&self.table, &key, event);
-        // The channels of notifications have the number of the database in their names.
+        // Channel names contain the database number, so a table without one has no notifications.
         if is_news && database != UNNUMBERED {
             self.publish_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
@@ -495,6 +514,7 @@ impl FollowedTable {
         batch.note(key, is_element);
     }
 
+    /// Disconnects the subscribers of this table's notifications, because they have missed changes.
     fn report_gap(&self, notifier: &Notifier) {
         let database = self.database.load(Ordering::Relaxed);
         if database != UNNUMBERED {
