@@ -1,4 +1,9 @@
-//! Operator's actions on conflicts and merges, shared by RESP and HTTP.
+//! Operations of an administrator that the Redis protocol and HTTP both offer.
+//!
+//! For example, `TOMBOLO DROP rooms` and `POST /api/v1/tables/drop` both call [`drop()`]. The
+//! functions here look up tables, alter and drop them, remove nodes, and list and resolve
+//! conflicts. They return an [`AdminFailure`], which each protocol converts into its own kind of
+//! error. The caller must have checked the user's permissions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,25 +21,26 @@ use crate::permissions::RecordPermissions;
 use crate::table_spec::ConfigChanges;
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Default limit of entries in a list of conflicts.
+/// Default number of entries in a listing of conflicts or leases.
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 1_000;
-/// Highest limit that a client may ask for.
+/// Highest limit that a client may request for such a listing.
 pub(crate) const MAX_LIST_LIMIT: usize = 100_000;
-/// Limit on the bytes of keys and values in one list. Its first entry may exceed it.
+/// Maximum bytes of keys and values in one list of conflicts. Its first entry may exceed them.
 const MAX_LIST_BYTES: usize = 16 << 20;
 /// Number of unresolved keys that are copied under one hold of a table's lock.
 const KEYS_PER_LOCK: usize = 1_024;
 
-/// Error of an operator's action. The action changed nothing.
+/// The error of an administrative operation. Nothing was changed, unless the variant says
+/// otherwise.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdminFailure {
-    /// The table, sibling or ledger entry does not exist.
+    /// The table, node, sibling or conflict log entry does not exist.
     #[error("{0}")]
     Missing(String),
     /// The state of the table does not allow the operation.
     #[error("{0}")]
     Conflict(String),
-    /// The key has other siblings than those that the client has seen.
+    /// The key's siblings differ from those that the client expects.
     #[error("{0}")]
     Outdated(String),
     /// The request is invalid.
@@ -42,22 +48,22 @@ pub(crate) enum AdminFailure {
     Bad(String),
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The leader has not made the write, or has not confirmed it within this time. Unlike the
-    /// variants above, this one says itself whether something has changed.
+    /// A request to the leader has failed, or timed out after this duration. The `WriteError` says
+    /// whether the write may have taken effect.
     #[error("{0}")]
     Leader(WriteError, Duration),
-    /// The leader was asked to create, alter or drop a strict table, and may have done so.
+    /// A request to create, alter or drop a strict table may or may not have taken effect.
     #[error("{0}")]
     Uncertain(String),
 }
 
 impl AdminFailure {
-    /// Returns the error that asks the client to try again, or on another node.
+    /// Returns an error that tells the client to try again later, or on another node.
     pub(crate) fn retry_later(why: String) -> AdminFailure {
         AdminFailure::Leader(WriteError::NoMajority(why), ADMIN_TIMEOUT)
     }
 
-    /// Returns the error of a write that was given `timeout`.
+    /// Converts the error of a write whose time limit was `timeout`.
     pub(crate) fn of_request(error: WriteError, timeout: Duration) -> AdminFailure {
         match error {
             WriteError::Refused(Refused::Memory) => AdminFailure::Write(WriteError::MemoryFull),
@@ -100,7 +106,7 @@ impl From<CreateError> for AdminFailure {
     fn from(error: CreateError) -> AdminFailure {
         match error {
             CreateError::Invalid(_) | CreateError::Field(_) => AdminFailure::Bad(error.to_string()),
-            // The library's own text explains a difference in the encoding.
+            // For a difference in the encoding, the error's own text is more helpful.
             CreateError::Mismatch(found) if found.ours.encoding == found.theirs.encoding => {
                 AdminFailure::Conflict(format!(
                     "configuration mismatch: table {:?} already exists with {}, but the request \
@@ -111,7 +117,8 @@ impl From<CreateError> for AdminFailure {
             }
             CreateError::NoMajority(why) => AdminFailure::retry_later(why),
             CreateError::Uncertain(_) => AdminFailure::Uncertain(error.to_string()),
-            // All other errors depend on the cluster's state, such as another declaration.
+            // All other errors depend on the cluster's state, such as a table with another
+            // configuration.
             other => AdminFailure::Conflict(other.to_string()),
         }
     }
@@ -134,20 +141,20 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
     })
 }
 
-/// Looks up a table that this node has loaded.
+/// Looks up a table, and fails until its initial sync has finished on this node.
 pub(crate) fn synced_table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
     let table = table(node, name)?;
     check_synced(&table).map(|()| table)
 }
 
-/// Looks up a table to read its records. It has every write that was acknowledged before the call,
-/// if it is strict.
+/// Looks up a table in order to read its records. For a strict table, waits until this node has
+/// every write that was acknowledged before the call.
 pub(crate) async fn table_to_read(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
     let table = synced_table(node, name)?;
     pass_barrier(&table).await.map(|()| table)
 }
 
-/// Refuses a table that waits for its first sync, because reads would miss records.
+/// Fails until the table's initial sync has finished, because reads would miss records.
 pub(crate) fn check_synced(table: &RawTable) -> Result<(), AdminFailure> {
     if table.is_writable() {
         return Ok(());
@@ -167,12 +174,14 @@ async fn pass_barrier(table: &RawTable) -> Result<(), AdminFailure> {
         .map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))
 }
 
-/// Refuses to give a database number to a table that merges, unless no strict table can have it.
+/// Fails if a strict table may have `number` without this node's knowledge. A table that is not
+/// strict must not get the number then.
 pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), AdminFailure> {
     node.admin().doubt_about(number).map(AdminFailure::retry_later).map_or(Ok(()), Err)
 }
 
-/// Looks up one table, or returns all of the cluster if no name is given.
+/// Looks up the named table, or all tables of the cluster. Fails while this node may not know them
+/// all.
 pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, AdminFailure> {
     node.may_lack(name)
         .map_or_else(|| local_tables(node, name), |why| Err(AdminFailure::retry_later(why)))
@@ -184,8 +193,8 @@ fn local_tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, AdminF
 }
 
 /// Returns the tables whose conflicts a user may see and undo: the named one, or all. Only
-/// unrestricted users get Tombolo's internal tables, because a conflict there may contain a user's
-/// rights.
+/// unrestricted users get the internal tables, because a conflict there may contain a user's ACL
+/// rules.
 pub(crate) fn tables_in_conflict(
     node: &Node,
     name: Option<&str>,
@@ -196,7 +205,7 @@ pub(crate) fn tables_in_conflict(
     Ok(tables)
 }
 
-/// Alters the declaration of a table. A request without any change is refused, because it is most
+/// Alters the configuration of a table. A request without any change is refused, because it is most
 /// likely a mistake.
 pub(crate) async fn alter(
     node: &Node,
@@ -210,7 +219,8 @@ pub(crate) async fn alter(
         return Err(AdminFailure::Bad(text.to_owned()));
     }
     let change = |old| changes.clone().apply_to(old);
-    // The library would take `bytes` for a default that the program did not mean.
+    // Check this here, because the node would take `bytes` for a default that the caller did not
+    // mean, and ignore it.
     if change(table.declaration()).encoding != table.declaration().encoding {
         return Err(AdminError::Encoding(name.to_owned()).into());
     }
@@ -243,7 +253,8 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), AdminFailure> {
     match table(node, name) {
         Ok(table) => node.admin().drop_table(table.name()).await?,
         Err(missing) if numbers.is_empty() => return Err(missing),
-        // A crash in the middle of a drop has left the numbers, unless this node is behind.
+        // The table is gone, but its numbers are not: a crash has interrupted a drop. Release them,
+        // unless the table may be a strict one that this node has not heard of.
         Err(_) => numbers.into_iter().try_for_each(|number| check_not_strict(node, number))?,
     }
     // Release the database numbers last, so that a table keeps them if the drop is refused.
@@ -293,11 +304,10 @@ pub(crate) async fn conflicts(
             conflict_log.unresolved = total;
         }
         conflict_logs.insert(table.name().to_owned(), conflict_log);
-        // A ledger has its oldest entry first.
+        // A conflict log has its oldest entry first.
         conflicts.extend(logged.into_iter().rev().take(limit));
-        // Truncate after each table rather than at the end, which bounds the memory to one table's
-        // conflicts beyond the limit. The sort is stable: entries of the same millisecond keep
-        // their ledger's order.
+        // Truncate after each table rather than at the end, which bounds the memory. The sort is
+        // stable, so entries of the same millisecond keep the order of their log.
         conflicts.sort_by_key(|one| std::cmp::Reverse(one.at));
         fit(&mut conflicts, limit, |one| {
             let versions = one.kept.iter().chain(&one.lost);
@@ -311,7 +321,7 @@ pub(crate) async fn conflicts(
     }
     let total =
         |count: fn(&ConflictLogStatus) -> usize| conflict_logs.values().map(count).sum::<usize>();
-    // Saturating, because writers may have changed the tables since the ledgers were read.
+    // Saturating, because writers may have changed the tables since the counts were read.
     let conflicts_left_out =
         total(|conflict_log| conflict_log.kept).saturating_sub(conflicts.len());
     let unresolved_left_out =
@@ -348,7 +358,8 @@ async fn readable_unresolved_keys(
     }
 }
 
-/// Cuts a list to `limit` entries and [`MAX_LIST_BYTES`].
+/// Truncates a list to `limit` entries and [`MAX_LIST_BYTES`]. `bytes` returns the size of an
+/// entry.
 fn fit<T>(listed: &mut Vec<T>, limit: usize, bytes: impl Fn(&T) -> usize) {
     listed.truncate(limit);
     let mut taken = 0;
@@ -362,7 +373,8 @@ fn fit<T>(listed: &mut Vec<T>, limit: usize, bytes: impl Fn(&T) -> usize) {
     }
 }
 
-/// Resolves a conflict: decides what its key holds.
+/// Resolves a conflict by choosing the content of its key. With `expected`, fails unless the key's
+/// siblings have exactly those dots.
 pub(crate) async fn resolve(
     table: &RawTable,
     key: &[u8],
@@ -372,8 +384,8 @@ pub(crate) async fn resolve(
     timeout: Duration,
 ) -> Result<Option<Receipt>, AdminFailure> {
     if table.kind() == Kind::Bag && matches!(choice, Choice::Value(_)) {
-        // A bag stores each object under a key made from the object, so that another value cannot
-        // be stored there.
+        // In a bag, the record's key is derived from its value, so the record cannot get another
+        // value.
         let text = "a conflict in a bag cannot be resolved with a new value; take one of the \
                     siblings or delete the value, and then add the new value separately";
         return Err(AdminFailure::Conflict(text.to_owned()));
@@ -382,7 +394,7 @@ pub(crate) async fn resolve(
     Ok(resolved.map_err(|error| AdminFailure::of_resolution(error, timeout))?.receipt)
 }
 
-/// Reverts the merge with this identifier, in the first table whose ledger has it.
+/// Reverts the resolution with this id, in the first table whose conflict log has it.
 pub(crate) async fn undo(
     tables: &[RawTable],
     id: &str,
@@ -391,7 +403,7 @@ pub(crate) async fn undo(
 ) -> Result<(RawTable, Option<Receipt>), AdminFailure> {
     for table in tables {
         match table.undo(id, ack, timeout).await {
-            // Identifiers do not name a table, so each ledger is asked in turn.
+            // An id does not name its table, so try each table in turn.
             Err(ResolveError::NoEntry { .. }) => {}
             Err(other) => return Err(AdminFailure::of_resolution(other, timeout)),
             Ok(acked) => return Ok((table.clone(), acked.receipt)),
@@ -406,16 +418,14 @@ pub(crate) async fn undo(
     )))
 }
 
-// MERGED: Conflicts: writes that a merge discarded, and keys that no policy could decide.
-
 /// `/api/v1/conflicts`: the newest conflicts of some tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ConflictsView {
-    /// Conflicts in the ledgers, newest first.
+    /// The entries of the conflict logs, newest first.
     pub conflicts: Vec<Conflict>,
-    /// Keys that wait for a decision, newest first.
+    /// The keys with an unresolved conflict, newest first.
     pub unresolved: Vec<Unresolved>,
-    /// Size of each table's ledger, by the table's name.
+    /// The size of each table's conflict log, by the table's name.
     pub conflict_logs: BTreeMap<String, ConflictLogStatus>,
     /// Number of conflicts beyond the limit of this list.
     pub conflicts_left_out: usize,

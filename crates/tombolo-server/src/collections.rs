@@ -1,4 +1,7 @@
-//! Readable form of collections: the name of the type, and the members as JSON.
+//! Shows collections as JSON, for the HTTP interface.
+//!
+//! A collection can have millions of elements, so [`to_json`] stops after a given number of bytes,
+//! and says whether the result is complete.
 
 use std::cell::Cell;
 
@@ -18,7 +21,7 @@ pub(crate) fn type_name(of: CollectionType) -> &'static str {
     }
 }
 
-/// Returns the number of members, or of the entries of a stream.
+/// Returns the number of elements. For a stream, only its entries count.
 pub(crate) fn length(collection: &Members) -> usize {
     match collection.of() {
         CollectionType::Stream => Stream::from(collection.clone()).len(),
@@ -26,7 +29,8 @@ pub(crate) fn length(collection: &Members) -> usize {
     }
 }
 
-/// Returns the value of a field, the score of a member of a sorted set, or an element.
+/// Returns the value of an element: that of a hash field or list item, or the score in a sorted
+/// set.
 pub(crate) fn value_of(of: CollectionType, element: Member<'_>) -> Value {
     match of {
         CollectionType::SortedSet => json!(element.score()),
@@ -35,8 +39,9 @@ pub(crate) fn value_of(of: CollectionType, element: Member<'_>) -> Value {
     }
 }
 
-/// Returns about `most` bytes of members as JSON, and true if that is all. The last text may be
-/// cut. Hashes and sorted sets become objects; sets, lists and streams become arrays.
+/// Returns about `max_bytes` bytes of a collection as JSON, and true if that is all of it. The last
+/// text may be truncated. Hashes and sorted sets become objects; sets, lists and streams become
+/// arrays.
 pub(crate) fn to_json(collection: &Members, max_bytes: usize) -> (String, bool) {
     let budget = DisplayBudget { left: max_bytes.into(), is_complete: true.into() };
     let of = collection.of();
@@ -69,17 +74,18 @@ struct DisplayBudget {
 }
 
 impl DisplayBudget {
-    /// Bytes that a member or a field takes beside its text, which may be empty.
+    /// Bytes that are charged for each element or field besides its text, which may be empty.
     const ITEM: usize = 8;
 
-    /// Returns true if another member or field is shown.
+    /// Returns true if another element or field fits, and charges it.
     fn admits(&self) -> bool {
         let left = self.left.replace(self.left.get().saturating_sub(DisplayBudget::ITEM));
         self.is_complete.set(self.is_complete.get() && left > 0);
         left > 0
     }
 
-    /// Returns a text. Only one that exceeds the room by much is cut.
+    /// Charges a text, and returns it. It is truncated only if it exceeds the budget by over 1,000
+    /// bytes.
     fn text(&self, bytes: &[u8]) -> String {
         let left = self.left.replace(self.left.get().saturating_sub(bytes.len()));
         let shown = &bytes[..bytes.len().min(left + 1_000)];
@@ -97,7 +103,7 @@ fn text(bytes: &[u8]) -> Value {
     String::from_utf8_lossy(bytes).into()
 }
 
-/// Returns the members under a key, if it holds a collection.
+/// Returns the collection under a key, if there is one.
 pub(crate) fn collection_at(table: &RawTable, key: &[u8]) -> Option<Members> {
     table.look(|at| at.value(key, |value| value.members()))
 }

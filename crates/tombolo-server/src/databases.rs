@@ -1,12 +1,14 @@
-//! Database numbers of tables. Most Redis clients can select a table only by its number.
+//! Maps database numbers to tables. Most Redis clients can select a table only by its number.
 //!
-//! Number 0 is the table `default`, and 7 is `db7`, unless another table was given the number.
-//! The log of the strict tables has their numbers, and overrules all else. The other assigned
-//! numbers are stored in a replicated table, so that every node knows them.
+//! [`table_name`] consults three sources, in this order:
+//! 1. The Raft log, which has the numbers of strict tables.
+//! 2. The internal table [`NUMBERS`], which has the numbers that `TOMBOLO CREATE … INDEX` has given
+//!    to other tables.
+//! 3. The number's *default table*: `default` for 0, and `db7` for 7.
 //!
 //! Client libraries send `SELECT 4` as soon as they connect, which creates `db4`. That must not
-//! keep a program from creating its table with the number 4 afterwards. So a number is free until
-//! its default table has had a write, and an unwritten default table counts as absent.
+//! keep an application from creating its own table with the number 4 afterwards. So a default table
+//! that was never written is only a *placeholder*, and its number is still free.
 
 pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
 
@@ -23,12 +25,12 @@ use crate::timeouts::{ADMIN_TIMEOUT, TABLE_POLL_INTERVAL};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
-/// Table of the settings that all nodes share, under their names in Redis.
+/// The internal table of the settings that all nodes share, under their names in Redis.
 pub(crate) const SETTINGS: &str = "tombolo:settings";
-/// Table of the users and their rights.
+/// The internal table of the users and their ACL permissions.
 pub(crate) const USERS: &str = "tombolo:users";
 
-/// Returns the default table name for a database number. An assigned number overrides this name.
+/// Returns the name of a number's default table.
 pub(crate) fn default_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
 }
@@ -60,7 +62,8 @@ pub(crate) async fn wait_for_numbers(node: &Node) -> bool {
     tokio::time::timeout(ADMIN_TIMEOUT, known).await.is_ok()
 }
 
-/// Opens a numbered database, or creates it. An existing table keeps its declaration.
+/// Opens a numbered database, or creates it. An existing table keeps its configuration. Waits at
+/// most `timeout` for its initial sync.
 pub(crate) async fn open(
     node: &Node,
     name: &str,
@@ -72,7 +75,7 @@ pub(crate) async fn open(
     let evict = if consistency == Consistency::Strict { Evict::default() } else { evict };
     let config = TableConfig { evict, ..TableConfig::database(consistency) };
     match declare(node, name, config, timeout).await {
-        // The database already exists with another declaration. Clients use it unchanged.
+        // The database already exists with another configuration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))
         }
@@ -80,7 +83,7 @@ pub(crate) async fn open(
     }
 }
 
-/// Returns the numbers that the table of numbers has for a table.
+/// Returns the numbers that [`NUMBERS`] assigns to the table `name`.
 pub(crate) fn recorded_numbers(node: &Node, name: &str) -> Vec<u8> {
     (0..DATABASES).filter(|number| recorded(node, *number).as_deref() == Some(name)).collect()
 }
@@ -97,7 +100,7 @@ pub(crate) async fn release_numbers(node: &Node, name: &str) {
                  drop` to release it"
             );
         }
-        // The drop outlasts a crash, and so must this. The status tells of a disk that fails.
+        // The drop survives a crash, so this must too. The status reports a failing disk.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, node.admin().save(NUMBERS)).await;
     }
 }
@@ -124,12 +127,13 @@ pub(crate) fn table_name(node: &Node, database: u8) -> String {
     given.unwrap_or_else(|| default_name(database))
 }
 
-/// Returns the name that the table of numbers has for a database.
+/// Returns the table name that [`NUMBERS`] has for a database number.
 pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
     let given = node.raw_table(NUMBERS)?.get(database.to_string().as_bytes());
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
-    // Rights in a numbered database must never reach the users, however the record got there.
+    // Never map a number to an internal table, however the record got there. Otherwise a permission
+    // on that database would allow changing the users.
     given.filter(|name| !name.starts_with(OWN_TABLES))
 }
 

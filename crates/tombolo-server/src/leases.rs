@@ -39,8 +39,8 @@ pub struct LeasesView {
 pub struct LeaseView {
     /// The id: ten hexadecimal digits.
     pub id: String,
-    /// The user that has taken the lease, or `None` if the node does not know that user. The
-    /// leases of Rust programs belong to `default`.
+    /// The user that owns the lease, or `None` if the node does not know that user. The leases of
+    /// Rust applications belong to `default`.
     pub user: Option<String>,
     /// Milliseconds for which the lease lasts after each renewal.
     pub term_ms: u64,
@@ -157,7 +157,7 @@ pub(crate) async fn revoke(
 
 /// Revokes, in all tables, the leases of the users whose numbers satisfy `is_deleted`.
 ///
-/// A table that takes no writes at the moment, for example because it has no leader, is skipped.
+/// A table that accepts no writes at the moment, for example because it has no leader, is skipped.
 /// The caller has to try again later.
 pub(crate) async fn revoke_of_users(node: &Node, is_deleted: impl Fn(u64) -> bool, ack: Ack) {
     let mut tables = node.raw_tables();

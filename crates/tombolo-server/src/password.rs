@@ -1,4 +1,4 @@
-//! Passwords, and their comparison.
+//! A wrapper that keeps configured passwords out of logs.
 
 use std::{fmt, ops::Deref};
 

@@ -1,7 +1,10 @@
-//! Rights on stored records, for both protocols.
+//! Checks ACL permissions on stored records, for the Redis protocol and HTTP.
 //!
-//! The record of a collection's member, or of a bag's object, has a key of its own. That key has
-//! content in it, and must never be matched against the patterns of a user.
+//! ACL rules name keys, such as `~orders:*`, but conflicts, watches and scans return records. The
+//! field `total` of the hash `orders:7` is a record whose key encodes both names. A pattern must
+//! never be matched against that encoded key, in which a user controls some bytes. So
+//! [`RecordPermissions`] first finds the key that the record belongs to. It then checks the command
+//! that would read that key, here `HGETALL orders:7`.
 
 use std::borrow::Cow;
 
@@ -16,7 +19,7 @@ use tombolo_redis::spec::Spec;
 
 use crate::databases;
 
-/// The rights of one user on a node.
+/// The permissions of one user, with what is needed to check them.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordPermissions<'a> {
     pub(crate) user: &'a User,
@@ -25,7 +28,8 @@ pub(crate) struct RecordPermissions<'a> {
 }
 
 impl RecordPermissions<'_> {
-    /// Tests a command on a table and a key. Without a table, it concerns all tables.
+    /// Checks that the user may run the command `spec` on a table and a key. Without a table, the
+    /// command concerns all tables.
     pub(crate) fn permit(
         self,
         spec: &Spec,
@@ -53,7 +57,8 @@ impl RecordPermissions<'_> {
         self.user.has_all_keys(table, &|number| databases::table_name(self.node, number))
     }
 
-    /// True if the user may read all that the key `name` holds: a string, or a collection.
+    /// Returns true if the user may read the entire key `name`. `of` is its type, or `None` for a
+    /// string.
     pub(crate) fn may_read(
         self,
         table: &RawTable,
@@ -90,13 +95,14 @@ impl RecordPermissions<'_> {
     }
 }
 
-/// Returns the meaning of a record. Without collections, every key is that of a string.
+/// Decodes a record's key: which key the record belongs to, and which part of that key it is. In a
+/// table without collections, every record is a string.
 pub(crate) fn subject_of<'k>(table: &RawTable, record: &'k [u8]) -> Subject<'k> {
     let plain = Subject { key: record, aspect: Aspect::String };
     if table.takes_collections() { Subject::of(record) } else { plain }
 }
 
-/// Returns the type of the collection of which a record holds a member.
+/// Returns the type of the collection, if the record is one of its elements or counter shards.
 pub(crate) fn type_of(subject: Subject<'_>) -> Option<CollectionType> {
     match subject.aspect {
         Aspect::Member(of, _) | Aspect::Increments(of, _) => Some(of),
@@ -112,8 +118,8 @@ pub(crate) fn key_name_of<'k>(table: &RawTable, record: &'k [u8]) -> Cow<'k, [u8
     }
 }
 
-/// Returns a key as patterns and rights see it. In a typed table that is its JSON, or a string
-/// without its quotes.
+/// Returns the text of a key that ACL and search patterns are matched against. In a typed table
+/// that is the key's JSON, without the quotes if it is a string.
 pub(crate) fn name_of<'k>(table: &RawTable, key: &'k [u8]) -> Cow<'k, [u8]> {
     if !table.is_typed() {
         return key.into();

@@ -1,4 +1,6 @@
-//! A client's connection, with or without TLS.
+//! Accepts the connections of clients, with or without TLS. The Redis server and HTTP both use it.
+//!
+//! TLS and plain clients share one port, and [`Socket::open`] tells them apart by their first byte.
 
 use std::future::poll_fn;
 use std::io;
@@ -133,23 +135,25 @@ impl AsyncWrite for Socket {
     }
 }
 
-// MERGED: Accepting connections of clients: their backlog, and failures.
-
-/// The connections that wait at a port. After a pause of the process there may be thousands, and
-/// the last is as old as the first.
+/// Estimates how long accepted connections have waited in the kernel's backlog.
+///
+/// After a pause of the process there may be thousands. The last one is accepted much later than
+/// the first, but its commands are just as old, and must be treated as delayed too.
 #[derive(Default)]
 pub(crate) struct AcceptBacklog {
-    /// The steady time since which the backlog has not been empty.
+    /// The monotonic time since which the backlog has not been empty.
     nonempty_since: Option<Duration>,
 }
 
 impl AcceptBacklog {
-    /// Waits for `accept`. Also returns the steady time at which the backlog was found.
+    /// Waits for `accept`. Also returns the monotonic time since which the backlog has not been
+    /// empty.
     pub(crate) async fn take<T>(&mut self, accept: impl Future<Output = T>) -> (T, Duration) {
         let mut accept = pin!(accept);
         poll_fn(|context| {
             let polled = accept.as_mut().poll(context);
-            // A task that has used up its turn is also told to wait.
+            // tokio also returns `Pending` to a task that has used up its budget. That says nothing
+            // about the backlog.
             if polled.is_pending() && has_budget_remaining() {
                 self.nonempty_since = None;
             }
@@ -175,8 +179,8 @@ impl AcceptFailures {
         AcceptFailures { protocol, logged: None }
     }
 
-    /// Logs the failure, unless another one was logged lately. Then waits until a new attempt makes
-    /// sense.
+    /// Logs the failure, unless another one was logged recently. Then waits until a new attempt
+    /// makes sense.
     pub(crate) async fn pause(&mut self, error: &io::Error) {
         if self.is_worth_a_line(Instant::now()) {
             tracing::warn!(

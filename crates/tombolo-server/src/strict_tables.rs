@@ -1,4 +1,15 @@
-//! The creation of strict tables, and their database numbers.
+//! What the server does differently for strict tables, above all for their database numbers.
+//!
+//! A strict table promises linearizability, which would be lost if `SELECT 4` gave the strict table
+//! `locks` on node A, and `db4` on node B. So its number is stored in the Raft log, which overrides
+//! the internal table of numbers.
+//!
+//! The log alone is not enough, because node B creates `db4` without consulting it. So A first
+//! *reserves* the number with the other nodes ([`reserve`]), checks that none of them has used it,
+//! and only then commits the table with its number. A number that is set aside for strict tables on
+//! all nodes needs no reservation.
+//!
+//! A restore can bring numbers that the log lacks or contradicts. [`reconcile`] repairs both.
 
 use tombolo::Kind;
 use tombolo::raw::{RawTable, Reservation};
@@ -34,8 +45,8 @@ pub(crate) fn supports_eviction(table: &RawTable) -> bool {
     table.declaration().kind != Kind::Bag && !table.is_strict()
 }
 
-/// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
-/// `db7` gets its number by itself.
+/// Creates a strict table unless it exists, and gives it a number, in one entry of the Raft log. A
+/// table with a default name such as `db7` gets that number implicitly.
 pub(crate) async fn create(
     node: &Node,
     name: &str,
@@ -66,7 +77,7 @@ pub(crate) async fn create(
     Ok(admin.create_strict(name, config, Some((number, reserved))).await?)
 }
 
-/// Makes sure that no node gives a number to another table than `name`.
+/// Reserves `number` for the table `name`, so that no node gives it to another table meanwhile.
 pub(crate) async fn reserve(
     node: &Node,
     number: u8,
@@ -74,7 +85,8 @@ pub(crate) async fn reserve(
 ) -> Result<Reservation, AdminFailure> {
     check_free(node, number, name)?;
     let reservation = node.admin().reserve(number).await?;
-    // Only now has this node heard of all that the others have done with the number.
+    // Check again: only now has this node received everything that the others have done with the
+    // number.
     check_free(node, number, name).map(|()| reservation)
 }
 
@@ -89,7 +101,7 @@ async fn reserve_unless_kept(
     reserve(node, number, name).await.map(Some)
 }
 
-/// Has the log take a number that a strict table has by its name, or by a restore.
+/// Commits to the Raft log the number that a strict table has only by its name, or from a restore.
 pub(crate) async fn log_number(
     node: &Node,
     table: &RawTable,
@@ -99,7 +111,8 @@ pub(crate) async fn log_number(
     Ok(node.admin().give_number(table, (number, reserved)).await?)
 }
 
-/// Refuses to create a table that merges under a name such as `db7`, if that number may be strict.
+/// Refuses to create a table that is not strict under a name such as `db7`, if that number is set
+/// aside for a strict table (`is_fixed`), or may belong to one.
 pub(crate) fn check_name(
     node: &Node,
     name: &str,
@@ -119,8 +132,8 @@ pub(crate) fn check_name(
     check_not_strict(node, number)
 }
 
-/// Refuses a number whose clients use another table than `name`. A number that they have only
-/// selected is still free.
+/// Fails if `number` belongs to another table than `name`. The number of a placeholder counts as
+/// free.
 pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), AdminFailure> {
     let owner = table_name(node, number);
     if owner == name {
@@ -144,15 +157,16 @@ pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), Admi
     )))
 }
 
-/// Returns the strict tables that have a number by a restore, which the log lacks.
+/// Returns the strict tables whose database number is not in the Raft log, for example after a
+/// restore.
 pub(crate) fn unlogged(node: &Node) -> Vec<(u8, RawTable)> {
     let free = (0..DATABASES).filter(|number| node.admin().strict_table_of(*number).is_none());
     let tables = free.filter_map(|it| Some((it, node.raw_table(&table_name(node, it))?)));
     tables.filter(|(_, table)| table.is_strict()).collect()
 }
 
-/// Returns the records of numbers that the log gives to other tables, with the names that they
-/// have.
+/// Returns the records in the table of numbers that the Raft log contradicts, as number and table
+/// name.
 pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
     (0..DATABASES).filter_map(|number| {
         let logged = node.admin().strict_table_of(number)?;
@@ -160,10 +174,13 @@ pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
     })
 }
 
-/// Logs the numbers that strict tables have, and removes the records that the log overrules. A
-/// record must be among `seen`, those of the call before, so that a restore can report it first.
+/// Commits the missing numbers of strict tables to the Raft log, and removes the records that the
+/// log contradicts.
+///
+/// `seen` has the contradicted records of the previous call. Only those are removed, so that a
+/// running restore has time to report them.
 pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
-    // Any node could do it, and one is enough.
+    // Any node could do this, but one is enough, so only the Raft leader does.
     let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());
     for (number, table) in unlogged(node).into_iter().filter(|_| leads()) {
         // After an error the next call tries again.
@@ -179,7 +196,8 @@ pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
 pub(crate) async fn record_numbers(node: &Node) -> Result<(), AdminFailure> {
     node.look_up(None).await.map_err(AdminFailure::retry_later)?;
     for number in 0..DATABASES {
-        // A node that is cut off may show a number that has been given again since.
+        // Take a read barrier first: a node that is cut off may show a number that has been
+        // reassigned since.
         if let Some(table) = node.admin().strict_table_of(number).and_then(|it| node.raw_table(&it))
         {
             table

@@ -1,4 +1,9 @@
-//! Declarations of tables that clients create or alter, over RESP or HTTP.
+//! Parses and validates the table configurations that clients request, over the Redis protocol or
+//! HTTP.
+//!
+//! Both protocols collect their options in a [`ConfigChanges`]. To alter a table, the changes are
+//! applied to its current configuration. To create one, they are applied to the defaults, and
+//! validated as a [`TableSpec`].
 
 use std::pin::pin;
 use std::str::FromStr;
@@ -36,7 +41,7 @@ impl TableSpec {
     ///
     /// # Errors
     ///
-    /// A text for the user, if the name, the declaration or the number is invalid.
+    /// A message for the user, if the name, the configuration or the number is invalid.
     pub fn new(name: &str, config: TableConfig, number: Option<u8>) -> Result<Self, String> {
         check_name(name)?;
         config.check().map_err(|error| error.to_string())?;
@@ -61,7 +66,7 @@ impl TableSpec {
         &self.name
     }
 
-    /// Returns the settings of the table.
+    /// Returns the configuration of the table.
     pub fn config(&self) -> &TableConfig {
         &self.config
     }
@@ -72,7 +77,7 @@ impl TableSpec {
     }
 }
 
-/// A field of a declaration that clients give as a word.
+/// An option of a table's configuration whose value is a keyword, such as `bag`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ConfigField {
     Kind,
@@ -84,8 +89,8 @@ pub(crate) enum ConfigField {
     Encoding,
 }
 
-/// The fields of a declaration that a client gave. A field that was not given keeps its default in
-/// a new table, and its value in an existing one.
+/// The options that a client has given for a table. An omitted option keeps its default in a new
+/// table, and its value in an existing one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ConfigChanges {
     kind: Option<Kind>,
@@ -97,7 +102,7 @@ pub(crate) struct ConfigChanges {
     encoding: Option<Encoding>,
     /// Time to live in milliseconds. When a table is altered, 0 removes its time to live.
     pub(crate) ttl: Option<u64>,
-    /// Memory limit of the table in bytes. In an alteration, 0 removes the limit.
+    /// Memory limit of the table in bytes. When a table is altered, 0 removes the limit.
     pub(crate) max_memory: Option<u64>,
 }
 
@@ -117,17 +122,17 @@ impl ConfigChanges {
         Ok(())
     }
 
-    /// The declaration of a new table. By default it takes the commands of a numbered database.
+    /// Returns the configuration of a new table, with defaults for the omitted options.
     pub(crate) fn into_config(self) -> TableConfig {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
-        // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
-        // kept and refused later.
+        // `apply_to` treats 0 as "remove the limit". A new table has no limit to remove, so keep
+        // the 0, which the validation refuses.
         TableConfig { ttl, max_memory, ..self.apply_to(TableConfig::default()) }
     }
 
-    /// Applies the changes to an existing declaration. The kind is applied too, although
-    /// no table can change it: the node then refuses the alteration, and says why.
+    /// Applies the changes to an existing configuration. The kind is applied too, although no table
+    /// can change it: the node then refuses the change, and says why.
     pub(crate) fn apply_to(self, old: TableConfig) -> TableConfig {
         TableConfig {
             kind: self.kind.unwrap_or(old.kind),
@@ -193,8 +198,8 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
     }
 }
 
-/// Returns the declaration of the server's own tables. The policy is `last_writer_wins`, so that a
-/// deleted user stays deleted although another node has changed it earlier in a partition.
+/// Returns the configuration of the internal tables. The policy is `last_writer_wins`, so that a
+/// deleted user stays deleted even if the other side of a partition changed it earlier.
 pub(crate) fn internal_table_config() -> TableConfig {
     TableConfig::last_writer_wins()
 }
@@ -206,8 +211,8 @@ pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo::
     if is_refused { Err(tombolo::WriteError::MemoryFull) } else { Ok(()) }
 }
 
-/// Declares a table and waits until it takes writes, for at most `patience`. After that the table
-/// is returned as it is: it may still wait for its first sync.
+/// Opens or creates a table, and waits until it accepts writes. After `timeout` the table is
+/// returned as it is, so its initial sync may still be running.
 pub(crate) async fn declare(
     node: &Node,
     name: &str,
@@ -217,11 +222,12 @@ pub(crate) async fn declare(
     let mut opening = pin!(node.raw_table_with(name, config));
     loop {
         match tokio::time::timeout(timeout, &mut opening).await {
-            // A strict table, or one with the name of such, waits for the log.
+            // The table does not exist yet. Creating a strict table, or one with the name of a
+            // strict table, waits for the Raft log, which has its own time limit.
             Err(_) if node.raw_table(name).is_none() => {
                 tokio::time::sleep(STRICT_CREATE_POLL_INTERVAL).await
             }
-            // Only the wait for the table's content has ended.
+            // The table exists, and only its initial sync is slow.
             Err(_) => return node.raw_table(name).ok_or(CreateError::Stopped),
             Ok(Err(error @ CreateError::CannotJoin(_))) => {
                 return node.raw_table(name).ok_or(error);

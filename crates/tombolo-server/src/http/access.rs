@@ -1,7 +1,14 @@
-//! Access control for HTTP requests.
+//! Authenticates HTTP requests, and checks their ACL permissions.
 //!
-//! Health, readiness and metrics are public. Any other request needs a user name and password. A
-//! request from the same machine may omit them, and then runs as the user `default`.
+//! Health, readiness and metrics are public. Any other request needs the name and password of one
+//! of the cluster's users. A request from the same machine may omit them, and then runs as the user
+//! `default`. Because a browser on that machine could be tricked into sending one, the `Origin` and
+//! `Host` headers are checked too.
+//!
+//! HTTP has no permissions of its own. Each route needs those of a Redis command ([`RouteAccess`]).
+//! For example, a user with `+get ~orders:*` may read the record `orders:7`, but not `users:7`. The
+//! middleware [`check`] tests the command, and passes a [`Caller`] to the handler, through which
+//! the table and the key are checked.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -34,10 +41,11 @@ use crate::resp::acl::log::{self, Context};
 use crate::resp::commands::TABLE;
 use crate::timeouts::{HTTP_USER_POLL_INTERVAL, WRONG_PASSWORD_DELAY};
 
-/// Text that stands in for the command name when a request that needs all rights is refused.
+/// The text that stands for the command name when a request that needs an unrestricted user is
+/// refused.
 const EVERY_COMMAND: &str = "every command";
 
-/// Address of the client, which [`accept`](crate::http::connection) adds to every request.
+/// The address of the client, which [`connection`](super::connection) adds to every request.
 #[derive(Clone, Copy)]
 pub(super) struct ClientAddress(pub(super) SocketAddr);
 
@@ -47,7 +55,7 @@ impl ApiState {
         !user.needs_no_password() && user.accepts(password)
     }
 
-    /// Finds out which user a request comes from.
+    /// Authenticates a request, and returns its user with that user's name.
     fn identify(
         &self,
         request: &Request,
@@ -57,7 +65,8 @@ impl ApiState {
         let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
         let Claim::Credentials { name, password } = claim else {
-            // On other machines, the password of `default` is needed even if the node is open.
+            // If `default` has a password, only requests from this machine may omit it, even if the
+            // node is open.
             let is_local = peer.to_canonical().is_loopback();
             let admits = |user: &Arc<User>| user.needs_no_password() || is_local && user.is_on();
             let user = Some(self.users.default_user()).filter(admits);
@@ -88,7 +97,8 @@ impl ApiState {
     }
 }
 
-/// Waits while the node is behind after a pause. Fails if the client has left during the pause.
+/// After a pause of the process, waits until the node has caught up with its peers. Fails if the
+/// client has disconnected, because it may have sent a newer request to another node.
 async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
     let now = current().steady();
     if !node.may_have_delayed(now, now) {
@@ -102,7 +112,7 @@ async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(
     Ok(())
 }
 
-/// Refuses requests that the rules do not allow.
+/// Middleware that authenticates a request, and refuses it unless its user may use the route.
 pub(super) async fn check(
     State((state, needs)): State<(Arc<ApiState>, RouteAccess)>,
     Extension(ClientAddress(peer)): Extension<ClientAddress>,
@@ -110,7 +120,7 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = matches!(needs, RouteAccess::Nothing);
-    // The status must answer at once, also to say that the node is behind.
+    // The status must respond at once, not least to say that the node is behind.
     let reads_tables = matches!(needs, RouteAccess::Command(spec) if !spec.has(WHILE_JOINING))
         || matches!(needs, RouteAccess::Everything);
     if reads_tables || !is_public && request.method() == Method::POST {
@@ -119,7 +129,7 @@ pub(super) async fn check(
             return refusal.into_response();
         }
     }
-    // Asked before the users are read, which may become known in between.
+    // Check this before reading the users, which may become known in between.
     let is_joining = !is_public && !state.users.are_known();
     let identified = (!is_public).then(|| state.identify(&request, peer.ip()));
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
@@ -139,7 +149,8 @@ pub(super) async fn check(
             tokio::select! {
                 biased;
                 response = next.run(request) => response,
-                // Dropping the handler withdraws a write that waits at the leader.
+                // If the user loses the permission, drop the handler, which cancels a write that
+                // waits at the leader.
                 refusal = caller.revoked(), if matches!(needs, RouteAccess::Command(_)) => {
                     refusal.into_response()
                 }
@@ -163,7 +174,7 @@ pub(super) async fn check(
     }
 }
 
-/// Lets a browser ask for a user and a password, and then shows the dashboard.
+/// Makes a browser prompt for a user and a password, and then redirects to the dashboard.
 pub(super) async fn log_in(headers: HeaderMap) -> Response {
     match headers.contains_key(header::AUTHORIZATION) {
         true => Redirect::to("/").into_response(),
@@ -184,7 +195,7 @@ enum AuthFailure {
     Foreign(String),
 }
 
-/// The user that a request names.
+/// The credentials that a request presents, before they are verified.
 #[derive(Debug, PartialEq, Eq)]
 enum Claim {
     Credentials {
@@ -282,19 +293,18 @@ fn is_foreign(headers: &HeaderMap) -> bool {
     scheme_end.is_none_or(|end| Some(&origin[end..]) != host)
 }
 
-// MERGED: Rights of HTTP requests. Each request needs the same rights as a command of the Redis
-// protocol.
+// Permissions.
 
-/// The rights that a route needs.
+/// The permissions that a route needs.
 #[derive(Clone, Copy)]
 pub(super) enum RouteAccess {
-    /// No user. For probes and scrapers; such a route must not show a record.
+    /// None, for probes and scrapers. Such a route must not show a record.
     Nothing,
-    /// Any user.
+    /// Any authenticated user.
     Login,
-    /// The rights of a command of the Redis protocol.
+    /// The permissions of this Redis command.
     Command(&'static Spec),
-    /// All rights. Backup and restore check them again for each piece.
+    /// An unrestricted user. Backup and restore check that again for each chunk.
     Everything,
 }
 
@@ -312,7 +322,7 @@ impl Access {
     }
 }
 
-/// The user that a request comes from.
+/// The authenticated user of a request, with everything that a handler needs.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) name: String,
@@ -320,7 +330,7 @@ pub(super) struct Caller {
     pub(super) state: Arc<ApiState>,
     pub(super) peer: SocketAddr,
     pub(super) needs: RouteAccess,
-    /// The memory of the request's connection.
+    /// The memory budget of the request's connection.
     pub(super) budget: Arc<ConnectionBudget>,
     /// The memory of the parameters, which is charged for as long as the request runs.
     pub(super) request: Option<Arc<MemoryShare>>,
@@ -342,8 +352,8 @@ impl Caller {
         &self.state.node
     }
 
-    /// Looks up a table and a key in it, if the user has the rights on both. `named` returns the
-    /// name that the rights go by.
+    /// Looks up a table and a key in it, and checks the user's permissions on both. `named` maps
+    /// the key to the text that ACL patterns are matched against.
     pub(super) fn locate(
         &self,
         name: &str,
@@ -354,7 +364,8 @@ impl Caller {
             let key = key.key(&table)?;
             Ok((table, key))
         });
-        // The rights come first, because an error tells something about the table.
+        // Check the permissions even if the lookup has failed, because its error reveals something
+        // about the table.
         let key_name = match &found {
             Ok((table, key)) => named(table, key),
             Err(_) => key.bytes().into(),
@@ -373,7 +384,8 @@ impl Caller {
         self.state.users.find(&self.name).is_some_and(same)
     }
 
-    /// Takes over changes of the user, and checks the route again. Fails if the user was deleted.
+    /// Reloads the user, and checks the route again. Fails if the user was deleted, or has lost the
+    /// permission.
     pub(super) fn follow_user(&mut self) -> Result<(), ApiError> {
         let user = self.state.users.find(&self.name).filter(|user| user.id == self.user.id);
         self.user = user.ok_or_else(|| {
@@ -382,7 +394,7 @@ impl Caller {
         self.check_route(false)
     }
 
-    /// Resolves once the user is deleted, or has lost the command of the route.
+    /// Resolves once the user is deleted, or has lost the permission for the route.
     pub(super) async fn revoked(mut self) -> ApiError {
         loop {
             tokio::time::sleep(HTTP_USER_POLL_INTERVAL).await;
@@ -403,8 +415,8 @@ impl Caller {
             }
             RouteAccess::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
         };
-        // The cluster may have revoked the credentials that this node still knows from its files.
-        // It may also have granted a right that has not arrived yet.
+        // While the node is joining, it knows only the users of its own files. The cluster may have
+        // revoked these credentials, or granted further permissions.
         if is_joining && !(works_early && is_allowed) {
             let error = "this node has not joined its cluster yet; GET /ready shows what the node \
                          is waiting for";
@@ -417,7 +429,7 @@ impl Caller {
         Err(self.refusal(command))
     }
 
-    /// Checks the user's rights on the request's table and key. Without a table, the request
+    /// Checks the user's permissions on the request's table and key. Without a table, the request
     /// concerns all tables.
     pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
         let (command, checked) = match self.needs {
@@ -428,13 +440,13 @@ impl Caller {
         let Err(denied) = checked else { return Ok(()) };
         let object = key.filter(|_| matches!(denied, Denied::Key(_)));
         self.log(denied, object.unwrap_or(command.as_bytes()));
-        // The refusal names the missing right, for the administrator who can grant it.
+        // The error names the missing permission, for the administrator who can grant it.
         let table = table.map_or(String::new(), |table| format!(" in table {table:?}"));
         let key = if key.is_some() { ", for this key" } else { "" };
         Err(self.refusal(&format!("{command}{table}{key}")))
     }
 
-    /// Checks that the user may read all members of a collection.
+    /// Checks that the user may read all elements of a collection.
     pub(super) fn check_elements(
         &self,
         table: &RawTable,

@@ -1,4 +1,10 @@
-//! Backup and restore as streams: neither side holds the whole file in memory.
+//! Backup and restore over HTTP. Both are streams, so neither side has the entire file in memory.
+//!
+//! The node does the real work. This module adds what only the server knows about:
+//! - Users. A full restore keeps the cluster's users, because the backup may have revoked
+//!   passwords.
+//! - Database numbers. They are restored like any records, but must never be taken from a strict
+//!   table, and a table that is restored alone gets its number only if that is free.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -33,7 +39,7 @@ use crate::resp::table_creation::create_exactly;
 use crate::table_spec::TableSpec;
 use crate::{resp, strict_tables};
 
-/// Bytes of a backup by which the progress of its restore advances.
+/// Size of the chunks in which a restore processes its upload and reports progress, in bytes.
 const PROGRESS_STEP_BYTES: usize = 32 << 10;
 
 /// Streams a backup of all tables, or of one.
@@ -54,9 +60,9 @@ pub(super) async fn backup(
     let backup = backup.map_err(backup_error)?;
     let loan = Arc::clone(&state.backup_loan).try_acquire_owned();
     let (sender, body) = stream(&caller.budget);
-    // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
-    // always-ready task would delay all clients. The thread ends with the connection, because the
-    // next send fails then.
+    // Encode on a thread of its own. As a task, it would always be ready, and delay all clients,
+    // because the runtime polls its sockets only after dozens of task polls. The thread ends with
+    // the connection, because its next send fails.
     task::spawn_blocking(move || {
         // Move the permit into the thread, so that it is held until the backup ends.
         let _permit = permit;
@@ -79,7 +85,7 @@ pub(super) async fn backup(
     Ok((kind, body).into_response())
 }
 
-/// Makes the keys of a backup equal to it. A dry run only reports what that would change.
+/// Restores the keys of an uploaded backup. A dry run only reports what that would change.
 pub(super) async fn restore(
     Extension(mut caller): Extension<Caller>,
     request: Request,
@@ -87,14 +93,15 @@ pub(super) async fn restore(
     let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact, adopt } = query_of(request.uri())?;
     let _permit = state.restores.take()?;
-    // A restore may create numbered databases, and give numbers.
+    // A restore may create numbered databases, and assign numbers.
     if table.as_ref().is_none_or(|it| it == NUMBERS || default_number(it).is_some_and(|it| it > 0))
     {
         protect_strict_numbers(&state.node).await?;
     }
-    // The settings go with the declarations of the tables, which a restore does not change.
+    // Keep the settings: they must match the tables' configurations, which a restore does not
+    // change.
     let mut protected = vec![SETTINGS.to_owned()];
-    // The users of the backup's time may have been deleted since, and their passwords revoked.
+    // Keep the users: those of the backup may have been deleted since, or their passwords revoked.
     let users_kept = has_users(state) && table.is_none();
     if users_kept {
         protected.push(USERS.to_owned());
@@ -109,7 +116,8 @@ pub(super) async fn restore(
     let mut body = request.into_body();
     let progress = watch::Sender::new(RestoringView { size: body.size_hint().exact(), done: 0 });
     state.restoring().push(progress.subscribe());
-    // Gathered as they come, because the leader soon removes such records.
+    // Collect the numbers that the Raft log contradicts as they appear, because its leader soon
+    // removes them.
     let mut overruled = BTreeMap::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame =
@@ -124,7 +132,7 @@ pub(super) async fn restore(
             restore.feed(chunk).await.map_err(restore_error)?;
             progress.send_modify(|view| view.done += chunk.len() as u64);
         }
-        // A restore goes on if it has itself replaced its user.
+        // A restore that replaces the users may delete its own user. It must still run to its end.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
         share.set_bytes(restore.held());
         overruled.extend(strict_tables::overruled(&state.node).filter(|_| !dry_run));
@@ -183,7 +191,7 @@ fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), Admi
 async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
     let node = &caller.state.node;
     let server = caller.state.settings.activity.server();
-    // A program that embeds the node may have no Redis port.
+    // An application that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
     let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     let owners = table_names(node);
@@ -214,13 +222,13 @@ fn has_keys(table: &RestoredTable) -> bool {
     table.added + table.changed + table.same > 0
 }
 
-/// Keeps an exact restore from deleting the numbers for which the backup has no use. Call this
+/// Keeps an exact restore from deleting database numbers that the backup does not need. Call this
 /// after the last bytes of the backup.
 ///
 /// Suppose that `codes ttl=5m index=5` was created after the backup. The restore empties that
 /// table. If it also deleted the number, the next client would create `db5`, whose keys never
-/// expire. So a table that the backup lacks, or that the configuration declares with its number,
-/// loses the number only if the backup has keys in that database.
+/// expire. So a table that the backup lacks, or that the configuration lists with its number, loses
+/// the number only if the backup has keys in that database.
 fn protect_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
     for number in 1..DATABASES {
         let owner = table_name(node, number);
@@ -252,7 +260,8 @@ pub(super) async fn restores(Extension(caller): Extension<Caller>) -> ApiResult 
     Ok(response::ok(&all))
 }
 
-/// Makes sure that a restore cannot take a number from a strict table: the log must have them all.
+/// Commits the numbers of all strict tables to the Raft log, so that a restore cannot reassign
+/// them.
 async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
     (1..DATABASES).try_for_each(|number| admin::check_not_strict(node, number))?;
     for (number, table) in strict_tables::unlogged(node) {
@@ -261,8 +270,8 @@ async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
     Ok(())
 }
 
-/// Fails if a backup cannot give its database numbers. `overruled` has those that the log has
-/// given to other tables.
+/// Fails if the backup's database numbers cannot take effect. `overruled` has those that the Raft
+/// log gives to other tables.
 fn check_numbers(
     node: &Node,
     dry_run: bool,

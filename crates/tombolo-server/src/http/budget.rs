@@ -1,7 +1,13 @@
-//! The memory of an HTTP connection, within the budget of clients.
+//! Charges the memory of an HTTP connection to the node's budget for clients.
 //!
-//! [`count`] charges every response until it is sent. A view of keys and values is charged before
-//! it is made, so its constructor asks for a [`MemoryShare`].
+//! A value of 1 MB takes several MB while it is shown as JSON and base64, and a client may never
+//! read the response. Without accounting, a few hundred connections could exhaust the node's
+//! memory.
+//!
+//! Each connection has a [`ConnectionBudget`], and each use of memory is a [`MemoryShare`] of it,
+//! which is released when it is dropped. [`charge_response`] charges every response until it is
+//! sent. A view of keys and values is charged before it is built, so its constructor takes a share,
+//! and fails with [`OverBudget`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -19,14 +25,15 @@ use crate::lock::lock;
 /// Size of a connection's buffers in bytes, which is also the limit of a request's head.
 pub(super) const BUFFER: usize = 64 * 1024;
 
-/// Number of times that a text is in memory while it is shown: as itself and in base64, in the view
-/// and in the growing JSON.
+/// Number of copies of a text while it is shown: as text and as base64, in the view and in the
+/// growing JSON.
 const COPIES_PER_TEXT: usize = 8;
 
-/// Size of a share, in bytes, from which its work would hold up the other clients of its thread.
+/// Size of a share, in bytes, above which its work runs in `block_in_place`, so that it does not
+/// delay other clients.
 const LARGE_SHARE_BYTES: usize = 2 << 20;
 
-/// Error for an answer that the budget has no room for.
+/// The error for a response that does not fit into the budget.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
     "the response needs more memory than this node can give to one client now; request less data \
@@ -34,23 +41,25 @@ const LARGE_SHARE_BYTES: usize = 2 << 20;
 )]
 pub(super) struct OverBudget;
 
-/// The account of a connection, which ends if the account is closed.
+/// The account of a connection. If the budget closes the account, the connection is closed.
 pub(super) struct ConnectionBudget {
     state: Mutex<BudgetState>,
 }
 
 struct BudgetState {
     account: Account,
-    /// Bytes of the buffers and of all shares.
+    /// The bytes of the connection's buffers and of all its shares.
+    ///
+    /// Invariant: `total` is [`BUFFER`] plus the `bytes` of every live [`MemoryShare`].
     total: usize,
     is_borrowed: bool,
 }
 
 impl BudgetState {
-    /// Tells the account the total.
+    /// Reports the total to the account.
     fn update_account(&mut self) {
         self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
-        // An account that is closed has ended its connection.
+        // If the budget refuses, it has already closed the connection.
         let _ = self.account.hold(self.total);
     }
 }
@@ -62,7 +71,8 @@ impl ConnectionBudget {
         })
     }
 
-    /// Says whether the connection's memory is borrowed beyond the node's limit, and not charged.
+    /// Exempts the connection's memory from the budget, or ends that exemption. A backup uses this,
+    /// so that it also works on a full node.
     pub(super) fn set_borrowed(&self, is_borrowed: bool) {
         let mut state = lock(&self.state);
         state.is_borrowed = is_borrowed;
@@ -77,14 +87,14 @@ impl ConnectionBudget {
     }
 }
 
-/// A part of a connection's memory.
+/// A part of a connection's memory, which is charged until this value is dropped.
 pub(super) struct MemoryShare {
     budget: Arc<ConnectionBudget>,
     bytes: usize,
 }
 
 impl MemoryShare {
-    /// Sets the size of the share, for memory that is taken already.
+    /// Sets the size of the share, for memory that is already allocated. This cannot be refused.
     pub(super) fn set_bytes(&mut self, bytes: usize) {
         let mut state = lock(&self.budget.state);
         debug_assert!(state.total >= BUFFER + self.bytes, "the total includes every share");
@@ -93,7 +103,7 @@ impl MemoryShare {
         state.update_account();
     }
 
-    /// Adds the memory that it takes to show `texts` in JSON.
+    /// Reserves the memory for showing `texts` in JSON. Fails if the budget does not have it.
     pub(super) fn reserve<'t>(
         &mut self,
         texts: impl IntoIterator<Item = &'t [u8]>,
@@ -118,7 +128,7 @@ impl MemoryShare {
 
     fn grow(&mut self, more: usize) -> Result<(), OverBudget> {
         let BudgetState { account, total, .. } = &mut *lock(&self.budget.state);
-        // Near the limit, asking the account is too slow to do it for each short text.
+        // Consult the account only every [`BUFFER`] bytes, because that is slow near the limit.
         let is_due = (*total + more) / BUFFER > *total / BUFFER;
         if is_due && !account.try_hold(*total + more) {
             return Err(OverBudget);
@@ -128,7 +138,7 @@ impl MemoryShare {
         Ok(())
     }
 
-    /// Runs work on the reserved texts. If they are large, another thread serves the clients.
+    /// Runs `work` on the reserved texts, in `block_in_place` if they are large.
     pub(super) fn work<R>(&self, work: impl FnOnce() -> R) -> R {
         if self.bytes > LARGE_SHARE_BYTES { aside(work) } else { work() }
     }
@@ -140,7 +150,7 @@ impl Drop for MemoryShare {
     }
 }
 
-/// Middleware that charges a response until it is sent. It may never be read.
+/// Middleware that charges a response until it is sent, which may be never.
 pub(super) async fn charge_response(
     State(budget): State<Arc<ConnectionBudget>>,
     mut request: Request,
@@ -156,7 +166,7 @@ pub(super) async fn charge_response(
 /// A body that is passed on in small parts, because hyper copies whatever it is given.
 struct ChargedBody {
     body: Body,
-    /// The unsent end of the latest piece, which keeps the whole piece in memory.
+    /// The unsent rest of the latest chunk. It keeps that entire chunk in memory.
     rest: Bytes,
     share: MemoryShare,
 }

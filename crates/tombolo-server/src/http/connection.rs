@@ -1,3 +1,14 @@
+//! Accepts HTTP connections, and limits their number and duration.
+//!
+//! Health probes must get through, however many other clients there are. Otherwise Kubernetes would
+//! restart a node because 256 clients have connected and sent nothing. So at the limit, the
+//! connection that has been idle for the longest time is closed in favour of the new one. If none
+//! is idle, the new connection gets one of a few *spare* slots, whose time limits are just long
+//! enough for a probe.
+//!
+//! A connection is idle from the end of one response to the next request. It also counts as idle
+//! while it serves a public or unauthenticated request.
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -35,8 +46,8 @@ use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AG
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const SPARE_CONNECTIONS: usize = 16;
 
-/// Answer to a client on another machine that does not use TLS. It is JSON like every refusal, so
-/// that `tombolo` shows its text.
+/// The response to a client on another machine that does not use TLS. It is JSON like every error,
+/// so that `tombolo` shows its text.
 const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 95\r\n\
     connection: close\r\n\r\n{\"error\":\"this node accepts only TLS from other machines: \
     use https://, or tombolo --ca FILE\"}\n";
@@ -44,9 +55,9 @@ const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 95\r\n\
 /// Time limits of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConnectionLimits {
-    /// Time limit for the head of a request. The body has its own limit in `HTTP_BODY_TIMEOUT`.
+    /// Time limit for the head of a request.
     head_timeout: Duration,
-    /// Lifetime of the connection, so that idle clients cannot occupy all slots for ever.
+    /// Age at which the connection is closed, unless a backup or a restore is making progress.
     pub(super) max_age: Duration,
 }
 
@@ -146,7 +157,7 @@ async fn accept_with_slot(
     Ok((stream, peer, limits, permit.map_err(io::Error::other)?))
 }
 
-/// Serves one connection until it ends, its life is `over`, or `shutdown`.
+/// Serves one connection until it closes, `over` resolves, or `shutdown` is cancelled.
 pub(super) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     limits: ConnectionLimits,
@@ -178,10 +189,7 @@ pub(super) async fn serve_connection(
     let _ = tokio::time::timeout(HTTP_LAST_RESPONSE_TIMEOUT, connection).await;
 }
 
-// MERGED: Tracking of idle HTTP connections.
-//
-// The longest-idle connection is closed to make room for a new one. So silent clients cannot block
-// health probes, however many there are.
+// Idle connections.
 
 /// The idle connections of a server.
 #[derive(Clone, Default)]
@@ -203,12 +211,12 @@ impl IdleConnections {
     }
 }
 
-/// A connection, which is idle from one response to the next request.
+/// The idle state of one connection. It is shared with the connection's requests.
 pub(super) struct Connection {
     idle: IdleConnections,
     end: CancellationToken,
     number: AtomicU64,
-    /// True if a backup or a restore has advanced since the last look.
+    /// True if a backup or a restore has made progress since the last check.
     has_advanced: AtomicBool,
 }
 
@@ -225,23 +233,24 @@ impl Connection {
         Arc::new(connection)
     }
 
-    /// Marks the connection as idle, so that it may be closed to make room for a new one.
+    /// Marks the connection as idle, so that it may be closed in favour of a new one.
     pub(super) fn mark_idle(&self) {
         self.mark_busy();
         let mut queue = lock(&self.idle.0);
         queue.last += 1;
         let number = queue.last;
         queue.waiting.insert(number, self.end.clone());
-        // `work` needs this number to find the connection in the queue again.
+        // `mark_busy` needs this number to find the connection in the queue again.
         self.number.store(number, Ordering::Relaxed);
     }
 
-    /// Notes that a backup or a restore has advanced, which earns the connection another life.
+    /// Records that a backup or a restore has made progress, which extends the connection's maximum
+    /// age.
     pub(super) fn advance(&self) {
         self.has_advanced.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until a whole `life` has passed in which nothing advanced.
+    /// Waits until a period of `max_age` has passed without progress of a backup or a restore.
     async fn wait_until_expired(&self, max_age: Duration) {
         tokio::time::sleep(max_age).await;
         while self.has_advanced.swap(false, Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! The dashboard: three files that are built from `dashboard/` and are part of the program.
+//! Serves the dashboard: three files that are built from `dashboard/`, and embedded in the binary.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};

@@ -1,5 +1,8 @@
-//! Metrics in Prometheus text format 0.0.4. Written by hand, because the available registry
-//! crates want to own the counters, which here belong to the library.
+//! The metrics of a node: the text for Prometheus, and recent samples for the dashboard's charts.
+//!
+//! [`render`] writes the text format 0.0.4 from the node's status. It is written by hand, because
+//! the available registry crates want to own the counters, which here belong to the node.
+//! `/metrics` is public, so [`MetricsCache`] keeps its cost independent of the number of clients.
 
 use std::collections::VecDeque;
 use std::fmt::{Display, Write};
@@ -31,7 +34,8 @@ const MAX_EXACT_INTEGER: u64 = (1 << 53) - 1;
 /// Number of buckets of command durations with a finite limit: from 2 µs to 8.6 s.
 const COMMAND_BUCKETS: usize = 23;
 const SAMPLES: usize = 120;
-/// Ratio of the pause to the time of a sample, which is taken even without a viewer.
+/// The minimum pause between two samples, as a multiple of the time that a sample takes. Samples
+/// are taken even without a viewer, so they must stay cheap.
 const SAMPLE_PAUSE_FACTOR: u32 = 1_000;
 
 /// Error codes that have a sample before their first reply. Prometheus computes no increase for the
@@ -91,7 +95,7 @@ fn node(text: &mut MetricsText, status: &Status) {
     let help = "1 for the current cluster state as this node sees it, 0 for the other states.";
     text.family("tombolo_cluster_state", help);
     use ClusterState::{Alone, Converging, Degraded, Healthy, Joining, MergeBlocked, Split, Stuck};
-    // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
+    // Inactive states get a sample too, because an alert cannot compare with a missing series.
     for state in [Joining, Alone, Healthy, Converging, MergeBlocked, Stuck, Degraded, Split] {
         let value = u8::from(status.cluster_state == state);
         text.sample("tombolo_cluster_state", &[("state", &state)], value);
@@ -422,7 +426,7 @@ fn lags(text: &mut MetricsText, freshness: &Freshness) {
         "Upper bound on how far this node is behind the writes of a linked node, in seconds.";
     text.family(name, help);
     for node in freshness.nodes.iter().filter(|node| node.reachable) {
-        // The lag is unknown during a sync, so the member gets no sample then.
+        // The lag is unknown during a sync, so the node gets no sample then.
         if let Some(age) = node.age {
             text.sample(name, &[("node", &node.node)], age.as_secs_f64());
         }
@@ -544,9 +548,6 @@ fn escaped(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-// MERGED: Shared rendering of the metrics. The endpoint is public, so its cost must not grow with
-// the number of clients.
-
 /// The most recently rendered metrics text.
 #[derive(Default)]
 pub(super) struct MetricsCache(tokio::sync::Mutex<Option<RenderedMetrics>>);
@@ -582,7 +583,7 @@ impl MetricsCache {
     }
 }
 
-// MERGED: Figures of the last minutes, for the charts of the dashboard.
+// The history for the dashboard's charts.
 
 /// Samples of the last minutes, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -625,7 +626,7 @@ impl History {
     }
 }
 
-/// A source of consecutive samples.
+/// Takes consecutive samples, and keeps what is needed for their differences.
 #[derive(Default)]
 pub(super) struct Sampler {
     /// Durations of all commands at the last sample.

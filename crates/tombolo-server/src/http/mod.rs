@@ -1,11 +1,18 @@
-//! HTTP interface: dashboard, health, readiness, metrics, status, tables, records, conflicts and
-//! drills.
+//! The HTTP interface: the dashboard, health checks, metrics, and an API for tables, records,
+//! conflicts and backups.
 //!
-//! Handlers work on plain data that the library copies out, so that no request holds up a write for
-//! long. The JSON format is defined in [`view`] alone.
+//! A request passes through these modules:
+//! 1. `connection` accepts the connection, within a limit, and `budget` charges its memory.
+//! 2. `access` identifies the user. Each route names the Redis command whose permissions it needs.
+//!    For example, `GET /api/v1/record` needs those of `GET`.
+//! 3. `request` parses the parameters, and checks the permissions on the table that they name.
+//! 4. The handler runs, and returns one of the types in [`view`] as JSON.
 //!
-//! No handler can forget the rights or the budget. Each row of `routes` names the command that it
-//! stands for, `params` checks the table that a request names, and `budget` counts every response.
+//! Invariant: every route passes through step 2, and every response is charged, so no handler can
+//! forget either.
+//!
+//! Handlers work on plain data that the node copies out, so that no request delays a write for
+//! long.
 
 mod access;
 mod backup;
@@ -44,7 +51,7 @@ use access::RouteAccess::{self, Everything, Login, Nothing};
 use response::ApiError;
 use state::ApiState;
 
-/// Serves HTTP on `listener` until `shutdown`, then ends the open connections.
+/// Serves HTTP on `listener` until `shutdown` is cancelled, and then closes the open connections.
 ///
 /// # Errors
 ///
@@ -66,8 +73,7 @@ pub async fn run(
         .await
 }
 
-// MERGED: The table of routes. A handler is reached only through the check of its row's rights.
-
+/// Returns all routes, each with the permissions that it needs.
 fn routes() -> Vec<Route> {
     vec![
         get("/", Login, dashboard::index),
@@ -135,6 +141,7 @@ fn post<T: 'static>(
     Route { method: "POST", path, needs, handler: routing::post(run) }
 }
 
+/// Requires the same permissions as a Redis command.
 fn same_as(command: &str) -> RouteAccess {
     RouteAccess::Command(
         TABLE.named(command.as_bytes()).expect("a route names a command that exists"),

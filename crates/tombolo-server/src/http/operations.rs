@@ -1,4 +1,7 @@
-//! HTTP handlers that list tables and apply an operator's changes to them.
+//! The handlers with which an operator manages tables, nodes, conflicts and leases.
+//!
+//! Most have an equivalent `TOMBOLO` subcommand, and share its implementation in [`crate::admin`]
+//! or [`crate::leases`]. They only convert parameters and results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
 use crate::time::moment;
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Stands for the text of a listed lease, without its user, in the connection's memory budget.
+/// A stand-in for the JSON of one listed lease without its user, for reserving memory.
 const ENTRY_TEXT: &[u8] = &[b' '; 160];
 
 pub(super) async fn list_tables(Extension(caller): Extension<Caller>) -> Response {
@@ -47,7 +50,7 @@ pub(super) async fn create_table(
         created.map_err(|failure| AdminFailure::retry_later(failure.to_string()))?;
     }
     table_spec::check_free_memory(caller.node(), spec.name()).map_err(AdminFailure::from)?;
-    // A program that embeds the node may have no Redis port.
+    // An application that embeds the node may have no Redis port.
     let defaults = resp::Settings::default();
     let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     table_creation::create(caller.node(), settings, &spec).await?;
@@ -133,7 +136,7 @@ fn table_response(caller: &Caller, name: &str) -> ApiResult {
     Ok(response::ok(table.ok_or_else(gone)?))
 }
 
-// MERGED: HTTP handlers for members that will not return, and for the end of an upgrade.
+// Nodes that will not return, and the end of an upgrade.
 
 pub(super) async fn forget_node(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
     caller.node().admin().forget(&query.name).map_err(AdminFailure::from)?;
@@ -162,7 +165,7 @@ pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> ApiR
     Ok(response::field("protocol_version", version))
 }
 
-// MERGED: HTTP handlers that list conflicts and apply an operator's decisions.
+// Conflicts.
 
 pub(super) async fn list_conflicts(
     Authorized(caller, query): Authorized<ConflictsQuery>,
@@ -214,7 +217,7 @@ fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, 
     Ok(admin::tables_in_conflict(caller.node(), name, caller.user.is_unrestricted())?)
 }
 
-// MERGED: HTTP handlers that list and revoke the leases of a table.
+// Leases.
 
 pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
     let table = leases::table(caller.node(), &query.table)?;
@@ -244,7 +247,7 @@ pub(super) async fn revoke_leases(Authorized(caller, query): Authorized<RevokeQu
     Ok(response::field("revoked", revoked))
 }
 
-// MERGED: Convergence: whether all members hold the same data, and in which keys they differ.
+// Convergence: whether all nodes have the same data, and in which keys they differ.
 
 pub(super) async fn converged(Authorized(caller, query): Authorized<TableQuery>) -> ApiResult {
     let tables = admin::tables(caller.node(), query.table.as_deref())?;
@@ -258,7 +261,7 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
         return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = admin::synced_table(caller.node(), &query.table)?;
-    // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
+    // Each digest walks an entire table. The semaphore admits one at a time, and the walk runs on a
     // blocking thread, because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
     let walked = task::spawn_blocking(move || {
@@ -284,10 +287,10 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
     walked.await.map_err(failed)?
 }
 
-// MERGED: Drills: an operator cuts this node off from peers to watch the cluster handle it, or
-// previews a join.
+// Fault injection: cutting this node off from peers to practise a partition, and previewing a
+// merge.
 
-/// Closes the links with one member and refuses new ones, until [`heal`].
+/// Closes the link with one peer and refuses new ones, until [`heal`].
 pub(super) async fn cut(Authorized(caller, query): Authorized<CutQuery>) -> ApiResult {
     check_fault_injection_allowed(&caller)?;
     let peer = query.peer.unwrap_or_default();
@@ -298,15 +301,15 @@ pub(super) async fn cut(Authorized(caller, query): Authorized<CutQuery>) -> ApiR
     Ok(fault_state(&caller))
 }
 
-/// Allows links again to all peers that drills have cut off.
+/// Allows links again to all peers that were cut off.
 pub(super) async fn heal(Extension(caller): Extension<Caller>) -> ApiResult {
     check_fault_injection_allowed(&caller)?;
     caller.node().admin().heal();
     Ok(fault_state(&caller))
 }
 
-/// Turns the merge rehearsal on or off. While it is on, no table merges with a returning island,
-/// and the status shows what a merge would do.
+/// Turns the merge rehearsal on or off. While it is on, no table merges after a partition has
+/// healed, and the status shows what a merge would do.
 pub(super) async fn rehearse(Authorized(caller, query): Authorized<RehearseQuery>) -> ApiResult {
     check_fault_injection_allowed(&caller)?;
     caller.node().admin().rehearse(query.on);
@@ -332,7 +335,7 @@ fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
     let others = status.nodes.iter().filter(|node| !node.is_self);
     let mut known: Vec<&str> = others.map(|node| node.name.as_str()).collect();
     known.sort_unstable();
-    // A restarted node is listed twice while its previous incarnation is still a member.
+    // A restarted node is listed twice, until its previous incarnation is forgotten.
     known.dedup();
     if known.contains(&peer) {
         return Ok(());

@@ -1,4 +1,10 @@
-//! Records: a search through a table, in pages of limited size.
+//! The handlers that search, read and write single records. They serve people and scripts;
+//! applications use the Redis protocol.
+//!
+//! A table may have millions of keys, and a value may have many megabytes. So every response is
+//! bounded: a search returns one page with a cursor, examines a limited number of records, and
+//! shows only the beginning of each value. A page can therefore be empty although the search is not
+//! finished.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -26,7 +32,7 @@ use crate::permissions::{key_name_of, name_of, subject_of};
 use crate::time::{moment, unix_millis};
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Default number of records on a page. `MAX_PAGE_RECORDS` is the maximum.
+/// Default number of records on a page.
 const DEFAULT_PAGE_RECORDS: usize = 100;
 const MAX_PAGE_RECORDS: usize = 1_000;
 /// Maximum number of records that are examined for one page. A search with few matches takes
@@ -43,7 +49,7 @@ const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Number of members on a page.
+/// Number of elements on a page.
 const ELEMENTS_PER_PAGE: usize = 50;
 /// Number of leading bytes that are shown of a name or a value.
 const MAX_CELL_BYTES: usize = 1_000;
@@ -66,7 +72,8 @@ pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) 
             Kind::OrderedSet => page.walk(query.cursor.as_deref(), pattern.as_bytes())?,
             Kind::Set | Kind::Bag => page.scan(query.cursor.as_deref())?,
         };
-        // A matcher that ran out of work may have missed keys, so the page must not be returned.
+        // A matcher that has hit its work limit may have missed keys, so the page must not be
+        // returned.
         if page.matcher.gave_up() {
             return Err(bad("the pattern takes too long to match; use a shorter pattern"));
         }
@@ -92,11 +99,11 @@ pub(super) async fn get_record(Authorized(caller, query): Authorized<RecordQuery
         (None, Some(id)) => KeyOrValue::Bytes(decoded(&id)?),
         _ => return Err(bad(what)),
     };
-    // Check the rights before the lookup, whose result would reveal whether the key exists.
+    // Check the permissions before the lookup, whose result would reveal whether the key exists.
     let (_, id) = caller.locate(table.name(), id, key_name_of)?;
     let share = &mut caller.budget.share(0);
     let found = table.read(&id, |record| {
-        // As on the Redis port, the record of a member is no key.
+        // As on the Redis port, the record of a collection's element cannot be read as a key.
         let record = record.filter(|_| subject_of(&table, &id).aspect == Aspect::String)?;
         let (key, value) = key_and_value(&table, &id, record);
         Some(RecordView::new(share, &table, &id, &key, value, record.expires, MAX_VALUE_BYTES))
@@ -181,7 +188,8 @@ impl<'t> SearchPage<'t> {
                 found,
             )
         });
-        // Counters and expired collections are searched too, but not passed.
+        // The step may have visited only counters and expired collections, which it does not
+        // return. Count it all the same.
         self.searched += found.len().max(usize::from(next > 0));
         for (key, members) in found {
             let may_read =
@@ -208,8 +216,8 @@ impl<'t> SearchPage<'t> {
             || self.matcher.gave_up()
     }
 
-    /// Searches an unordered table: first the records, then the collections. The cursor is a scan
-    /// cursor, prefixed with [`COLLECTIONS`] in the second phase.
+    /// Searches a table whose keys are not sorted: first the strings, then the collections. The
+    /// cursor is a scan cursor, prefixed with [`COLLECTIONS`] in the second phase.
     fn scan(&mut self, cursor: Option<&str>) -> Result<Option<String>, ApiError> {
         let wrong =
             |_| bad("the cursor does not belong to this table; start again without a cursor");
@@ -237,11 +245,11 @@ impl<'t> SearchPage<'t> {
         }
     }
 
-    /// Searches an ordered table, from the first key that the pattern can match. The cursor is the
-    /// last key that was searched.
+    /// Searches a table of the kind `ordered_set`, from the first key that the pattern can match.
+    /// The cursor is the last key that was searched.
     fn walk(&mut self, cursor: Option<&str>, pattern: &[u8]) -> Result<Option<String>, ApiError> {
-        // All keys that match begin with the part of the pattern before its first wildcard.
-        // The bytes of typed keys are not those that the pattern matches.
+        // Every matching key begins with the pattern's text before its first wildcard. That does
+        // not hold in a typed table, where the pattern is matched against the key's JSON.
         let prefix = if self.table.is_typed() { &[] } else { literal_prefix(pattern) };
         let after = cursor.map(decoded).transpose()?;
         let from = match &after {
@@ -275,7 +283,7 @@ fn key_and_value<'r>(
     table.object_at(id, record).unwrap_or((id.into(), record.value))
 }
 
-// MERGED: The members of one collection, in pages.
+// The elements of one collection, in pages.
 
 #[derive(Serialize)]
 struct CollectionPage {
@@ -285,7 +293,7 @@ struct CollectionPage {
     next: Option<String>,
 }
 
-/// The beginning of a name or a value, with its whole size.
+/// The beginning of a name or a value, with its full size.
 struct Cell {
     shown: Vec<u8>,
     bytes: usize,
@@ -366,9 +374,9 @@ fn of_stream(stream: &Stream, cursor: Option<&str>) -> Option<CollectionPage> {
     Some(CollectionPage { columns: &["id", "fields"], rows, members: stream.len(), next })
 }
 
-// MERGED: Writes of single records, for people and scripts. Programs use the Redis protocol.
+// Writes.
 
-/// Writes a record. In a bag it adds the value to the objects of the key.
+/// Writes a record. In a bag, adds the value to the key's values.
 pub(super) async fn set(Authorized(caller, query): Authorized<SetQuery>) -> ApiResult {
     let key = required(query.key, query.key_base64, "key")?;
     let value = required(query.value, query.value_base64, "value")?;
@@ -395,7 +403,7 @@ pub(super) async fn set(Authorized(caller, query): Authorized<SetQuery>) -> ApiR
     written(&table, receipt)
 }
 
-/// Deletes a record. In a bag it deletes all objects of the key.
+/// Deletes a record. In a bag, deletes all values of the key.
 pub(super) async fn delete(Authorized(caller, query): Authorized<DeleteQuery>) -> ApiResult {
     let key = required(query.key, query.key_base64, "key")?;
     let (table, key) = caller.locate(&query.table, key, name_of)?;

@@ -1,4 +1,8 @@
-//! Parameters of a request: a JSON object in the body, or the query string.
+//! The parameters of requests, which come as a JSON object in the body, or as the query string.
+//!
+//! A handler takes them through the extractor [`Authorized`], which also checks the user's
+//! permissions on the table that they name. Keys and values may be binary, so each has two
+//! parameters, such as `key` and `key_base64` ([`KeyOrValue`]).
 
 use axum::Json;
 use axum::body::{self, Body, HttpBody as _};
@@ -17,8 +21,8 @@ use crate::timeouts::HTTP_BODY_TIMEOUT;
 /// Longest body of a request. Larger values can be written over the Redis protocol.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// Extractor for the user that a request comes from, and the request's parameters. It refuses a
-/// user who has no right to the table that they name.
+/// Extracts the user and the parameters of a request. Refuses a user without permissions on the
+/// table that the parameters name.
 pub(super) struct Authorized<T>(pub(super) Caller, pub(super) T);
 
 impl<T: Parameters, S: Sync> FromRequest<S> for Authorized<T> {
@@ -31,10 +35,10 @@ impl<T: Parameters, S: Sync> FromRequest<S> for Authorized<T> {
             .size_hint()
             .upper()
             .map_or(MAX_BODY_BYTES, |size| MAX_BODY_BYTES.min(size as usize));
-        // The body, its parameters, and the write.
+        // Charge for the body, the parsed parameters, and the write that they may cause.
         caller.request = Some(caller.budget.share(4 * size).into());
         let params: T = parse(&parts.uri, &read(body).await?)?;
-        // The body may have taken seconds.
+        // Reading the body may have taken seconds, in which the user may have changed.
         caller.follow_user()?;
         caller.check(params.table(), None)?;
         Ok(Authorized(caller, params))
@@ -80,7 +84,7 @@ pub(super) fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(text).map_err(|_| bad(format!("{text:?} is not base64 with padding")))
 }
 
-// MERGED: Keys and values in requests, which are given as text or as exact bytes.
+// Keys and values.
 
 /// A key or a value as the request has it.
 pub(super) enum KeyOrValue {
@@ -98,7 +102,7 @@ impl KeyOrValue {
         }
     }
 
-    /// Returns the key that this means in `table`.
+    /// Returns the stored form of this key in `table`.
     pub(super) fn key(&self, table: &RawTable) -> Result<Vec<u8>, AdminFailure> {
         match self {
             KeyOrValue::Text(text) => Ok(table.parse_key(text)?),
@@ -106,7 +110,7 @@ impl KeyOrValue {
         }
     }
 
-    /// Returns the value that this means under `key` in `table`.
+    /// Returns the stored form of this value under `key` in `table`.
     pub(super) fn value(self, table: &RawTable, key: &[u8]) -> Result<Vec<u8>, AdminFailure> {
         match self {
             KeyOrValue::Text(text) => Ok(table.parse_value(key, &text)?),
@@ -115,7 +119,8 @@ impl KeyOrValue {
     }
 }
 
-/// Returns a parameter that can be given as text or as base64, but not as both.
+/// Returns a parameter that can be given as text or as base64. Fails with the message `what` if
+/// both are given.
 pub(super) fn one_of(
     text: Option<String>,
     exact: Option<String>,
@@ -128,7 +133,7 @@ pub(super) fn one_of(
     }
 }
 
-/// Like [`one_of`], for a parameter that must be given. `name` is that of the text.
+/// Like [`one_of`], for a parameter that must be given. `name` is the name of its text form.
 pub(super) fn required(
     text: Option<String>,
     exact: Option<String>,
@@ -138,7 +143,7 @@ pub(super) fn required(
     one_of(text, exact, &what)?.ok_or_else(|| bad(what))
 }
 
-// MERGED: Parameters of requests, given as a JSON object or as a query string.
+// The parameters of each route.
 
 /// Parameters of requests that concern one table, or all tables if none is named.
 #[derive(Debug, Deserialize)]
@@ -266,7 +271,7 @@ pub(super) struct WatchQuery {
 pub(super) struct DigestQuery {
     pub(super) table: String,
     pub(super) part: Option<u32>,
-    /// Records that expire before this moment are left out.
+    /// Records that expire before this time, in milliseconds since the Unix epoch, are left out.
     #[serde(default)]
     pub(super) lasting: u64,
 }
@@ -310,7 +315,7 @@ pub(super) struct TableConfigQuery {
     pub(super) index: Option<u8>,
 }
 
-/// Parameters of requests that act on one table.
+/// Parameters of requests that act on one table or node.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NameQuery {
@@ -332,7 +337,7 @@ pub(super) struct CutQuery {
 
 /// The parameters of a route.
 pub(super) trait Parameters: DeserializeOwned {
-    /// Returns the table on which the user needs rights. `None` stands for all tables.
+    /// Returns the table on which the user needs permissions. `None` stands for all tables.
     fn table(&self) -> Option<&str>;
 }
 

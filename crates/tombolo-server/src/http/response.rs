@@ -1,3 +1,5 @@
+//! The responses of handlers: JSON, errors with their status codes, and streamed bodies.
+
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
@@ -38,7 +40,7 @@ pub(super) fn bad(error: impl ToString) -> ApiError {
     ApiError::new(StatusCode::BAD_REQUEST, error.to_string())
 }
 
-/// A response of server-sent events, which are the pieces of `body`.
+/// A response of server-sent events, which are the chunks of `body`.
 pub(super) fn events(body: Body) -> Response {
     let headers =
         [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
@@ -77,7 +79,7 @@ impl From<AdminFailure> for ApiError {
             }
         };
         if let AdminFailure::Write(WriteError::Typed) = error {
-            // The library's text names Rust methods.
+            // Reword this error, whose own text names methods of the Rust API.
             let text = "the table is typed, so it does not accept raw bytes; send the key and the \
                         value as JSON";
             return Self::new(code, text);
@@ -98,12 +100,10 @@ impl IntoResponse for ApiError {
     }
 }
 
-// MERGED: A response whose body is made piece by piece while the client reads it.
-
 type Chunk = (io::Result<Vec<u8>>, MemoryShare);
 
-/// Returns a body, and the sender of its pieces. One piece is made ahead while the client reads the
-/// one before. The body ends when the sender is dropped.
+/// Returns a streamed body, and the sender of its chunks. One chunk is produced ahead while the
+/// client reads the previous one. The body ends when the sender is dropped.
 pub(super) fn stream(budget: &Arc<ConnectionBudget>) -> (Sender, Body) {
     let (chunks, receiver) = mpsc::channel(1);
     (Sender { chunks, budget: Arc::clone(budget) }, Body::new(ChunkBody(receiver)))
@@ -115,8 +115,8 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Sends a piece, and waits until the next one may be made. Returns false if the client is
-    /// gone. An error cuts the response off, so that the client sees no end.
+    /// Sends a chunk, and waits until the next one may be produced. Returns false if the client is
+    /// gone. An error aborts the response, so that the client does not mistake it for complete.
     pub(super) async fn send(&self, chunk: io::Result<Vec<u8>>) -> bool {
         let share = self.budget.share(chunk.as_ref().map_or(0, Vec::len));
         self.chunks.send((chunk, share)).await.is_ok() && self.chunks.reserve().await.is_ok()

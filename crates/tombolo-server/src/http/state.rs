@@ -1,4 +1,7 @@
-//! The state that all handlers share.
+//! The options of the HTTP interface, and the state that all its handlers share.
+//!
+//! Most of that state limits how many expensive requests, such as backups and searches, run at
+//! once.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -20,22 +23,22 @@ pub(super) struct ApiState {
     pub(super) node: Node,
     pub(super) settings: Settings,
     pub(super) users: Users,
-    /// Admits one walk over a whole table at a time.
+    /// Admits one digest at a time, because each walks an entire table.
     pub(super) walk: Arc<Semaphore>,
     /// Admits two searches at a time.
     pub(super) searches: Arc<Semaphore>,
-    /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
-    /// connection closes.
+    /// Limits the backups. If a client stops reading, its backup keeps the latest chunks in memory
+    /// until the connection closes.
     pub(super) backups: ConcurrencyLimit,
-    /// Lets one backup at a time borrow its memory. The budget of a full node may be smaller than
-    /// one of its values.
+    /// Exempts one backup at a time from the memory budget for clients. The budget of a full node
+    /// may be smaller than one of its values.
     pub(super) backup_loan: Arc<Semaphore>,
-    /// Restores. Each keeps the incoming record in memory.
+    /// Limits the restores. Each keeps the incoming record in memory.
     pub(super) restores: ConcurrencyLimit,
     restoring: Mutex<Vec<watch::Receiver<RestoringView>>>,
-    /// Clients of the live status. Each costs one status computation per second.
+    /// Limits the clients of the live status. Each costs one status computation per second.
     pub(super) viewers: ConcurrencyLimit,
-    /// Clients that watch a table.
+    /// Limits the clients that watch a table.
     pub(super) watches: ConcurrencyLimit,
     pub(super) history: History,
     pub(super) metrics_cache: MetricsCache,
@@ -74,14 +77,15 @@ impl ApiState {
         })
     }
 
-    /// Returns the progress of the restores whose senders still exist, the oldest first.
+    /// Returns the progress of the running restores, the oldest first.
     pub(super) fn restoring(&self) -> MutexGuard<'_, Vec<watch::Receiver<RestoringView>>> {
         let mut all = self.restoring.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|progress| progress.has_changed().is_ok());
         all
     }
 
-    /// Returns the node's status, with the certificate for clients and the risks of their commands.
+    /// Returns the node's status, with what only the server knows: database numbers, the
+    /// certificate for clients, and further risks.
     pub(super) fn status(&self) -> Status {
         let mut status = crate::databases::status(&self.node);
         if let Some(tls) = &self.settings.tls {
@@ -107,14 +111,12 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Takes a place until the permit is dropped, or refuses the request.
+    /// Returns a permit for one request, or refuses the request if the limit is reached.
     pub(super) fn take(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         let permit = Arc::clone(&self.free).try_acquire_owned();
         permit.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, &self.refusal))
     }
 }
-
-// MERGED: The options of the HTTP interface.
 
 /// Options of the HTTP interface.
 #[derive(Clone, Debug)]
@@ -123,18 +125,18 @@ pub struct Settings {
     pub access: Access,
     /// Certificate for clients. With one, clients on other machines must use TLS.
     pub tls: Option<Tls>,
-    /// Allows drills: requests that cut and restore links.
+    /// Whether requests may cut and restore links, to practise a partition. Default: false.
     pub fault_injection: bool,
-    /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
-    /// make room for a new one.
+    /// Maximum number of open connections. At the limit, the longest-idle connection is closed in
+    /// favour of a new one. Default: 256.
     pub max_connections: usize,
-    /// Figures of the node's Redis server, for the metrics and the dashboard.
+    /// Access to the statistics of the node's Redis server, for the metrics and the dashboard.
     pub activity: Arc<ServerMetrics>,
 }
 
 impl Default for Settings {
-    /// Returns settings without a password or drills, and with enough connections for probes,
-    /// scrapers and dashboards.
+    /// Returns settings without a password or fault injection, and with enough connections for
+    /// probes, scrapers and dashboards.
     fn default() -> Settings {
         Settings {
             access: Access::default(),
@@ -158,6 +160,6 @@ pub struct Access {
     /// Host names of the node. A request without a password must be addressed to one of them, to
     /// `localhost` or to an IP address.
     pub hosts: Vec<String>,
-    /// Log of wrong passwords and missing rights, for `ACL LOG`.
+    /// The log of wrong passwords and missing permissions, for `ACL LOG`.
     pub refusals: Arc<AclLog>,
 }

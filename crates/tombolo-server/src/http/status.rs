@@ -1,4 +1,9 @@
-//! Health, readiness, metrics and the status.
+//! The handlers that report the node's state: health, readiness, metrics, the status and the slow
+//! log.
+//!
+//! The dashboard follows the *live status*, a stream of server-sent events. A node may have
+//! thousands of tables, so only the first event lists all of them, and each later event has those
+//! that changed.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,11 +31,10 @@ use crate::timeouts::{EVENT_STREAM_DURATION, MAX_LIVE_INTERVAL, MIN_LIVE_INTERVA
 /// status takes milliseconds, so events become less frequent.
 const LIVE_PAUSE_FACTOR: u32 = 50;
 
-/// Maximum number of commands in an answer.
+/// Maximum number of commands in a response.
 const MAX_SLOW_COMMANDS: usize = 128;
 
-/// Answers the liveness probe. Any response proves liveness, because the node, RESP and HTTP share
-/// one thread.
+/// Responds to the liveness probe. Any response proves that the node's runtime is running.
 pub(super) async fn health() -> &'static str {
     "alive\n"
 }
@@ -65,8 +69,8 @@ pub(super) async fn ready(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let query: ReadyQuery = request::query_of(&uri)?;
-    // Only a ready node is a candidate for the master. Asking the node again would wait for large
-    // transactions, and a proxy would then take a busy master for a dead one.
+    // With `master`, skip the readiness check, because only a ready node is a candidate. That check
+    // can wait for a large transaction, and a proxy would then take a busy master for a dead one.
     let mut missing = match query.master {
         Some(_) => Vec::from_iter(why_not_master(&state)),
         None => state.node.missing(),
@@ -76,7 +80,7 @@ pub(super) async fn ready(
         missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));
     }
     missing.extend(query.majority.and_then(|_| state.node.lacks_majority()));
-    // Load balancers judge by the status code alone.
+    // Load balancers look only at the status code.
     let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok(response::json(code, &ReadyView { ready: missing.is_empty(), missing }))
 }
@@ -93,7 +97,7 @@ pub(super) async fn status(Extension(caller): Extension<Caller>) -> Response {
     response::ok(&caller.status())
 }
 
-// MERGED: The live status: server-sent events, each with what has changed since the one before.
+// The live status.
 
 /// Streams the status to a client until the client disconnects.
 pub(super) async fn live(Extension(caller): Extension<Caller>) -> ApiResult {
@@ -111,13 +115,13 @@ async fn follow(caller: &Caller, client: &Sender) {
     let user = UserView { name: caller.name.clone(), permissions: caller.classes() };
     let mut stream_state = LiveStream { user, ..LiveStream::default() };
     let first = Instant::now();
-    // Rights are checked only when a stream opens, so a change of the user ends the stream.
+    // Permissions are checked only when a stream opens, so any change of the user ends the stream.
     while first.elapsed() < EVENT_STREAM_DURATION && caller.is_current() {
         let began = Instant::now();
         let requester = caller.clone();
         // With many tables an event takes milliseconds to compute, which would block all clients.
-        // The blocking thread may outlive this future, so it takes `told` and returns it with the
-        // event.
+        // The blocking thread may outlive this future, so it takes the stream's state, and returns
+        // it with the event.
         let rendered = task::spawn_blocking(move || {
             let event = stream_state.next(&requester);
             (event, stream_state)
@@ -135,7 +139,7 @@ async fn follow(caller: &Caller, client: &Sender) {
     }
 }
 
-/// State of a client: a hash of each table as it was last sent.
+/// What one client of the live status has been sent: a hash of each table as of the last event.
 #[derive(Default)]
 struct LiveStream {
     user: UserView,
@@ -145,7 +149,7 @@ struct LiveStream {
 }
 
 impl LiveStream {
-    /// Makes the next event.
+    /// Encodes the next event.
     fn next(&mut self, caller: &Caller) -> Vec<u8> {
         let state = &caller.state;
         let mut status = caller.status();
@@ -166,7 +170,8 @@ impl LiveStream {
             let hash = hash_of(&table);
             // Send only the tables that changed, because a node may have thousands.
             if before.remove(&name) != Some(hash) {
-                // Counting walks through a small table, so it is left out of the hash.
+                // Count the keys only for a changed table, because counting can walk through the
+                // table.
                 tables.push(LiveTable { keys: keys(&state.node, &table.status), ..table });
             }
             self.tables.insert(name, hash);
@@ -211,7 +216,8 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
     LiveTable { status, keys: 0, changes, behind }
 }
 
-/// Counts the keys of a table. Its records include each member of a collection.
+/// Counts the keys of a table. The status has only its records, which include each element of a
+/// collection.
 fn keys(node: &Node, status: &TableStatus) -> usize {
     let table = node.raw_table(&status.name).filter(|table| !table.is_typed());
     table.map_or(status.records, |table| table.look(|at| at.keys()))
@@ -223,7 +229,7 @@ fn hash_of(table: &LiveTable) -> u64 {
     hasher.finish()
 }
 
-// MERGED: The latest slow commands of this node's Redis clients.
+// The slow log.
 
 #[derive(Serialize)]
 struct SlowCommand {

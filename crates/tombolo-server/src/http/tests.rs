@@ -219,7 +219,7 @@ fn fill_discovery(status: &mut Status) {
     })];
 }
 
-/// A status in which every field has a value.
+/// The status of the strict tables, with a value in every field.
 fn strict() -> StrictStatus {
     let node = |votes, up, lag| StrictNode {
         name: "n2".into(),

@@ -1,7 +1,7 @@
-//! JSON format of the HTTP interface.
+//! The JSON format of the HTTP interface's responses.
 //!
-//! Most of it is the status model of the library, such as [`tombolo::Status`]. The types here are
-//! those that only HTTP has: wrappers, small responses and parameters.
+//! Most responses are the node's own status types, such as [`tombolo::Status`]. The types here are
+//! those that only HTTP has. The command line uses them too, to parse the responses.
 
 pub use crate::admin::ConflictsView;
 pub use crate::leases::{LeaseView, LeasesView};
@@ -28,7 +28,7 @@ pub trait Json: Serialize {
     fn to_json(&self) -> String {
         // Encoding cannot fail: views consist of strings, numbers, lists and maps with string keys.
         let mut json = serde_json::to_string_pretty(self).unwrap_or_default() + "\n";
-        // The budget of clients counts the length of an answer.
+        // The budget for clients is charged the length of a response, so free any further capacity.
         json.shrink_to_fit();
         json
     }
@@ -52,9 +52,9 @@ pub struct RestoreView {
     pub dry_run: bool,
     /// One entry for each table that the restore concerns.
     pub tables: Vec<RestoredTable>,
-    /// Members that were down, and get the data when they return.
+    /// Nodes that were down, and get the data when they return.
     pub down: Vec<String>,
-    /// True if the cluster keeps its own users, whichever the backup has.
+    /// True if the cluster has kept its own users, instead of restoring those of the backup.
     pub users_kept: bool,
     /// A text for each database whose keys are restored, but whose number belongs to another table.
     #[serde(default)]
@@ -64,7 +64,7 @@ pub struct RestoreView {
 /// An item of `/api/v1/restores`: a restore or a dry run that is under way.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestoringView {
-    /// Size of the backup in bytes, if the request has told it.
+    /// Size of the backup in bytes, if the request has stated it.
     pub size: Option<u64>,
     /// Bytes of the backup that the node has worked through.
     pub done: u64,
@@ -77,14 +77,14 @@ pub struct ErrorView {
     pub error: String,
 }
 
-/// Outcome of a recovery from a lost majority.
+/// The result of a recovery from a lost majority.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecoveredView {
     /// Description of the recovery, and of the writes that may be lost.
     pub recovered: String,
 }
 
-// MERGED: Readable form of a table's records.
+// Records.
 
 /// `/api/v1/records`: one page of a search through a table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub struct RecordsView {
     pub searched: usize,
 }
 
-/// A record, or an object of a bag.
+/// A key with its value, or one value of a bag.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RecordView {
     /// Name of the record for `/api/v1/record`, in base64.
@@ -110,10 +110,10 @@ pub struct RecordView {
     pub value: String,
     /// The exact bytes of the value.
     pub value_base64: String,
-    /// Full size of the value in bytes. `value` and `value_base64` may hold only its beginning.
-    /// For a collection that is not shown whole, it is the approximate memory.
+    /// The full size of the value in bytes. `value` and `value_base64` may have only its beginning.
+    /// For a truncated collection, this is its approximate memory.
     pub bytes: usize,
-    /// Number of members, if the record is a collection.
+    /// The number of elements, if the record is a collection.
     pub members: Option<usize>,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
@@ -139,7 +139,7 @@ impl RecordView {
     ) -> Result<RecordView, OverBudget> {
         let shown = &value[..value.len().min(limit)];
         share.reserve([key, shown])?;
-        // The id of an object of a bag may hold all of it.
+        // In a bag, the id may contain the entire value.
         share.reserve(id.get(key.len()..))?;
         Ok(share.work(|| RecordView {
             id: BASE64_STANDARD.encode(id),
@@ -154,7 +154,7 @@ impl RecordView {
         }))
     }
 
-    /// Shows a collection with about `most` bytes of members.
+    /// Shows a collection with about `limit` bytes of its elements.
     pub(super) fn of_collection(
         share: &mut MemoryShare,
         table: &RawTable,
@@ -166,13 +166,13 @@ impl RecordView {
         let expires = members.expires();
         let view = RecordView::new(share, table, key, key, json.as_bytes(), expires, json.len())?;
         let name = type_name(members.of()).to_owned();
-        // Clients recognise a part of a value by a size that exceeds it.
+        // Clients recognise a truncated value by `bytes` being greater than its length.
         let bytes = if is_complete { view.bytes } else { members.bytes().max(view.bytes + 1) };
         Ok(RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view })
     }
 }
 
-// MERGED: Changes of a table's records.
+// Changes of records.
 
 /// One event of `/api/v1/watch`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -197,14 +197,15 @@ pub struct ChangedRecord {
     pub value_base64: String,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
-    /// The changed field or member of a collection. `value` then holds this member's value.
+    /// The name of the changed element, if the key is a collection. `value` is then that element's
+    /// value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
 }
 
 impl ChangeView {
-    /// Describes a change to a collection's member. Returns `None` for a change of the collection's
-    /// lifetime, and of a stream's groups.
+    /// Describes a change of a collection's element. Returns `None` for a change of the
+    /// collection's TTL, or of a stream's groups.
     pub(super) fn of_element(
         share: &mut MemoryShare,
         table: &RawTable,
@@ -214,7 +215,7 @@ impl ChangeView {
             return Ok(None);
         };
         share.reserve([subject.key, name])?;
-        // Report the member's current state. If it has changed since this event, another event
+        // Report the element's current state. If it has changed since this event, another event
         // follows.
         let found = collection_at(table, subject.key).filter(|found| found.of() == of);
         let view = |name, member| Some(ChangeView::with_element(subject.key, name, member));
@@ -285,12 +286,12 @@ impl ChangeView {
     }
 }
 
-// MERGED: Events of the live status.
+// The live status.
 
 /// One event of `/api/v1/status/live`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LiveView {
-    /// True if the node allows drills.
+    /// True if the node allows fault injection, and the user may use it.
     pub fault_injection: bool,
     /// True while the node refuses the connections of Redis clients because it has no majority,
     /// for example with the setting `require-majority`.
@@ -327,11 +328,12 @@ pub struct LiveTable {
     /// the number of nodes.
     #[serde(flatten)]
     pub status: TableStatus,
-    /// Number of keys. A collection is one key, and so is each object of a bag.
+    /// Number of keys. A collection is one key, and so is each value in a bag.
     pub keys: usize,
-    /// Writes of all nodes that this node has taken in. Two events give the rate.
+    /// The number of writes, made on any node, that this node has applied. Two events give the
+    /// rate.
     pub changes: u64,
-    /// Members whose table is not known to equal this node's.
+    /// The nodes whose copy of the table is not known to equal this node's.
     pub behind: Vec<NodeConvergence>,
 }
 
@@ -340,7 +342,7 @@ pub struct LiveTable {
 pub struct Sample {
     /// Time of the sample, in milliseconds since the Unix epoch.
     pub at: u64,
-    /// Writes of all nodes that this node has taken in, in all tables.
+    /// The number of writes, made on any node, that this node has applied in all tables.
     pub changes: u64,
     /// Writes of this node that the slowest peer has not acknowledged.
     pub lag_ops: u64,
@@ -366,18 +368,18 @@ pub struct ClientsSample {
     pub p99_micros: Option<f64>,
 }
 
-// MERGED: Checksums for comparing a table between nodes: as a whole, by part and by key.
+// Checksums, for comparing a table between nodes: as a whole, by part and by key.
 
 /// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DigestView {
-    /// Version vector of the table: the number of writes taken in, by the process that made them
-    /// (16 hexadecimal digits).
+    /// The version vector of the table: the number of applied writes of each incarnation, by the
+    /// incarnation's id in 16 hexadecimal digits.
     pub seen: BTreeMap<String, u64>,
     /// Checksum of all live records, 16 hexadecimal digits.
     pub fingerprint: String,
-    /// Checksum of each of the 256 parts that the keys are divided into, without the records that
-    /// expire before `lasting`.
+    /// The checksum of each of the 256 parts into which the keys are divided. Records that expire
+    /// before the request's parameter `lasting` are left out.
     pub parts: Vec<String>,
     /// True if no write arrived while the checksums were computed, so that they describe one
     /// moment.

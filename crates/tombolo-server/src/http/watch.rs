@@ -1,4 +1,7 @@
-//! Changes of a table as server-sent events.
+//! `/api/v1/watch`: the content and then the changes of a table, as server-sent events.
+//!
+//! Each event has a cursor as its id. A stream ends after a few minutes, and a browser then
+//! reconnects with the last id, so the next stream resumes there.
 
 use std::pin::pin;
 
@@ -34,10 +37,11 @@ pub(super) async fn watch(
     let cursor = cursor.map_err(|error| bad(format!("invalid cursor: {error}")))?;
     let permit = caller.state.watches.take()?;
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
-    // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.
+    // `follow` matches the full pattern. The prefix filter only keeps most other keys out of the
+    // queue.
     let filter = match table.takes_collections() || table.is_typed() {
-        // The records of members do not begin with the key of their collection, nor the bytes of
-        // typed keys with their text.
+        // No prefix works here: the record keys of elements and of typed keys do not begin with the
+        // key's text.
         true => Filter::All,
         false => Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec()),
     };
@@ -53,7 +57,8 @@ pub(super) async fn watch(
     Ok(response::events(body))
 }
 
-/// Ends a stream with an error. The watch goes first, because the client may not read for long.
+/// Ends a stream with an error event. Drops the watch first, because the client may not read for a
+/// long time.
 async fn end_with(error: impl ToString, watch: Watch, client: &Sender) {
     drop(watch);
     let view = ErrorView { error: error.to_string() };
@@ -76,10 +81,12 @@ async fn follow(
             biased;
             () = client.closed() => return,
             event = timeout(WATCH_KEEPALIVE_INTERVAL, watch.next()) => event,
-            // The changes may go on at the other nodes, so the client must go there.
+            // This node no longer gets the table's changes, so the client must move to another
+            // node.
             outage = table.next_outage() => return end_with(outage, watch, client).await,
         };
-        // Check after the wait, so that a user whose rights were revoked gets no further event.
+        // Check after the wait, so that a user whose permissions were revoked gets no further
+        // event.
         if !caller.is_current() {
             return;
         }
@@ -92,7 +99,8 @@ async fn follow(
         };
         let text = match text {
             Ok(Some(text)) => text,
-            // A large table may have nothing else, and must not keep the thread to itself.
+            // The event was filtered out. A large table may have only such events, so yield now and
+            // then.
             Ok(None) => {
                 consume_budget().await;
                 continue;
@@ -100,7 +108,7 @@ async fn follow(
             Err(error) => return end_with(error, watch, client).await,
         };
         let mut sent = pin!(client.send(Ok(text)));
-        // Changes pile up while the client does not read.
+        // Changes pile up while the client does not read, so keep charging them.
         while timeout(HTTP_USER_POLL_INTERVAL, &mut sent).await.is_err() {
             waiting.set_bytes(watch.held());
             if !caller.is_current() {
