@@ -1,7 +1,7 @@
-//! Network interfaces of a node, for programs that do not embed the library: the Redis protocol in
-//! [`resp`], and an operator's HTTP interface in [`http`].
+//! Network interfaces of a node, for applications that do not embed the library: the Redis protocol
+//! in [`resp`], and an operator's HTTP interface in [`http`].
 //!
-//! A program that embeds a node can serve the HTTP interface as well. Then `tombolo status`,
+//! An application that embeds a node can serve the HTTP interface as well. Then `tombolo status`,
 //! `tombolo verify`, Prometheus and the dashboard see that node like a daemon:
 //!
 //! ```

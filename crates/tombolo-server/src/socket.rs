@@ -48,7 +48,6 @@ impl Socket {
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(TLS_HANDSHAKE_TIMEOUT, first).await?? };
-        // TLS and plain clients share one port, and only the first byte tells them apart.
         if first == Some(tombolo_tls::FIRST_BYTE) {
             let stream = timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));

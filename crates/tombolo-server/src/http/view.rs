@@ -337,7 +337,7 @@ pub struct LiveTable {
     pub behind: Vec<NodeConvergence>,
 }
 
-/// Figures of a node at one moment, for charts.
+/// The statistics of a node at one moment, for charts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
     /// Time of the sample, in milliseconds since the Unix epoch.
@@ -348,11 +348,12 @@ pub struct Sample {
     pub lag_ops: u64,
     /// Bytes of memory that this node uses.
     pub memory: u64,
-    /// Figures of the Redis clients. `None` if the node does not serve the Redis protocol.
+    /// The statistics of the Redis clients. `None` if the node does not serve the Redis protocol.
     pub clients: Option<ClientsSample>,
 }
 
-/// Figures of a node's Redis clients. The counts run from the start, or from `CONFIG RESETSTAT`.
+/// The statistics of a node's Redis clients. The counts run from the start, or from
+/// `CONFIG RESETSTAT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClientsSample {
     /// Clients that are connected now.

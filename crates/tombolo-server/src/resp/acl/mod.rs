@@ -61,20 +61,6 @@ const DELETED: &str = " deleted";
 /// The bits of a user's number that contain the id.
 const ID_BITS: u64 = 0xffff;
 
-// MERGED: The users of the cluster.
-//
-// Users are records of a replicated table, so they merge after a split like all records. Until the
-// first change of a user, that table is empty, and each node uses its ACL file. The first change
-// copies the file's users to the table.
-//
-// The copies have separate keys, and every explicit change takes precedence over them. Otherwise
-// an island that copies its file later would restore users and passwords that another island
-// removed.
-//
-// The record of a user is written only when the user is created or deleted. Its id counts the
-// creations under that name. Changes go to two further records under that id, one for the
-// credentials and one for the rights. So a concurrent change never brings back a deleted user, and
-// a change of the rights never brings back a password.
 
 /// A write to the users' table.
 enum UserWrite {

@@ -335,7 +335,7 @@ fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
     Err(Failure::other("ERR This instance has cluster support disabled"))
 }
 
-/// Answers MODULE LIST with an empty list.
+/// Executes `MODULE LIST`.
 fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.array(0);
     Ok(())

@@ -698,7 +698,7 @@ pub(crate) enum Step {
     /// The command needs too much work for the connection's thread, and has to run on its own.
     Long,
     /// The command waits until the messages of earlier scripts are published, or until earlier
-    /// subscriptions are confirmed.
+    /// subscriptions are confirmed. That keeps the order of a connection's effects.
     BehindMessages,
     /// The command would take an element from a blocked client that came first, and retries
     /// shortly.

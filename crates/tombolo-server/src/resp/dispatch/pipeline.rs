@@ -75,7 +75,7 @@ pub(crate) struct Pipeline {
     /// True if no further command may join.
     is_closed: bool,
     /// True if a command revokes a lease. Only further `TOMBOLO LEASE` commands may join then,
-    /// because the events of the lease's keys must precede those of later writes to these keys.
+    /// because the events for the lease's keys must precede those of later writes to these keys.
     has_revocation: bool,
 }
 

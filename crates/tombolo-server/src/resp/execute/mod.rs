@@ -226,7 +226,8 @@ impl MeteredTransactions<'_> {
                 self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
             }
             Some(order) => self.batch.write(order, |at| {
-                // The runs of a write may share a hold of the lock. Those of a read never do.
+                // The runs of a write may share one hold of the lock, so their work adds up. A read
+                // takes no lock.
                 command.earlier_work = earlier_work + command.work;
                 command.run(at)
             }),

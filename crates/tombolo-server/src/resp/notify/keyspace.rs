@@ -180,7 +180,7 @@ fn names_of_field(table: &RawTable, event: &WatchEvent, is_gone: bool) -> &'stat
             &[(b'h', "hexpired")]
         }
         _ if is_gone => &[(b'h', "hdel")],
-        // The value before is not known, so HSETEX and HEXPIRE look the same.
+        // The previous value is not known, so `HSETEX` and `HEXPIRE` cannot be told apart.
         WatchEvent::Insert { expires: Some(_), .. }
         | WatchEvent::Update { expires: Some(_), .. } => &[(b'h', "hset"), (b'h', "hexpire")],
         _ => &[(b'h', "hset")],
@@ -211,8 +211,8 @@ fn names_of_removal(
         Some((first, _)) if position < first.name() => false,
         Some((_, last)) if position > last.name() => true,
         Some(_) => return &[(b'l', "lrem")],
-        // The only element was at both ends. Assume a queue, which is popped opposite to where it
-        // is pushed.
+        // The only element was at both ends. Assume a queue, which is popped at the end opposite to
+        // its pushes.
         None => subject.was_pushed_right() == Some(false),
     };
     if is_right { &[(b'l', "rpop")] } else { &[(b'l', "lpop")] }
@@ -265,7 +265,8 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName
             &[(b'n', "new"), (b'$', "set"), (b'g', "expire")]
         }
         WatchEvent::Insert { .. } => &[(b'n', "new"), (b'$', "set")],
-        // The value before is not known, so SET with an expiry and EXPIRE look the same.
+        // The previous value is not known, so `SET` with an expiry and `EXPIRE` cannot be told
+        // apart.
         WatchEvent::Update { expires: Some(_), .. } => &[(b'$', "set"), (b'g', "expire")],
         _ => &[(b'$', "set")],
     }

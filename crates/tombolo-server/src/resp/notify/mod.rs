@@ -337,7 +337,7 @@ impl FollowedTable {
         if self.has_reported(version) {
             return;
         }
-        // `tell` is ready for a dropped table, which the table's task handles.
+        // `report_changes` is ready for a dropped table, which the table's task handles.
         let is_done_after_batch =
             || self.report_changes(notifier).is_ready() || self.has_reported(version);
         // The first batch waits for the table's lock, which a large transaction may have.

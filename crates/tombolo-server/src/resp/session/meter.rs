@@ -107,7 +107,7 @@ impl CommandMeter {
         spent
     }
 
-    /// Records that a command was received but has not passed its checks yet.
+    /// Records that a command was received, but has not passed its checks yet.
     #[inline]
     pub(crate) fn received(&mut self) {
         self.started = false;
@@ -128,7 +128,7 @@ impl CommandMeter {
     }
 
     /// Records the end of a command. `is_last` is true if no further command has arrived. Returns
-    /// the time of the command if the slow log or the latency monitor wants it.
+    /// the command's run time if it is long enough for the slow log or the latency monitor.
     #[inline]
     pub(crate) fn ended(
         &mut self,

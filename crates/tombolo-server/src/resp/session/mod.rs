@@ -1091,7 +1091,7 @@ impl Session {
         self.selection.number.filter(|number| self.selection.is_provisional(*number))
     }
 
-    /// Returns true if the selected number was provisional, and means another table now.
+    /// Returns true if the selected number is provisional, and now means another table.
     pub(crate) fn has_moved(&self) -> bool {
         self.provisional_number().is_some_and(|number| {
             let name = self.server.table_name(number);
@@ -1103,11 +1103,12 @@ impl Session {
         })
     }
 
-    /// Returns true if [`Session::follow_number`] must run before a command.
+    /// Returns true if [`Session::follow_number`] must run before `command`, because the selected
+    /// number is provisional and its table may have changed.
     #[cold]
     pub(crate) fn must_follow(&self, command: &Spec) -> bool {
         let Some(number) = self.provisional_number() else { return false };
-        // A client can always log in, leave, or select another database.
+        // Logging in, quitting and selecting another database work without the old number.
         if command.has(NO_AUTH) || matches!(command.run, spec::Run::Select) {
             return false;
         }
@@ -1162,7 +1163,8 @@ impl Session {
             if is_written && self.server.table_name(number) != default {
                 return Err(io::Error::other(format!("database {number} is another table now")));
             }
-            // EXEC and DISCARD return to a database that was selected earlier.
+            // `EXEC` and `DISCARD` return to a database that was selected earlier, so keep all
+            // numbers during a transaction.
             let is_in_use = self.selection.number == Some(number) || self.queue.is_some();
             if is_written || !is_in_use {
                 self.selection.clear_provisional(number);
@@ -1422,8 +1424,8 @@ impl ReadBarrier {
         (is_same && known.reloads() == *reloads).then(|| result.clone())
     }
 
-    /// Waits until the current command may read `table`. A failure covers the same commands as a
-    /// success, so that a pipeline without a majority waits only once.
+    /// Waits until the current command may read `table`. A failure is cached like a success, so
+    /// that without a majority a pipeline waits for one timeout, not for one per command.
     async fn pass(&mut self, table: &RawTable, timeout: Duration) -> Result<(), WriteError> {
         if !needs_read_barrier(table) {
             return Ok(());

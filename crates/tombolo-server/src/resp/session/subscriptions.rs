@@ -194,8 +194,8 @@ impl Subscriptions {
         self.unconfirmed.is_some()
     }
 
-    /// True if a command must not run before the waiting confirmations are sent. Only commands that
-    /// change subscriptions may join them, so that a pipeline of these waits only once.
+    /// Returns true if a command must not run before the waiting confirmations are sent. Only
+    /// commands that change subscriptions may run, so that a pipeline of those waits only once.
     #[inline]
     pub(crate) fn delays(&self, spec: &Spec) -> bool {
         self.unconfirmed.as_ref().is_some_and(|unconfirmed| {

@@ -62,7 +62,7 @@ impl Tracking {
         table: &RawTable,
         options: TrackingOptions,
     ) {
-        // Count the client first. Otherwise the table's task could see no interested client and
+        // Count the client first. Otherwise the table's task could find no interested client, and
         // stop.
         notifier.caches.enter();
         // The current command may be a transaction that has read keys already.
