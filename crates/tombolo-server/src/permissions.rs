@@ -40,13 +40,13 @@ impl RecordPermissions<'_> {
             return Ok(());
         }
         // Build the equivalent Redis command, so that the same ACL check applies.
-        let mut words: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
+        let mut args: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
         // TOMBOLO subcommands take the table as an argument, unless their key comes first.
-        if words.len() > 1 && spec.keys.0 != 2 {
-            words.extend(table.map(str::as_bytes));
+        if args.len() > 1 && spec.keys.0 != 2 {
+            args.extend(table.map(str::as_bytes));
         }
-        words.extend(key);
-        let command: Command = words.into_iter().collect();
+        args.extend(key);
+        let command: Command = args.into_iter().collect();
         let table = table.unwrap_or_default();
         let database = |number| databases::table_name(self.node, number);
         self.user.check(&Request { spec, args: command.args(), table, database: &database })
@@ -87,7 +87,7 @@ impl RecordPermissions<'_> {
         for status in tables.iter_mut().filter(|status| !status.pending_merges.is_empty()) {
             let table = self.node.raw_table(&status.name);
             let previews =
-                status.pending_merges.iter_mut().filter_map(|held| held.preview.as_mut());
+                status.pending_merges.iter_mut().filter_map(|merge| merge.preview.as_mut());
             for keys in previews.flat_map(|preview| &mut preview.keys) {
                 keys.retain(|key| table.as_ref().is_some_and(|it| self.may_read_record(it, key)));
             }

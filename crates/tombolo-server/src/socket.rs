@@ -181,7 +181,7 @@ impl AcceptFailures {
     /// Logs the failure, unless another one was logged recently. Then waits until a new attempt
     /// makes sense.
     pub(crate) async fn pause(&mut self, error: &io::Error) {
-        if self.is_worth_a_line(Instant::now()) {
+        if self.should_log(Instant::now()) {
             tracing::warn!(
                 "cannot accept connections of {} clients: {error}. If this continues, raise the \
                  limit of open files (ulimit -Hn)",
@@ -191,7 +191,7 @@ impl AcceptFailures {
         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 
-    fn is_worth_a_line(&mut self, now: Instant) -> bool {
+    fn should_log(&mut self, now: Instant) -> bool {
         let is_due =
             self.logged.is_none_or(|logged| now.duration_since(logged) >= ACCEPT_LOG_INTERVAL);
         if is_due {
@@ -209,7 +209,7 @@ mod tests {
     fn a_lasting_failure_is_logged_now_and_then() {
         let mut failures = AcceptFailures::new("HTTP");
         let start = Instant::now();
-        let mut logged = |after| failures.is_worth_a_line(start + after);
+        let mut logged = |after| failures.should_log(start + after);
         assert!(logged(Duration::ZERO));
         assert!(!logged(ACCEPT_RETRY_DELAY) && !logged(ACCEPT_LOG_INTERVAL - ACCEPT_RETRY_DELAY));
         assert!(logged(ACCEPT_LOG_INTERVAL));

@@ -284,11 +284,11 @@ fn check_numbers(
              {saved} as in the backup; if you do not need the keys of {owner}, run `tombolo drop \
              {owner}` and restore again"
         )
-    } else if let Some(away) = node.status().unavailable.pop().filter(|_| dry_run) {
+    } else if let Some(down_node) = node.status().unavailable.pop().filter(|_| dry_run) {
         format!(
-            "the backup assigns database numbers, but node {away} is down and would not learn \
+            "the backup assigns database numbers, but node {down_node} is down and would not learn \
              them, so its clients could select the wrong tables; nothing was restored; restore \
-             again when {away} is up, or has been removed from the cluster"
+             again when {down_node} is up, or has been removed from the cluster"
         )
     } else {
         return Ok(());

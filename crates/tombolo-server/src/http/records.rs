@@ -342,11 +342,11 @@ pub(super) async fn collection_page(
 fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
     let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
     let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
-    let row = |(member, rank): (Member<'_>, usize)| match members.of() {
-        CollectionType::List => vec![cell(rank.to_string()), cell(member.value())],
-        CollectionType::Set => vec![cell(member.name())],
-        CollectionType::SortedSet => vec![cell(member.name()), cell(member.score().to_string())],
-        _ => vec![cell(member.name()), cell(member.value())],
+    let row = |(element, rank): (Member<'_>, usize)| match members.of() {
+        CollectionType::List => vec![cell(rank.to_string()), cell(element.value())],
+        CollectionType::Set => vec![cell(element.name())],
+        CollectionType::SortedSet => vec![cell(element.name()), cell(element.score().to_string())],
+        _ => vec![cell(element.name()), cell(element.value())],
     };
     let columns: &[&str] = match members.of() {
         CollectionType::List => &["index", "element"],
@@ -355,7 +355,7 @@ fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
         _ => &["field", "value"],
     };
     let ranked = members.range(first..end).zip(first..);
-    let rows = ranked.filter(|(member, _)| members.shows(member)).map(row).collect();
+    let rows = ranked.filter(|(element, _)| members.shows(element)).map(row).collect();
     let next = (end < members.ranks()).then(|| end.to_string());
     Some(CollectionPage { columns, rows, members: length(members), next })
 }

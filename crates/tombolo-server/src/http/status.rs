@@ -248,7 +248,7 @@ pub(super) async fn list_slow_commands(Extension(caller): Extension<Caller>) -> 
         .map(|server| server.statistics().slow_log.latest(MAX_SLOW_COMMANDS))
         .unwrap_or_default();
     let shown = |SlowLogEntry { number, at, micros, args, address, client }: SlowLogEntry| {
-        let args = args.0.iter().map(|word| String::from_utf8_lossy(word).into()).collect();
+        let args = args.0.iter().map(|arg| String::from_utf8_lossy(arg).into()).collect();
         SlowCommand { id: number, at: at * 1_000, micros, args, address, client }
     };
     response::field("commands", entries.into_iter().map(shown).collect::<Vec<_>>())

@@ -31,8 +31,8 @@ impl SecretRecord {
     /// Checks that an unauthenticated client, which got `replies`, has neither read nor changed
     /// anything.
     pub(crate) fn check(&self, replies: &[u8]) {
-        let holds = self.0.get(SecretRecord::KEY);
-        assert!(self.0.len() == 1 && holds.is_some_and(|holds| *holds == *SecretRecord::VALUE));
+        let stored = self.0.get(SecretRecord::KEY);
+        assert!(self.0.len() == 1 && stored.is_some_and(|stored| *stored == *SecretRecord::VALUE));
         assert!(
             !replies.windows(SecretRecord::VALUE.len()).any(|part| part == SecretRecord::VALUE)
         );
@@ -64,7 +64,7 @@ impl Server {
     }
 
     /// Sends `bytes` on a new connection, closes it, and returns all replies.
-    fn answer(&self, bytes: &[u8]) -> Vec<u8> {
+    fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
         self.runtime.block_on(async {
             let mut replies = Vec::new();
             let mut stream = TcpStream::connect(self.address).await.unwrap();
@@ -84,7 +84,7 @@ impl Server {
 pub fn unauthenticated(bytes: &[u8]) {
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| Server::start(Some("a password that no input has")));
-    server.secret.check(&server.answer(bytes));
+    server.secret.check(&server.exchange(bytes));
 }
 
 /// Names of commands that would change the server permanently, and so affect later inputs.
@@ -96,6 +96,6 @@ pub fn commands(bytes: &[u8]) {
     let lower = bytes.to_ascii_lowercase();
     let has = |word: &&[u8]| lower.windows(word.len()).any(|part| part == *word);
     if !LASTING.iter().any(has) {
-        SERVER.get_or_init(|| Server::start(None)).answer(bytes);
+        SERVER.get_or_init(|| Server::start(None)).exchange(bytes);
     }
 }

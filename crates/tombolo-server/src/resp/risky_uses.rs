@@ -163,8 +163,8 @@ impl UsageDetector {
 
     /// Makes a use known to all linked nodes.
     #[cold]
-    pub(crate) fn report(&self, node: &Node, table: &str, shown: RiskyUse) {
-        let topic = format!("{USE_TOPICS}{} {table}", shown.name());
+    pub(crate) fn report(&self, node: &Node, table: &str, risky_use: RiskyUse) {
+        let topic = format!("{USE_TOPICS}{} {table}", risky_use.name());
         let mut seen = lock(&self.seen);
         if seen.len() >= MAX_USES && !seen.contains_key(&topic) {
             return;
@@ -191,7 +191,8 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
     let risk = |topic: &[u8]| {
         let (name, table) =
             str::from_utf8(topic).ok()?.strip_prefix(USE_TOPICS)?.split_once(' ')?;
-        let shown = [RiskyUse::Locks, RiskyUse::Queues].into_iter().find(|it| it.name() == name)?;
+        let risky_use =
+            [RiskyUse::Locks, RiskyUse::Queues].into_iter().find(|it| it.name() == name)?;
         // The table may have been dropped since, or replaced with a strict one.
         node.raw_table(table).filter(|table| !table.is_strict())?;
         Some(Risk {
@@ -199,7 +200,7 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
             danger: format!(
                 "Within the last hour, clients seem to have used {name} in the table {table}, \
                  which is not strict. {}",
-                shown.loss()
+                risky_use.loss()
             ),
             remedy: format!(
                 "Move the {name} to a strict table: run `TOMBOLO CREATE {name} CONSISTENCY strict \
@@ -220,7 +221,7 @@ mod tests {
     #[test]
     fn locks_and_queues_are_distinguished_from_caches_and_rate_limiters() {
         let uses = UsageDetector::new(&TABLE);
-        let shown = |line: &str| {
+        let risky_use = |line: &str| {
             with_args(line, |args| uses.detect(TABLE.resolve(args).unwrap().unwrap(), args))
         };
         for line in [
@@ -230,10 +231,10 @@ mod tests {
             "evalsha 1234 1 myLock 30000",
             "fcall take 2 locks:7 token:7",
         ] {
-            assert_eq!(shown(line).map(RiskyUse::name), Some("locks"), "{line}");
+            assert_eq!(risky_use(line).map(RiskyUse::name), Some("locks"), "{line}");
         }
         for line in ["brpop jobs 0", "lpop jobs", "xreadgroup group g c streams s >"] {
-            assert_eq!(shown(line).map(RiskyUse::name), Some("queues"), "{line}");
+            assert_eq!(risky_use(line).map(RiskyUse::name), Some("queues"), "{line}");
         }
         for line in [
             "set lock:1 open",
@@ -248,7 +249,7 @@ mod tests {
             "ltrim recent 0 9",
             "xread streams news 0",
         ] {
-            assert!(shown(line).is_none(), "{line}");
+            assert!(risky_use(line).is_none(), "{line}");
         }
     }
 

@@ -119,8 +119,8 @@ pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Arg
     if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
         return Ok(());
     }
-    let filled = server.libraries().check_synced();
-    filled.or_else(|loading| server.libraries().with_function(args.at(1)).map(drop).ok_or(loading))
+    let synced = server.libraries().check_synced();
+    synced.or_else(|loading| server.libraries().with_function(args.at(1)).map(drop).ok_or(loading))
 }
 
 /// Returns the text that a reference names, if `node` has it. Takes no lock.

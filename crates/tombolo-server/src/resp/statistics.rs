@@ -274,7 +274,7 @@ impl RedactedArgs {
         // As in Redis, the last argument says how many are left out.
         let kept = if count > MAX_LOGGED_ARGS { MAX_LOGGED_ARGS - 1 } else { count };
         let is_secret = |at| secret.is_some_and(|secret| at >= secret);
-        let shown = |(at, word)| if is_secret(at) { b"(redacted)".to_vec() } else { cut(word) };
+        let shown = |(at, arg)| if is_secret(at) { b"(redacted)".to_vec() } else { cut(arg) };
         let mut args: Vec<Vec<u8>> = all.take(kept).enumerate().map(shown).collect();
         if kept < count {
             args.push(format!("... ({} more arguments)", count - kept).into_bytes());
@@ -283,11 +283,11 @@ impl RedactedArgs {
     }
 }
 
-fn cut(word: &[u8]) -> Vec<u8> {
-    match word.len().checked_sub(MAX_LOGGED_ARG_BYTES) {
-        None | Some(0) => word.to_vec(),
+fn cut(arg: &[u8]) -> Vec<u8> {
+    match arg.len().checked_sub(MAX_LOGGED_ARG_BYTES) {
+        None | Some(0) => arg.to_vec(),
         Some(more) => {
-            [&word[..MAX_LOGGED_ARG_BYTES], format!("... ({more} more bytes)").as_bytes()].concat()
+            [&arg[..MAX_LOGGED_ARG_BYTES], format!("... ({more} more bytes)").as_bytes()].concat()
         }
     }
 }

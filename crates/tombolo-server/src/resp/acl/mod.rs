@@ -61,7 +61,6 @@ const DELETED: &str = " deleted";
 /// The bits of a user's number that contain the id.
 const ID_BITS: u64 = 0xffff;
 
-
 /// A write to the users' table.
 enum UserWrite {
     Put { key: String, text: Vec<u8>, expires: Option<SystemTime> },

@@ -540,8 +540,8 @@ fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String 
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
     let database = database.map_or(-1, i32::from);
     let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
-    args.iter().for_each(|word| {
-        let _ = write!(line, " \"{}\"", word.escape_ascii());
+    args.iter().for_each(|arg| {
+        let _ = write!(line, " \"{}\"", arg.escape_ascii());
     });
     line
 }

@@ -148,7 +148,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 
 fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let log = &session.server().settings().refusals;
-    if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"reset")) {
+    if args.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"reset")) {
         log.clear();
         reply.ok();
         return Ok(());

@@ -325,15 +325,15 @@ const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY, MAX_ME
 fn parse_changes(args: Args<'_>) -> Result<(ConfigChanges, Option<u8>), Failure> {
     let mut changes = ConfigChanges::default();
     let mut index = None;
-    let mut words = args.from(3);
-    while let Some(word) = words.next() {
-        let wrong = || Failure::option(word, OPTIONS);
-        let value = words.next().ok_or_else(wrong)?;
+    let mut rest = args.from(3);
+    while let Some(arg) = rest.next() {
+        let wrong = || Failure::option(arg, OPTIONS);
+        let value = rest.next().ok_or_else(wrong)?;
         let mut set = |field| {
             let set = changes.set(field, &String::from_utf8_lossy(value));
             set.map_err(|error| Failure::Other(format!("ERR {error}")))
         };
-        match word.to_ascii_lowercase().as_slice() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"kind" => set(ConfigField::Kind)?,
             b"policy" => set(ConfigField::Policy)?,
             b"owner_down" => set(ConfigField::OwnerDown)?,
@@ -462,11 +462,11 @@ async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
 
 fn parse_options(args: Args<'_>) -> Result<ListOptions<'_>, Failure> {
     let mut options = ListOptions::default();
-    let mut words = args.from(3);
-    while let Some(word) = words.next() {
-        let wrong = || Failure::option(word, "USER name, AFTER id or LIMIT count");
-        let value = words.next().ok_or_else(wrong)?;
-        match word.to_ascii_lowercase().as_slice() {
+    let mut rest = args.from(3);
+    while let Some(arg) = rest.next() {
+        let wrong = || Failure::option(arg, "USER name, AFTER id or LIMIT count");
+        let value = rest.next().ok_or_else(wrong)?;
+        match arg.to_ascii_lowercase().as_slice() {
             b"user" => options.user = Some(value),
             b"after" => options.after = Some(value),
             b"limit" => {
@@ -506,7 +506,7 @@ mod tests {
     use crate::resp::commands::entry::with_args;
 
     #[test]
-    fn declarations_are_parsed() {
+    fn table_configs_are_parsed() {
         let parsed = |line| with_args(line, |args| parse_create(args).unwrap());
         assert_eq!(parsed("tombolo create sessions").name(), "sessions");
         let spec = parsed(

@@ -56,8 +56,8 @@ fn incomplete(table: &str, failure: &Failure) -> Failure {
 }
 
 /// True for ASYNC or SYNC, the modes of a FLUSH command. Both behave the same here.
-pub(super) fn is_mode(word: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync")
+pub(super) fn is_mode(arg: &[u8]) -> bool {
+    arg.eq_ignore_ascii_case(b"async") || arg.eq_ignore_ascii_case(b"sync")
 }
 
 // `SYNC` and `REPLCONF`, as far as `redis-cli --rdb` and `tombolo export` need them.

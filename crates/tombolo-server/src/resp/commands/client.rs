@@ -280,12 +280,12 @@ impl ClientFilter {
     /// ids add up.
     fn parse(args: Args<'_>) -> Result<ClientFilter, Failure> {
         let mut filter = ClientFilter::default();
-        let mut words = args.from(2).peekable();
-        while let Some(word) = words.next() {
-            let word = word.to_ascii_lowercase();
-            let name = word.strip_prefix(b"not-").unwrap_or(&word);
-            let value = words.next().ok_or(Failure::Syntax)?;
-            let condition = match &word[..] {
+        let mut rest = args.from(2).peekable();
+        while let Some(arg) = rest.next() {
+            let arg = arg.to_ascii_lowercase();
+            let name = arg.strip_prefix(b"not-").unwrap_or(&arg);
+            let value = rest.next().ok_or(Failure::Syntax)?;
+            let condition = match &arg[..] {
                 b"skipme" => {
                     let is = |expected: &[u8]| value.eq_ignore_ascii_case(expected);
                     let skips = (is(b"yes") || is(b"no")).then_some(is(b"yes"));
@@ -293,8 +293,8 @@ impl ClientFilter {
                     continue;
                 }
                 b"id" | b"not-id" => {
-                    let more = std::iter::from_fn(|| words.next_if(|it| parse_i64(it).is_some()));
-                    let mut ids = match filter.conditions.remove(&word) {
+                    let more = std::iter::from_fn(|| rest.next_if(|it| parse_i64(it).is_some()));
+                    let mut ids = match filter.conditions.remove(&arg) {
                         Some(ClientCondition::Ids(ids)) => ids,
                         _ => BTreeSet::new(),
                     };
@@ -305,7 +305,7 @@ impl ClientFilter {
                 }
                 _ => ClientCondition::parse(name, value)?,
             };
-            filter.conditions.insert(word, condition);
+            filter.conditions.insert(arg, condition);
         }
         Ok(filter)
     }
@@ -326,7 +326,7 @@ impl ClientFilter {
             let is_skipped = self.skips_self == Some(true) && client.id == session.client().id;
             let mut conditions = self.conditions.iter();
             let passes =
-                conditions.all(|(word, it)| it.is_met(&client, &line) != word.starts_with(b"not-"));
+                conditions.all(|(arg, it)| it.is_met(&client, &line) != arg.starts_with(b"not-"));
             (passes && !is_skipped).then_some((client, line))
         });
         Ok(passing.collect())
@@ -388,7 +388,7 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         return Err(Failure::Syntax);
     }
     let mut options = TrackingOptions::parse(args)?;
-    let asks_for_all = options.broadcast && options.prefixes.is_empty();
+    let wants_all_keys = options.broadcast && options.prefixes.is_empty();
     if let Some(id) = options.redirect {
         let missing = || Failure::other("ERR The client ID you want redirect to does not exist");
         session
@@ -404,7 +404,7 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         // A client may call this several times, each time for more prefixes.
         options.join(&old.options)?;
     }
-    if asks_for_all && !options.prefixes.iter().any(Vec::is_empty) {
+    if wants_all_keys && !options.prefixes.iter().any(Vec::is_empty) {
         // The empty prefix matches every key.
         options.prefixes.push(Vec::new());
     }
@@ -430,9 +430,9 @@ pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     };
     // CLIENT CACHING can only ask for the opposite of the mode's default.
     if chosen != tracking.options.opt_in {
-        let (word, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
+        let (arg, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
         return Err(Failure::Other(format!(
-            "ERR CLIENT CACHING {word} is only valid when tracking is enabled in {mode} mode."
+            "ERR CLIENT CACHING {arg} is only valid when tracking is enabled in {mode} mode."
         )));
     }
     tracking.caching = Some(chosen);
@@ -509,7 +509,7 @@ mod tests {
             ("not-name", ClientCondition::Equals("name", "b".to_owned())),
             ("maxage", ClientCondition::AtLeast("age", 60)),
         ];
-        let conditions = conditions.map(|(word, condition)| (word.into(), condition)).into();
+        let conditions = conditions.map(|(arg, condition)| (arg.into(), condition)).into();
         let found = parsed("client kill id 7 8 not-name a NOT-NAME b skipme no MAXAGE 60 id 9");
         assert_eq!(found.unwrap(), ClientFilter { conditions, skips_self: Some(false) });
         let cases = [

@@ -72,11 +72,11 @@ struct ListOptions {
 impl ListOptions {
     fn parse(args: Args<'_>) -> Result<ListOptions, Failure> {
         let mut options = ListOptions { table: None, limit: DEFAULT_LIST_LIMIT };
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
-            let wrong = || Failure::option(word, "TABLE table or LIMIT count");
-            let value = words.next().ok_or_else(wrong)?;
-            match word.to_ascii_lowercase().as_slice() {
+        let mut rest = args.from(2);
+        while let Some(arg) = rest.next() {
+            let wrong = || Failure::option(arg, "TABLE table or LIMIT count");
+            let value = rest.next().ok_or_else(wrong)?;
+            match arg.to_ascii_lowercase().as_slice() {
                 b"table" => options.table = Some(whole_name(value)),
                 b"limit" => {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
@@ -145,9 +145,9 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
             () if is(b"value") => (Choice::Value(args.get(5)?), 6),
             () => (is(b"delete").then_some(Choice::Delete)?, 5),
         };
-        let Some(word) = args.get(end) else { return Some((choice, None)) };
+        let Some(arg) = args.get(end) else { return Some((choice, None)) };
         let expected = (end + 1..args.len()).map(dot).collect::<Option<Vec<_>>>()?;
-        (word.eq_ignore_ascii_case(b"if") && !expected.is_empty())
+        (arg.eq_ignore_ascii_case(b"if") && !expected.is_empty())
             .then_some((choice, Some(expected)))
     };
     let text = "ERR choose the new content of the key with TAKE dot, VALUE value or DELETE, \
@@ -212,10 +212,10 @@ mod tests {
             let refusal = with_args(line, |args| ListOptions::parse(args).unwrap_err().to_string());
             assert!(refusal.contains(part), "{line}: {refusal}");
         }
-        for words in ["take", "value", "delete now", "keep", "take a b", "delete if"] {
-            let line = format!("tombolo resolve t k {words}");
+        for rest in ["take", "value", "delete now", "keep", "take a b", "delete if"] {
+            let line = format!("tombolo resolve t k {rest}");
             let refusal = with_args(&line, |args| parse_choice(args).err().unwrap().to_string());
-            assert!(refusal.contains("TAKE dot, VALUE value or DELETE"), "{words}: {refusal}");
+            assert!(refusal.contains("TAKE dot, VALUE value or DELETE"), "{rest}: {refusal}");
         }
     }
 }

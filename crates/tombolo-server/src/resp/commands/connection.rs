@@ -106,16 +106,16 @@ struct HelloOptions<'a> {
 impl<'a> HelloOptions<'a> {
     fn parse(args: Args<'a>) -> Result<HelloOptions<'a>, Failure> {
         let mut options = HelloOptions::default();
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
+        let mut rest = args.from(2);
+        while let Some(arg) = rest.next() {
             // An option that lacks its values is reported like an unknown option.
-            if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
-                options.credentials = words.next().zip(words.next());
-            } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
-                options.name = words.next();
+            if arg.eq_ignore_ascii_case(b"auth") && rest.len() >= 2 {
+                options.credentials = rest.next().zip(rest.next());
+            } else if arg.eq_ignore_ascii_case(b"setname") && rest.len() >= 1 {
+                options.name = rest.next();
             } else {
-                let word = quoted(word, 128);
-                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{word}'")));
+                let arg = quoted(arg, 128);
+                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{arg}'")));
             }
         }
         Ok(options)
@@ -212,10 +212,10 @@ mod tests {
             let credentials = Some((b"u".as_slice(), b"p".as_slice()));
             assert_eq!(HelloOptions::parse(args).unwrap(), HelloOptions { credentials, name });
         });
-        for (line, word) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
+        for (line, arg) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
             let refusal =
                 with_args(line, |args| HelloOptions::parse(args).unwrap_err().to_string());
-            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{word}'"));
+            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{arg}'"));
         }
     }
 }

@@ -53,7 +53,7 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     for SlowLogEntry { number, at, micros, args, address, client } in entries {
         reply.array(6);
         [number, at, micros].into_iter().for_each(|value| reply.unsigned(value));
-        reply.each(args.0.iter(), |reply, word| reply.bulk(word));
+        reply.each(args.0.iter(), |reply, arg| reply.bulk(arg));
         reply.text(&address);
         reply.text(&client);
     }
@@ -135,8 +135,8 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         // The name of a command also selects its subcommands.
         let command = name.split('|').next().unwrap_or_default();
         args.len() == 2
-            || args.from(2).any(|word| {
-                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+            || args.from(2).any(|arg| {
+                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(arg))
             })
     };
     let used = session.server().statistics().used();

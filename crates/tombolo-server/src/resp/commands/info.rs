@@ -60,11 +60,11 @@ const SECTIONS: [(&str, SectionGroup, Section); 13] = [
 
 fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let is_wanted = |name: &str, group: SectionGroup| {
-        let means = |word: &[u8]| match word.to_ascii_lowercase().as_slice() {
+        let means = |arg: &[u8]| match arg.to_ascii_lowercase().as_slice() {
             b"default" => group == SectionGroup::Default,
             b"all" => group <= SectionGroup::All,
             b"everything" => true,
-            word => name.as_bytes().eq_ignore_ascii_case(word),
+            arg => name.as_bytes().eq_ignore_ascii_case(arg),
         };
         if args.len() == 1 { means(b"default") } else { args.from(1).any(means) }
     };
@@ -273,10 +273,10 @@ fn latency_stats(session: &Session, text: &mut String) -> fmt::Result {
     let server = session.server();
     for (name, stats) in server.statistics().used() {
         let Some(durations) = stats.durations.get() else { continue };
-        let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
         write!(
             text,
-            "latency_percentiles_usec_{name}:p50={half:.3},p99={most:.3},p99.9={nearly_all:.3}\r\n"
+            "latency_percentiles_usec_{name}:p50={p50:.3},p99={p99:.3},p99.9={p999:.3}\r\n"
         )?;
     }
     Ok(())
@@ -409,8 +409,8 @@ impl KeyspaceStats {
         let has_all_collections = table.look(|at| {
             expiries.clear();
             scan_sample(|cursor| {
-                at.survey(cursor, KEYS_PER_SAMPLE_STEP, |_, members| {
-                    expiries.push(members.expires())
+                at.survey(cursor, KEYS_PER_SAMPLE_STEP, |_, collection| {
+                    expiries.push(collection.expires())
                 })
             })
         });

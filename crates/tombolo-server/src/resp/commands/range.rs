@@ -61,26 +61,26 @@ fn parse(args: Args<'_>) -> Result<RangeOptions, Failure> {
     let from = parse_end(from)?;
     let to = parse_end(to)?;
     let mut range = RangeOptions { from, to, back: false, limit: DEFAULT_LIMIT };
-    let mut words = args.from(4);
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
+    let mut rest = args.from(4);
+    while let Some(arg) = rest.next() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"rev" => range.back = true,
             b"limit" => {
-                let limit = parse_i64(words.next().unwrap_or_default());
+                let limit = parse_i64(rest.next().unwrap_or_default());
                 let limit = limit.and_then(|limit| usize::try_from(limit).ok());
                 range.limit = limit.ok_or_else(|| {
                     Failure::other("ERR LIMIT must be a number of records, 0 or more")
                 })?;
             }
-            _ => return Err(Failure::option(word, "REV or LIMIT count")),
+            _ => return Err(Failure::option(arg, "REV or LIMIT count")),
         }
     }
     Ok(range)
 }
 
 /// Parses one end of a range, in the notation of ZRANGEBYLEX.
-fn parse_end(word: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
-    match word {
+fn parse_end(arg: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
+    match arg {
         b"-" | b"+" => Ok(Bound::Unbounded),
         [b'[', key @ ..] => Ok(Bound::Included(key.to_vec())),
         [b'(', key @ ..] => Ok(Bound::Excluded(key.to_vec())),

@@ -63,7 +63,7 @@ pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Don
 }
 
 fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    if args.len() > 3 || args.get(2).is_some_and(|word| !is_mode(word)) {
+    if args.len() > 3 || args.get(2).is_some_and(|arg| !is_mode(arg)) {
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
     if let Some((table, receipt)) = ScriptStore(session.server().node()).flush()? {
@@ -128,10 +128,10 @@ impl LibraryChange {
 async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = args.len() - 3;
     let mut replaces = false;
-    for word in args.from(2).take(options) {
-        if replaces || !word.eq_ignore_ascii_case(b"replace") {
-            let word = quoted(word, 128);
-            return Err(Failure::Other(format!("ERR Unknown option given: {word}")));
+    for arg in args.from(2).take(options) {
+        if replaces || !arg.eq_ignore_ascii_case(b"replace") {
+            let arg = quoted(arg, 128);
+            return Err(Failure::Other(format!("ERR Unknown option given: {arg}")));
         }
         replaces = true;
     }
@@ -258,17 +258,17 @@ async fn load_all(
 fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut pattern = None;
     let mut with_code = false;
-    let mut words = args.from(2);
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
+    let mut rest = args.from(2);
+    while let Some(arg) = rest.next() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"withcode" if !with_code => with_code = true,
             b"libraryname" if pattern.is_none() => {
                 let text = "ERR library name argument was not given";
-                pattern = Some(words.next().ok_or_else(|| Failure::other(text))?);
+                pattern = Some(rest.next().ok_or_else(|| Failure::other(text))?);
             }
             _ => {
-                let word = quoted(word, 128);
-                return Err(Failure::Other(format!("ERR Unknown argument {word}")));
+                let arg = quoted(arg, 128);
+                return Err(Failure::Other(format!("ERR Unknown argument {arg}")));
             }
         }
     }

@@ -36,9 +36,9 @@ fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
 }
 
 /// Parses a timeout in milliseconds. 0 stands for [`MAX_WAIT_TIMEOUT`].
-fn parse_timeout(word: &[u8]) -> Result<Duration, Failure> {
+fn parse_timeout(arg: &[u8]) -> Result<Duration, Failure> {
     let not_integer = || Failure::other("ERR timeout is not an integer or out of range");
-    let millis = parse_i64(word).ok_or_else(not_integer)?;
+    let millis = parse_i64(arg).ok_or_else(not_integer)?;
     let millis = u64::try_from(millis).map_err(|_| Failure::other("ERR timeout is negative"))?;
     Ok(match Duration::from_millis(millis) {
         Duration::ZERO => MAX_WAIT_TIMEOUT,
@@ -145,8 +145,8 @@ fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
-    let word = args.at(2);
-    let ack = match word.to_ascii_lowercase().as_slice() {
+    let arg = args.at(2);
+    let ack = match arg.to_ascii_lowercase().as_slice() {
         b"all" => Ack::All,
         b"stable" => Ack::Stable,
         number => {
@@ -154,9 +154,9 @@ fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
             // The count includes this node, which already has the write, so 0 is meaningless.
             let nodes = nodes.filter(|nodes| *nodes > 0);
             Ack::Count(nodes.ok_or_else(|| {
-                let word = quoted(word, 128);
+                let arg = quoted(arg, 128);
                 Failure::Other(format!(
-                    "ERR '{word}' is not ALL, STABLE or a number of nodes (counting this node)"
+                    "ERR '{arg}' is not ALL, STABLE or a number of nodes (counting this node)"
                 ))
             })?)
         }

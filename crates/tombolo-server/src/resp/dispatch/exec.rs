@@ -37,7 +37,7 @@ use crate::resp::session::multi::{MultiQueue, QueuedCommand, WatchedKeys};
 pub(super) struct ExecState {
     queue: Box<MultiQueue>,
     watches: WatchedKeys,
-    declared: ScriptKeyWatches,
+    script_keys: ScriptKeyWatches,
     /// True if a watched key has changed, so that no command runs.
     is_aborted: bool,
 }
@@ -47,7 +47,7 @@ impl ExecState {
     /// not.
     pub(super) fn take(session: &mut Session) -> ExecState {
         let (queue, watches) = session.take_multi().expect("the dispatch has seen MULTI");
-        ExecState { queue, watches, declared: ScriptKeyWatches::default(), is_aborted: false }
+        ExecState { queue, watches, script_keys: ScriptKeyWatches::default(), is_aborted: false }
     }
 
     /// Wraps a later part of a transaction, which runs like a transaction without watches.
@@ -55,7 +55,7 @@ impl ExecState {
         ExecState {
             queue: Box::new(queue),
             watches: WatchedKeys::default(),
-            declared: ScriptKeyWatches::default(),
+            script_keys: ScriptKeyWatches::default(),
             is_aborted: false,
         }
     }
@@ -70,9 +70,13 @@ impl ExecState {
         let mut behind = WaiterBackoff::default();
         loop {
             let stored = self.begin(session).await?;
-            let rights = session.encoded_permissions();
-            let header =
-                script_header(session, protocol, &rights, stored.iter().map(StoredScript::source));
+            let permissions = session.encoded_permissions();
+            let header = script_header(
+                session,
+                protocol,
+                &permissions,
+                stored.iter().map(StoredScript::source),
+            );
             let mut call = Call::new(&Header { manners: session.manners(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
             let table = session.table().clone();
@@ -121,7 +125,7 @@ impl ExecState {
         &mut self,
         session: &mut Session,
     ) -> Result<Vec<StoredScript>, Failure> {
-        let ExecState { queue, watches, declared, .. } = self;
+        let ExecState { queue, watches, script_keys, .. } = self;
         // The session no longer counts the queue, which is about to be copied twice. Charge all
         // three.
         session.charge_memory(3 * queue.bytes + watches.memory_bytes())?;
@@ -145,7 +149,7 @@ impl ExecState {
             // A script that does not compile reports its error when it runs.
             let _ = cache_script(session, text).await;
         }
-        let stored = prepare(session, queue, declared)?;
+        let stored = prepare(session, queue, script_keys)?;
         session.charge_memory(
             queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>(),
         )?;
@@ -192,7 +196,7 @@ impl ExecState {
     /// Tracks the keys that the transaction's scripts have read, and publishes their messages.
     pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &Notes) {
         // The keys are tracked in the transaction's table, which is still selected.
-        take(&mut self.declared).track(session, notes);
+        take(&mut self.script_keys).track(session, notes);
         session.flush_outbox().await;
     }
 
@@ -268,7 +272,7 @@ impl ExecState {
 fn prepare(
     session: &mut Session,
     queue: &MultiQueue,
-    declared: &mut ScriptKeyWatches,
+    script_keys: &mut ScriptKeyWatches,
 ) -> Result<Vec<StoredScript>, Failure> {
     let mut names = HashSet::new();
     let mut stored = Vec::new();
@@ -290,7 +294,7 @@ fn prepare(
         {
             stored.push(text);
         }
-        declared.add(session, spec, args)
+        script_keys.add(session, spec, args)
     })?;
     Ok(stored)
 }

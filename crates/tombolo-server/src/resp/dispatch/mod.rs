@@ -393,9 +393,13 @@ fn execute_with_own_header(
     }
     let stored = StoredScript::named_by(session.server(), spec, args);
     let order = order.filter(|_| writes(spec, args, stored.as_ref()));
-    let rights = session.encoded_permissions();
-    let header =
-        script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::reference));
+    let permissions = session.encoded_permissions();
+    let header = script_header(
+        session,
+        reply.protocol,
+        &permissions,
+        stored.iter().map(StoredScript::reference),
+    );
     batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
 }
 
@@ -872,9 +876,9 @@ mod tests {
             "config set masterauth secret",
         ];
         for line in secrets {
-            let RedactedArgs(words) =
+            let RedactedArgs(args) =
                 with_args(line, |args| redacted_args(TABLE.resolve(args).unwrap().unwrap(), args));
-            assert!(words.len() >= 3 && !words.concat().ends_with(b"secret"), "{words:?}");
+            assert!(args.len() >= 3 && !args.concat().ends_with(b"secret"), "{args:?}");
         }
     }
 }

@@ -362,11 +362,11 @@ impl Pipeline {
     fn call(&self, session: &Session, protocol: Protocol, length: RunLength) -> Call {
         let source =
             if length == RunLength::Long { StoredScript::source } else { StoredScript::reference };
-        let rights = self.stored.as_ref().map(|_| session.encoded_permissions());
-        let header = match rights.as_ref().zip(self.stored.as_ref()) {
+        let permissions = self.stored.as_ref().map(|_| session.encoded_permissions());
+        let header = match permissions.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),
-            Some((rights, stored)) => {
-                script_header(session, protocol, rights, stored.iter().map(source))
+            Some((permissions, stored)) => {
+                script_header(session, protocol, permissions, stored.iter().map(source))
             }
         };
         let queued = self.exec.as_ref().map(|exec| exec.queue().data_commands.bytes());

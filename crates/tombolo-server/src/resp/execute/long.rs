@@ -81,13 +81,17 @@ async fn attempt_long(
     }
     session.charge_memory(args.size())?;
     let stored = StoredScript::named_by(session.server(), spec, args);
-    let rights = session.encoded_permissions();
-    let header =
-        script_header(session, reply.protocol, &rights, stored.iter().map(StoredScript::source));
+    let permissions = session.encoded_permissions();
+    let header = script_header(
+        session,
+        reply.protocol,
+        &permissions,
+        stored.iter().map(StoredScript::source),
+    );
     let mut call = Call::new(&Header { selected, manners: session.manners(), ..header });
     call.push(args);
-    let mut declared = ScriptKeyWatches::default();
-    declared.add(session, spec, args)?;
+    let mut script_keys = ScriptKeyWatches::default();
+    script_keys.add(session, spec, args)?;
     let table = session.table().clone();
     let result = if writes(spec, args, stored.as_ref()) {
         let result = forward_call(session, &table, &call, RunLength::Long, &[]).await;
@@ -100,7 +104,7 @@ async fn attempt_long(
         read(session, &table, call, RunLength::Long).await?
     };
     let Answer { mut replies, notes } = parse_call_result(session, &result)?;
-    declared.track(session, &notes);
+    script_keys.track(session, &notes);
     let Some(Ended::Replied(replied)) = replies.next() else { return Ok(Executed::Nothing) };
     relay_reply(session, spec, replied, reply);
     Ok(Executed::Replied)
@@ -153,16 +157,16 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
             at.scan_stored(cursor, FLUSH_PORTION.0, |key| keys.push(key.to_vec()))
         });
         while !keys.is_empty() {
-            let mut words = vec![b"del".to_vec()];
+            let mut args = vec![b"del".to_vec()];
             let mut bytes = 0;
             while bytes < FLUSH_PORTION.1
                 && let Some(key) = keys.pop()
             {
                 bytes += key.len();
-                words.push(key);
+                args.push(key);
             }
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let deleted = execute_at_leader(session, table, &words, Announces::Nothing, &[]).await;
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            let deleted = execute_at_leader(session, table, &args, Announces::Nothing, &[]).await;
             deleted.map_err(|error| session.server().failure_of(error))??;
         }
         if cursor == 0 {
@@ -181,7 +185,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
 pub(crate) struct ScriptKeyWatches {
     watches: HashMap<Vec<u8>, KeyWatch>,
     /// Memory of the watches, in bytes.
-    held: usize,
+    memory_bytes: usize,
 }
 
 impl ScriptKeyWatches {
@@ -192,9 +196,9 @@ impl ScriptKeyWatches {
         if !caches || !matches!(spec.run, Run::Script(_)) {
             return Ok(());
         }
-        self.held +=
+        self.memory_bytes +=
             spec.keys_of(args).map(|key| 3 * key.len() + KEY_WATCH_OVERHEAD).sum::<usize>();
-        session.charge_memory(args.size() + self.held)?;
+        session.charge_memory(args.size() + self.memory_bytes)?;
         for key in spec.keys_of(args) {
             self.watches.entry(key.to_vec()).or_insert_with(|| session.table().watch_keys([key]));
         }

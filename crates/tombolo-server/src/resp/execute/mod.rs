@@ -316,17 +316,21 @@ pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
     }
 }
 
-/// Returns the header for commands that may be scripts. It carries `rights`, the user's encoded
+/// Returns the header for commands that may be scripts. It carries the user's encoded
 /// permissions, because the commands that a script calls can only be checked where it runs.
 pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
-    rights: &'a [u8],
+    permissions: &'a [u8],
     sources: impl Iterator<Item = Source<'a>>,
 ) -> Header<'a> {
     Header {
-        rights,
-        user: if rights.is_empty() { String::new() } else { session.login().name().to_owned() },
+        rights: permissions,
+        user: if permissions.is_empty() {
+            String::new()
+        } else {
+            session.login().name().to_owned()
+        },
         notes_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
         shown: session.server().clients().monitors().shown_of_script(),
         time_limit: Some(session.server().script_time()),
@@ -512,8 +516,8 @@ fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
         session.was_refused(refusal);
     }
     for called in &notes.called {
-        let words = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
-        server.clients().monitors().show(called.database, &"lua", &words);
+        let args = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
+        server.clients().monitors().show(called.database, &"lua", &args);
     }
     let mut found = None;
     for (name, calls) in &notes.ran {
@@ -564,17 +568,17 @@ pub(crate) async fn catch_up(
 pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
-    words: &[&[u8]],
+    args: &[&[u8]],
     announces: Announces,
     unless_changed: &[&KeyWatch],
 ) -> Result<Done, WriteError> {
     // The arguments exist three times: at the caller, in the command, and in the call.
     session
-        .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
+        .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
         Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
-    call.push(words.iter().copied().collect::<Command>().args());
+    call.push(args.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
     Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
         Some(Ended::Replied([b'-', error @ ..])) => {

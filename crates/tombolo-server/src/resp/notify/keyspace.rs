@@ -133,7 +133,8 @@ pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> boo
 /// Returns true if the event only compacts counter shards, which changes no value.
 pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
     let Aspect::Increments(_, name) = subject.aspect else { return false };
-    let is_left = || collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    let is_left =
+        || collection_at(table, subject.key).is_some_and(|remaining| remaining.get(name).is_some());
     match event {
         WatchEvent::Update { value, .. } => subject.is_fold(value),
         WatchEvent::Delete { value, .. } => subject.is_fold(value) && is_left(),
@@ -148,8 +149,9 @@ fn names_of_element_change(
     event: &WatchEvent,
 ) -> &'static [EventName] {
     let is_gone = matches!(event, WatchEvent::Delete { .. }) || is_removal_record(subject, event);
-    let is_left =
-        |name| collection_at(table, subject.key).is_some_and(|left| left.get(name).is_some());
+    let is_left = |name| {
+        collection_at(table, subject.key).is_some_and(|remaining| remaining.get(name).is_some())
+    };
     let aspect = match subject.aspect {
         // An element may consist of counter shards alone, so removing them can delete it. If the
         // element remains, it was overwritten, and that write has its own event.
@@ -204,9 +206,9 @@ fn names_of_removal(
     position: &[u8],
 ) -> &'static [EventName] {
     let list = collection_at(table, subject.key);
-    let left = list.as_ref();
-    let first = left.and_then(|left| left.range(0..1).next());
-    let last = left.and_then(|left| left.range_back(0..left.len()).next());
+    let remaining = list.as_ref();
+    let first = remaining.and_then(|remaining| remaining.range(0..1).next());
+    let last = remaining.and_then(|remaining| remaining.range_back(0..remaining.len()).next());
     let is_right = match first.zip(last) {
         Some((first, _)) if position < first.name() => false,
         Some((_, last)) if position > last.name() => true,
@@ -237,13 +239,15 @@ fn names_in_stream(
         };
     }
     // Deleting an entire stream is one event, and so is deleting an entire group.
-    let left = table.look(|at| at.stream(subject.key));
-    let Some(left) = left.ok().filter(Stream::exists) else { return &[] };
+    let remaining = table.look(|at| at.stream(subject.key));
+    let Some(remaining) = remaining.ok().filter(Stream::exists) else { return &[] };
     match part {
-        StreamPart::Entry(id) if id <= left.max_trimmed_id() => &[(b't', "xtrim")],
+        StreamPart::Entry(id) if id <= remaining.max_trimmed_id() => &[(b't', "xtrim")],
         StreamPart::Entry(_) => &[(b't', "xdel")],
         StreamPart::Group(_) => &[(b't', "xgroup-destroy")],
-        StreamPart::Consumer(of) if left.group(of).is_some() => &[(b't', "xgroup-delconsumer")],
+        StreamPart::Consumer(of) if remaining.group(of).is_some() => {
+            &[(b't', "xgroup-delconsumer")]
+        }
         _ => &[],
     }
 }

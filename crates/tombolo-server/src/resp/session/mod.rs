@@ -793,18 +793,18 @@ impl Session {
 
     /// Returns true if [`Session::report_use`] has had this use in the current second.
     #[inline]
-    pub(crate) fn has_reported(&self, shown: RiskyUse) -> bool {
-        self.selection.reported[shown as usize] == self.server.uses().second()
+    pub(crate) fn has_reported(&self, risky_use: RiskyUse) -> bool {
+        self.selection.reported[risky_use as usize] == self.server.uses().second()
     }
 
     /// Reports that the selected table is used for locks or job queues, at most once a second. A
     /// strict table is safe for those, so nothing is reported for it.
-    pub(crate) fn report_use(&mut self, shown: RiskyUse) {
+    pub(crate) fn report_use(&mut self, risky_use: RiskyUse) {
         let uses = self.server.uses();
         let second = uses.second();
-        let before = std::mem::replace(&mut self.selection.reported[shown as usize], second);
+        let before = std::mem::replace(&mut self.selection.reported[risky_use as usize], second);
         if before != second && !self.selection.table.is_strict() {
-            uses.report(self.server.node(), self.selection.table.name(), shown);
+            uses.report(self.server.node(), self.selection.table.name(), risky_use);
         }
     }
 

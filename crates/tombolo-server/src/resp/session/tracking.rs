@@ -211,15 +211,15 @@ impl TrackingOptions {
     /// Parses the arguments after `ON`.
     pub(crate) fn parse(args: Args<'_>) -> Result<TrackingOptions, Failure> {
         let mut options = TrackingOptions::default();
-        let mut words = args.from(3);
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+        let mut rest = args.from(3);
+        while let Some(arg) = rest.next() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"redirect" => {
-                    let id = words.next().ok_or(Failure::Syntax)?;
+                    let id = rest.next().ok_or(Failure::Syntax)?;
                     let id = parse_i64(id).ok_or(Failure::NotInteger)?;
                     options.redirect = Some(id as u64);
                 }
-                b"prefix" => options.prefixes.push(words.next().ok_or(Failure::Syntax)?.to_vec()),
+                b"prefix" => options.prefixes.push(rest.next().ok_or(Failure::Syntax)?.to_vec()),
                 b"bcast" => options.broadcast = true,
                 b"optin" => options.opt_in = true,
                 b"optout" => options.opt_out = true,
