@@ -12,12 +12,6 @@ impl From<String> for Password {
     }
 }
 
-impl From<&str> for Password {
-    fn from(password: &str) -> Password {
-        Password(password.to_owned())
-    }
-}
-
 impl Deref for Password {
     type Target = str;
 
@@ -29,6 +23,12 @@ impl Deref for Password {
 impl fmt::Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("withheld")
+    }
+}
+
+impl From<&str> for Password {
+    fn from(password: &str) -> Password {
+        Password(password.to_owned())
     }
 }
 

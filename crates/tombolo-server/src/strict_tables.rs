@@ -11,9 +11,8 @@
 //!
 //! A restore can bring numbers that the log lacks or contradicts. [`reconcile`] repairs both.
 
-use tombolo::Kind;
 use tombolo::raw::{RawTable, Reservation};
-use tombolo::{Node, TableConfig, WriteError};
+use tombolo::{Kind, Node, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::admin::{AdminFailure, check_not_strict};

@@ -26,8 +26,7 @@ use tombolo_redis::DATABASES;
 
 use super::access::Caller;
 use super::connection::Connection;
-use super::request::query_of;
-use super::request::{RestoreQuery, TableQuery};
+use super::request::{RestoreQuery, TableQuery, query_of};
 use super::response::{self, ApiError, ApiResult, bad, stream};
 use super::state::ApiState;
 use super::view::{RestoreView, RestoringView};

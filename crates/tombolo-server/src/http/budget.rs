@@ -46,24 +46,6 @@ pub(super) struct ConnectionBudget {
     state: Mutex<BudgetState>,
 }
 
-struct BudgetState {
-    account: Account,
-    /// The bytes of the connection's buffers and of all its shares.
-    ///
-    /// Invariant: `total` is [`BUFFER`] plus the `bytes` of every live [`MemoryShare`].
-    total: usize,
-    is_borrowed: bool,
-}
-
-impl BudgetState {
-    /// Reports the total to the account.
-    fn update_account(&mut self) {
-        self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
-        // If the budget refuses, it has already closed the connection.
-        let _ = self.account.hold(self.total);
-    }
-}
-
 impl ConnectionBudget {
     pub(super) fn new(account: Account) -> Arc<ConnectionBudget> {
         Arc::new(ConnectionBudget {
@@ -84,6 +66,24 @@ impl ConnectionBudget {
         let mut share = MemoryShare { budget: Arc::clone(self), bytes: 0 };
         share.set_bytes(bytes);
         share
+    }
+}
+
+struct BudgetState {
+    account: Account,
+    /// The bytes of the connection's buffers and of all its shares.
+    ///
+    /// Invariant: `total` is [`BUFFER`] plus the `bytes` of every live [`MemoryShare`].
+    total: usize,
+    is_borrowed: bool,
+}
+
+impl BudgetState {
+    /// Reports the total to the account.
+    fn update_account(&mut self) {
+        self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
+        // If the budget refuses, it has already closed the connection.
+        let _ = self.account.hold(self.total);
     }
 }
 

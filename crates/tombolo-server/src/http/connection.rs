@@ -195,20 +195,20 @@ pub(super) async fn serve_connection(
 #[derive(Clone, Default)]
 pub(super) struct IdleConnections(Arc<Mutex<IdleQueue>>);
 
-#[derive(Default)]
-struct IdleQueue {
-    /// Sequence number of the connection that most recently became idle.
-    last: u64,
-    /// Cancellation tokens of the idle connections, longest idle first.
-    waiting: BTreeMap<u64, CancellationToken>,
-}
-
 impl IdleConnections {
     /// Ends the connection that has been idle for the longest time. Returns false if none is idle.
     fn end_longest(&self) -> bool {
         let longest = lock(&self.0).waiting.pop_first();
         longest.inspect(|(_, end)| end.cancel()).is_some()
     }
+}
+
+#[derive(Default)]
+struct IdleQueue {
+    /// Sequence number of the connection that most recently became idle.
+    last: u64,
+    /// Cancellation tokens of the idle connections, longest idle first.
+    waiting: BTreeMap<u64, CancellationToken>,
 }
 
 /// The idle state of one connection. It is shared with the connection's requests.

@@ -552,12 +552,6 @@ fn escaped(value: &str) -> String {
 #[derive(Default)]
 pub(super) struct MetricsCache(tokio::sync::Mutex<Option<RenderedMetrics>>);
 
-struct RenderedMetrics {
-    text: Bytes,
-    began: Instant,
-    ended: Instant,
-}
-
 impl MetricsCache {
     /// Returns metrics that were rendered after this call began. Concurrent calls share one
     /// rendering.
@@ -581,6 +575,12 @@ impl MetricsCache {
         *latest = Some(RenderedMetrics { text: text.clone(), began, ended: Instant::now() });
         text
     }
+}
+
+struct RenderedMetrics {
+    text: Bytes,
+    began: Instant,
+    ended: Instant,
 }
 
 // The history for the dashboard's charts.

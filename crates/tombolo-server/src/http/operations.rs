@@ -16,10 +16,10 @@ use tombolo_platform::task;
 
 use super::access::Caller;
 use super::records::written;
-use super::request::{Authorized, one_of, required};
 use super::request::{
-    ConflictsQuery, CutQuery, DigestQuery, LeaseIds, LeasesQuery, NameQuery, RecoverQuery,
-    RehearseQuery, ResolveQuery, RevokeQuery, TableConfigQuery, TableQuery, UndoQuery,
+    Authorized, ConflictsQuery, CutQuery, DigestQuery, LeaseIds, LeasesQuery, NameQuery,
+    RecoverQuery, RehearseQuery, ResolveQuery, RevokeQuery, TableConfigQuery, TableQuery,
+    UndoQuery, one_of, required,
 };
 use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{DigestPartView, DigestView, RecoveredView};

@@ -22,8 +22,10 @@ use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::access::Caller;
 use super::budget::{MemoryShare, OverBudget};
-use super::request::{Authorized, KeyOrValue, decoded, one_of, required};
-use super::request::{DeleteQuery, MembersQuery, RecordQuery, RecordsQuery, SetQuery};
+use super::request::{
+    Authorized, DeleteQuery, KeyOrValue, MembersQuery, RecordQuery, RecordsQuery, SetQuery,
+    decoded, one_of, required,
+};
 use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{RecordView, RecordsView};
 use crate::admin::{self, AdminFailure};

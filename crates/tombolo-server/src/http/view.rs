@@ -184,25 +184,6 @@ pub struct ChangeView {
     pub record: Option<ChangedRecord>,
 }
 
-/// The changed record. For a delete, this is the record as it was before.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ChangedRecord {
-    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
-    pub key: String,
-    /// The exact bytes of the key.
-    pub key_base64: String,
-    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
-    pub value: String,
-    /// The exact bytes of the value.
-    pub value_base64: String,
-    /// Time at which the record expires, in milliseconds since the Unix epoch.
-    pub expires: Option<u64>,
-    /// The name of the changed element, if the key is a collection. `value` is then that element's
-    /// value.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub member: Option<String>,
-}
-
 impl ChangeView {
     /// Describes a change of a collection's element. Returns `None` for a change of the
     /// collection's TTL, or of a stream's groups.
@@ -284,6 +265,25 @@ impl ChangeView {
         });
         Ok(ChangeView { change: change.to_owned(), record: Some(record) })
     }
+}
+
+/// The changed record. For a delete, this is the record as it was before.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ChangedRecord {
+    /// The key as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub key: String,
+    /// The exact bytes of the key.
+    pub key_base64: String,
+    /// The value as text: JSON in a typed table. Bytes that are not UTF-8 are replaced.
+    pub value: String,
+    /// The exact bytes of the value.
+    pub value_base64: String,
+    /// Time at which the record expires, in milliseconds since the Unix epoch.
+    pub expires: Option<u64>,
+    /// The name of the changed element, if the key is a collection. `value` is then that element's
+    /// value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
 }
 
 // The live status.

@@ -17,8 +17,7 @@ use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::access::Caller;
 use super::budget::OverBudget;
-use super::request::Authorized;
-use super::request::WatchQuery;
+use super::request::{Authorized, WatchQuery};
 use super::response::{self, ApiResult, Sender, bad, stream};
 use super::view::{ChangeView, ErrorView};
 use crate::admin;

@@ -51,12 +51,6 @@ impl LuaInterpreter {
     }
 }
 
-/// Returns the name of the function `NAME@DIGEST`, and the text of its library.
-fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
-    let (name, digest) = function.split_once('@')?;
-    Some((name, node.raw_table(TEXTS)?.get(digest.as_bytes())?))
-}
-
 impl Interpreter for LuaInterpreter {
     fn has(&self, function: &str) -> bool {
         self.node.upgrade().is_some_and(|node| find(&node, function).is_some())
@@ -84,6 +78,12 @@ impl Interpreter for LuaInterpreter {
         decided.insert(question, decision.clone());
         decision
     }
+}
+
+/// Returns the name of the function `NAME@DIGEST`, and the text of its library.
+fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
+    let (name, digest) = function.split_once('@')?;
+    Some((name, node.raw_table(TEXTS)?.get(digest.as_bytes())?))
 }
 
 /// Returns true if a user may give `table` this policy. A Lua function reads and replaces any value

@@ -61,6 +61,61 @@ struct Export {
     left_out: Vec<String>,
 }
 
+impl Export {
+    /// Writes the file between two marks. No value can contain the mark, because it is random.
+    fn write(mut self, dialect: Dialect, sink: &mut ChunkSink<'_>) -> io::Result<()> {
+        let mark = random_id();
+        sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
+        let mut file = rdb::Writer::new(&mut *sink, dialect);
+        file.aux("redis-ver", REDIS_VERSION)?;
+        file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
+        let libraries = self.loadable_libraries()?;
+        self.left_out.iter().try_for_each(|note| write_note(&mut file, LEFT_OUT, note))?;
+        for LoadedLibrary { library, source, .. } in libraries {
+            file.library(library.name.as_bytes(), &source)?;
+        }
+        while let Some((number, mut table)) = self.databases.pop_front() {
+            if write_keys(&mut file, number, &mut table)? {
+                self.databases.push_back((number, table));
+            } else {
+                write_losses(&mut file, &table)?;
+            }
+        }
+        file.finish()?;
+        sink.write_all(mark.as_bytes())
+    }
+
+    /// Returns the libraries to export, without any that repeats a function name. Two nodes may
+    /// have loaded such libraries concurrently, and Redis would refuse the file. As in `FCALL`, the
+    /// library with the last name wins.
+    fn loadable_libraries(&mut self) -> io::Result<Vec<LoadedLibrary>> {
+        let mut all = Vec::new();
+        if let Some(mut capture) = self.libraries.take() {
+            let mut parse = |name: &[u8], value: Value<'_>| {
+                if let Value::String(record) = value {
+                    all.push(LoadedLibrary::parse(name, record.bytes()));
+                }
+            };
+            while capture.step(&mut parse).map_err(log_failure)? {}
+        }
+        all.sort_by(|one, other| other.library.name.cmp(&one.library.name));
+        let mut taken = BTreeSet::new();
+        all.retain(|LoadedLibrary { library, .. }| {
+            let names = || library.functions.iter().map(|it| it.name.to_ascii_lowercase());
+            let Some(name) = names().find(|name| taken.contains(name)) else {
+                taken.extend(names());
+                return true;
+            };
+            self.left_out.push(format!(
+                "library {}: another library also defines the function {name}",
+                library.name
+            ));
+            false
+        });
+        Ok(all)
+    }
+}
+
 /// Starts an export on a thread of its own, and returns the receiver of its chunks.
 pub(crate) async fn begin(
     server: &ServerState,
@@ -158,61 +213,6 @@ fn refusal(error: BackupError) -> String {
 fn log_failure(error: BackupError) -> io::Error {
     tracing::warn!("an export failed: {error}");
     io::Error::other(error)
-}
-
-impl Export {
-    /// Writes the file between two marks. No value can contain the mark, because it is random.
-    fn write(mut self, dialect: Dialect, sink: &mut ChunkSink<'_>) -> io::Result<()> {
-        let mark = random_id();
-        sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
-        let mut file = rdb::Writer::new(&mut *sink, dialect);
-        file.aux("redis-ver", REDIS_VERSION)?;
-        file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
-        let libraries = self.loadable_libraries()?;
-        self.left_out.iter().try_for_each(|note| write_note(&mut file, LEFT_OUT, note))?;
-        for LoadedLibrary { library, source, .. } in libraries {
-            file.library(library.name.as_bytes(), &source)?;
-        }
-        while let Some((number, mut table)) = self.databases.pop_front() {
-            if write_keys(&mut file, number, &mut table)? {
-                self.databases.push_back((number, table));
-            } else {
-                write_losses(&mut file, &table)?;
-            }
-        }
-        file.finish()?;
-        sink.write_all(mark.as_bytes())
-    }
-
-    /// Returns the libraries to export, without any that repeats a function name. Two nodes may
-    /// have loaded such libraries concurrently, and Redis would refuse the file. As in `FCALL`, the
-    /// library with the last name wins.
-    fn loadable_libraries(&mut self) -> io::Result<Vec<LoadedLibrary>> {
-        let mut all = Vec::new();
-        if let Some(mut capture) = self.libraries.take() {
-            let mut parse = |name: &[u8], value: Value<'_>| {
-                if let Value::String(record) = value {
-                    all.push(LoadedLibrary::parse(name, record.bytes()));
-                }
-            };
-            while capture.step(&mut parse).map_err(log_failure)? {}
-        }
-        all.sort_by(|one, other| other.library.name.cmp(&one.library.name));
-        let mut taken = BTreeSet::new();
-        all.retain(|LoadedLibrary { library, .. }| {
-            let names = || library.functions.iter().map(|it| it.name.to_ascii_lowercase());
-            let Some(name) = names().find(|name| taken.contains(name)) else {
-                taken.extend(names());
-                return true;
-            };
-            self.left_out.push(format!(
-                "library {}: another library also defines the function {name}",
-                library.name
-            ));
-            false
-        });
-        Ok(all)
-    }
 }
 
 /// Writes the next [`KEYS_PER_TURN`] keys or so of a table, as database `number`. Returns false at

@@ -38,11 +38,6 @@ pub(crate) struct LoadedLibrary {
     pub(crate) version: u64,
 }
 
-/// Reads one library from the table, without a lock.
-pub(crate) fn read(node: &Node, name: &[u8]) -> Option<LoadedLibrary> {
-    Some(LoadedLibrary::parse(name, &node.raw_table(LIBRARIES)?.get(name)?))
-}
-
 impl LoadedLibrary {
     pub(crate) fn new(library: Library, source: Vec<u8>) -> LoadedLibrary {
         LoadedLibrary { library, sha1: sha1_of(&source), source, version: 0 }
@@ -93,20 +88,15 @@ impl LoadedLibrary {
     }
 }
 
+/// Reads one library from the table, without a lock.
+pub(crate) fn read(node: &Node, name: &[u8]) -> Option<LoadedLibrary> {
+    Some(LoadedLibrary::parse(name, &node.raw_table(LIBRARIES)?.get(name)?))
+}
+
 /// This node's cached view of the libraries.
 pub(crate) struct Libraries {
     node: Node,
     cache: Mutex<LibraryCache>,
-}
-
-/// The parsed content of the table, as of `fingerprint`.
-#[derive(Default)]
-struct LibraryCache {
-    fingerprint: u64,
-    /// The libraries, sorted by name.
-    all: Vec<Arc<LoadedLibrary>>,
-    /// For each function name in lower case: its library, and whether the function only reads.
-    functions: HashMap<Vec<u8>, (Arc<LoadedLibrary>, bool)>,
 }
 
 impl Libraries {
@@ -206,4 +196,14 @@ impl Libraries {
         }
         batch.write().map_err(failure::of_write)
     }
+}
+
+/// The parsed content of the table, as of `fingerprint`.
+#[derive(Default)]
+struct LibraryCache {
+    fingerprint: u64,
+    /// The libraries, sorted by name.
+    all: Vec<Arc<LoadedLibrary>>,
+    /// For each function name in lower case: its library, and whether the function only reads.
+    functions: HashMap<Vec<u8>, (Arc<LoadedLibrary>, bool)>,
 }

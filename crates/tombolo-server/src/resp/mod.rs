@@ -261,13 +261,6 @@ struct Listeners {
     sentinel: Option<Listener>,
 }
 
-/// A new connection.
-struct Accepted {
-    stream: Stream,
-    /// True if the client has connected to the Sentinel port.
-    is_sentinel: bool,
-}
-
 impl Listeners {
     async fn accept(&self) -> io::Result<Accepted> {
         let of_sentinel = async {
@@ -282,6 +275,13 @@ impl Listeners {
         };
         accepted.map(|(stream, _)| Accepted { stream, is_sentinel })
     }
+}
+
+/// A new connection.
+struct Accepted {
+    stream: Stream,
+    /// True if the client has connected to the Sentinel port.
+    is_sentinel: bool,
 }
 
 /// Runs the background tasks that react to changes made on any node, such as a new user.

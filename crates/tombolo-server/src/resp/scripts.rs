@@ -60,11 +60,6 @@ pub(crate) struct StoredScript {
     only_reads: bool,
 }
 
-enum Text {
-    Script(Value),
-    Library(Arc<LoadedLibrary>),
-}
-
 impl StoredScript {
     /// Finds the script or library that a command names. Returns `None` if it names none, or an
     /// unknown one.
@@ -110,6 +105,11 @@ impl StoredScript {
         let is_library = matches!(self.text, Text::Library(_));
         Source { name: &self.name, text, is_library, only_reads: self.only_reads }
     }
+}
+
+enum Text {
+    Script(Value),
+    Library(Arc<LoadedLibrary>),
 }
 
 /// Fails with `LOADING` for an `FCALL` whose library may not have reached this node yet. `EVALSHA`

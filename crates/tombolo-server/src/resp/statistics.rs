@@ -48,20 +48,6 @@ pub(crate) struct Statistics {
     pub(crate) monitor: LatencyMonitor,
 }
 
-/// The statistics of one command.
-#[derive(Default)]
-pub(crate) struct CommandStats {
-    pub(crate) calls: AtomicU64,
-    pub(crate) nanos: AtomicU64,
-    /// Calls that were refused before they ran.
-    pub(crate) rejected: AtomicU64,
-    /// Calls that ended in an error.
-    pub(crate) failed: AtomicU64,
-    /// Histogram of durations. It is allocated on the first call, because most commands are never
-    /// used.
-    pub(crate) durations: OnceLock<Box<Histogram>>,
-}
-
 impl Statistics {
     pub(crate) fn new(table: &'static CommandTable) -> Statistics {
         Statistics {
@@ -143,6 +129,20 @@ impl Statistics {
     }
 }
 
+/// The statistics of one command.
+#[derive(Default)]
+pub(crate) struct CommandStats {
+    pub(crate) calls: AtomicU64,
+    pub(crate) nanos: AtomicU64,
+    /// Calls that were refused before they ran.
+    pub(crate) rejected: AtomicU64,
+    /// Calls that ended in an error.
+    pub(crate) failed: AtomicU64,
+    /// Histogram of durations. It is allocated on the first call, because most commands are never
+    /// used.
+    pub(crate) durations: OnceLock<Box<Histogram>>,
+}
+
 // The histogram of durations.
 
 /// Counts calls by their duration, in buckets that grow exponentially.
@@ -152,21 +152,6 @@ impl Default for Histogram {
     fn default() -> Histogram {
         Histogram([const { AtomicU64::new(0) }; _])
     }
-}
-
-fn bucket(nanos: u64) -> usize {
-    let nanos = nanos.max(1 << FIRST_POWER);
-    let power = nanos.ilog2();
-    // The two bits below the highest set bit select the bucket within the power of two.
-    let part = (nanos >> (power - BUCKETS_PER_POWER.ilog2())) as u32 % BUCKETS_PER_POWER;
-    ((power - FIRST_POWER) * BUCKETS_PER_POWER + part).min(POWERS * BUCKETS_PER_POWER - 1) as usize
-}
-
-/// Returns the exclusive upper limit of a bucket, in nanoseconds.
-fn limit(bucket: usize) -> u64 {
-    let power = FIRST_POWER + bucket as u32 / BUCKETS_PER_POWER;
-    let part = bucket as u64 % u64::from(BUCKETS_PER_POWER);
-    (u64::from(BUCKETS_PER_POWER) + part + 1) << (power - BUCKETS_PER_POWER.ilog2())
 }
 
 impl Histogram {
@@ -231,6 +216,21 @@ impl Histogram {
     }
 }
 
+fn bucket(nanos: u64) -> usize {
+    let nanos = nanos.max(1 << FIRST_POWER);
+    let power = nanos.ilog2();
+    // The two bits below the highest set bit select the bucket within the power of two.
+    let part = (nanos >> (power - BUCKETS_PER_POWER.ilog2())) as u32 % BUCKETS_PER_POWER;
+    ((power - FIRST_POWER) * BUCKETS_PER_POWER + part).min(POWERS * BUCKETS_PER_POWER - 1) as usize
+}
+
+/// Returns the exclusive upper limit of a bucket, in nanoseconds.
+fn limit(bucket: usize) -> u64 {
+    let power = FIRST_POWER + bucket as u32 / BUCKETS_PER_POWER;
+    let part = bucket as u64 % u64::from(BUCKETS_PER_POWER);
+    (u64::from(BUCKETS_PER_POWER) + part + 1) << (power - BUCKETS_PER_POWER.ilog2())
+}
+
 // The slow log.
 
 /// The latest commands that took long, for `SLOWLOG`.
@@ -239,6 +239,51 @@ pub(crate) struct SlowLog {
     pub(crate) threshold: AtomicI64,
     pub(crate) max_entries: AtomicU64,
     entries: Mutex<SlowLogEntries>,
+}
+
+impl Default for SlowLog {
+    fn default() -> SlowLog {
+        // These are the defaults of Redis.
+        let threshold = AtomicI64::new(10_000);
+        SlowLog { threshold, max_entries: AtomicU64::new(128), entries: Mutex::default() }
+    }
+}
+
+impl SlowLog {
+    /// True if every command has to be timed individually.
+    #[inline]
+    pub(crate) fn times_every_command(&self) -> bool {
+        (0..PRECISE_TIMING_MICROS).contains(&self.threshold.load(Relaxed))
+    }
+
+    pub(crate) fn wants(&self, time: Duration) -> bool {
+        u64::try_from(self.threshold.load(Relaxed))
+            .is_ok_and(|threshold| time.as_micros() >= u128::from(threshold))
+    }
+
+    pub(crate) fn add(&self, time: Duration, args: RedactedArgs, address: String, client: String) {
+        let mut entries = lock(&self.entries);
+        let number = entries.next;
+        entries.next += 1;
+        let at = unix_millis() / 1000;
+        let micros = time.as_micros() as u64;
+        entries.latest.push_front(SlowLogEntry { number, at, micros, args, address, client });
+        // More than one entry may be dropped, because the limit may have been lowered.
+        entries.latest.truncate(self.max_entries.load(Relaxed) as usize);
+    }
+
+    /// Returns up to `max_entries` entries, the newest first.
+    pub(crate) fn latest(&self, max_entries: usize) -> Vec<SlowLogEntry> {
+        lock(&self.entries).latest.iter().take(max_entries).cloned().collect()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.entries).latest.len()
+    }
+
+    pub(crate) fn clear(&self) {
+        lock(&self.entries).latest.clear();
+    }
 }
 
 #[derive(Default)]
@@ -292,51 +337,6 @@ fn cut(arg: &[u8]) -> Vec<u8> {
     }
 }
 
-impl Default for SlowLog {
-    fn default() -> SlowLog {
-        // These are the defaults of Redis.
-        let threshold = AtomicI64::new(10_000);
-        SlowLog { threshold, max_entries: AtomicU64::new(128), entries: Mutex::default() }
-    }
-}
-
-impl SlowLog {
-    /// True if every command has to be timed individually.
-    #[inline]
-    pub(crate) fn times_every_command(&self) -> bool {
-        (0..PRECISE_TIMING_MICROS).contains(&self.threshold.load(Relaxed))
-    }
-
-    pub(crate) fn wants(&self, time: Duration) -> bool {
-        u64::try_from(self.threshold.load(Relaxed))
-            .is_ok_and(|threshold| time.as_micros() >= u128::from(threshold))
-    }
-
-    pub(crate) fn add(&self, time: Duration, args: RedactedArgs, address: String, client: String) {
-        let mut entries = lock(&self.entries);
-        let number = entries.next;
-        entries.next += 1;
-        let at = unix_millis() / 1000;
-        let micros = time.as_micros() as u64;
-        entries.latest.push_front(SlowLogEntry { number, at, micros, args, address, client });
-        // More than one entry may be dropped, because the limit may have been lowered.
-        entries.latest.truncate(self.max_entries.load(Relaxed) as usize);
-    }
-
-    /// Returns up to `max_entries` entries, the newest first.
-    pub(crate) fn latest(&self, max_entries: usize) -> Vec<SlowLogEntry> {
-        lock(&self.entries).latest.iter().take(max_entries).cloned().collect()
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        lock(&self.entries).latest.len()
-    }
-
-    pub(crate) fn clear(&self) {
-        lock(&self.entries).latest.clear();
-    }
-}
-
 // The latency monitor.
 
 /// Latency monitor, which records slow commands by second. It is off until a client sets a
@@ -346,15 +346,6 @@ pub(crate) struct LatencyMonitor {
     /// Minimum duration of a recorded command, in milliseconds. 0 turns the monitor off.
     pub(crate) threshold: AtomicU64,
     events: Mutex<BTreeMap<&'static str, LatencySamples>>,
-}
-
-/// Recent samples of one latency event, oldest first.
-#[derive(Clone, Default)]
-pub(crate) struct LatencySamples {
-    /// Pairs of a Unix time in seconds and that second's longest duration in milliseconds.
-    pub(crate) seconds: VecDeque<(u64, u64)>,
-    /// Longest duration since the last reset, in milliseconds.
-    pub(crate) max_millis: u64,
 }
 
 impl LatencyMonitor {
@@ -396,6 +387,15 @@ impl LatencyMonitor {
         events.retain(|event, _| !is_named(event));
         before - events.len()
     }
+}
+
+/// Recent samples of one latency event, oldest first.
+#[derive(Clone, Default)]
+pub(crate) struct LatencySamples {
+    /// Pairs of a Unix time in seconds and that second's longest duration in milliseconds.
+    pub(crate) seconds: VecDeque<(u64, u64)>,
+    /// Longest duration since the last reset, in milliseconds.
+    pub(crate) max_millis: u64,
 }
 
 /// Counters since the start of the server, or since `CONFIG RESETSTAT`.

@@ -348,12 +348,6 @@ pub(crate) struct PendingTables {
     by_name: Mutex<BTreeMap<String, PendingTable>>,
 }
 
-struct PendingTable {
-    number: Option<u8>,
-    /// The reason why the latest attempt has failed.
-    reason: String,
-}
-
 impl PendingTables {
     pub(super) fn new(specs: &[TableSpec]) -> PendingTables {
         let entry = |spec: &TableSpec| {
@@ -407,4 +401,10 @@ impl PendingTables {
             pending.reason = reason;
         }
     }
+}
+
+struct PendingTable {
+    number: Option<u8>,
+    /// The reason why the latest attempt has failed.
+    reason: String,
 }

@@ -29,25 +29,6 @@ pub struct AclFile {
     shortest_password: Option<usize>,
 }
 
-/// The error of reading an ACL file. No user was changed.
-#[derive(Debug, thiserror::Error)]
-pub enum AclFileError {
-    /// The file cannot be read.
-    #[error("Error loading ACLs, opening file '{}': {error}", .path.display())]
-    Read {
-        /// Path of the file.
-        path: PathBuf,
-        /// The I/O error.
-        error: io::Error,
-    },
-    /// The file has invalid lines.
-    #[error(
-        "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
-         performed"
-    )]
-    Lines(String),
-}
-
 impl fmt::Debug for AclFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AclFile").field("path", &self.path).finish_non_exhaustive()
@@ -95,6 +76,25 @@ impl AclFile {
     pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
         disk::save(&self.path, &lines(users))
     }
+}
+
+/// The error of reading an ACL file. No user was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum AclFileError {
+    /// The file cannot be read.
+    #[error("Error loading ACLs, opening file '{}': {error}", .path.display())]
+    Read {
+        /// Path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        error: io::Error,
+    },
+    /// The file has invalid lines.
+    #[error(
+        "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
+         performed"
+    )]
+    Lines(String),
 }
 
 /// Formats a user as a line of the ACL file.

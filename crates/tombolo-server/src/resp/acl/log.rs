@@ -96,14 +96,6 @@ impl Default for AclLog {
     }
 }
 
-#[derive(Debug, Default)]
-struct WrongPasswords {
-    /// Refused logins since the latest line in the node's log.
-    count: u64,
-    /// Time of the last warning in the node's log.
-    logged: Option<Instant>,
-}
-
 impl AclLog {
     /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
     pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
@@ -170,6 +162,14 @@ impl AclLog {
     pub(crate) fn clear(&self) {
         lock(&self.entries).clear();
     }
+}
+
+#[derive(Debug, Default)]
+struct WrongPasswords {
+    /// Refused logins since the latest line in the node's log.
+    count: u64,
+    /// Time of the last warning in the node's log.
+    logged: Option<Instant>,
 }
 
 #[cfg(test)]

@@ -92,33 +92,6 @@ pub(crate) struct Users {
     has_joined: AtomicBool,
 }
 
-/// The parsed content of the table, as of `fingerprint`.
-#[derive(Default)]
-struct UserCache {
-    table: Option<RawTable>,
-    fingerprint: u64,
-    /// Each record with its parsed user. The user of a record that ends in [`DELETED`] has only
-    /// an id.
-    records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
-    users: Arc<UserMap>,
-    deleted: Arc<DeletedUsers>,
-}
-
-impl UserCache {
-    /// Returns the users whose deletion the records prove.
-    fn deleted_users(&self) -> DeletedUsers {
-        let mut deleted = DeletedUsers::default();
-        for (name, (text, user)) in self.records.iter().filter(|(key, _)| !key.contains(' ')) {
-            // A user that exists has replaced the one with the previous id, if there was any.
-            let is_deleted = text.ends_with(DELETED.as_bytes());
-            if let Some(id) = user.id.checked_sub(u64::from(!is_deleted)) {
-                deleted.insert(name, id);
-            }
-        }
-        deleted
-    }
-}
-
 impl Users {
     pub(crate) fn new(
         node: Node,
@@ -453,6 +426,33 @@ impl Users {
                  SAVE to overwrite the file with the cluster's users"
             )
         })
+    }
+}
+
+/// The parsed content of the table, as of `fingerprint`.
+#[derive(Default)]
+struct UserCache {
+    table: Option<RawTable>,
+    fingerprint: u64,
+    /// Each record with its parsed user. The user of a record that ends in [`DELETED`] has only
+    /// an id.
+    records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
+    users: Arc<UserMap>,
+    deleted: Arc<DeletedUsers>,
+}
+
+impl UserCache {
+    /// Returns the users whose deletion the records prove.
+    fn deleted_users(&self) -> DeletedUsers {
+        let mut deleted = DeletedUsers::default();
+        for (name, (text, user)) in self.records.iter().filter(|(key, _)| !key.contains(' ')) {
+            // A user that exists has replaced the one with the previous id, if there was any.
+            let is_deleted = text.ends_with(DELETED.as_bytes());
+            if let Some(id) = user.id.checked_sub(u64::from(!is_deleted)) {
+                deleted.insert(name, id);
+            }
+        }
+        deleted
     }
 }
 

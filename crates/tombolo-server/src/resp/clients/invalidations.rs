@@ -39,31 +39,6 @@ pub(crate) struct InvalidationQueue {
     is_redirect_target: AtomicBool,
 }
 
-/// What the current command of a tracking client has used.
-#[derive(Default)]
-pub(crate) struct CommandKeys {
-    /// The keys that the command names or has read.
-    pub(crate) keys: BTreeSet<Box<[u8]>>,
-    /// True if the client will cache a value that the command has read.
-    pub(crate) is_cached: bool,
-    /// True if the command empties a database.
-    pub(crate) flushes: bool,
-}
-
-#[derive(Default)]
-struct QueuedInvalidations {
-    /// The keys of each message.
-    messages: Vec<Vec<Arc<[u8]>>>,
-    bytes: usize,
-    /// True if the client's entire cache is invalid.
-    ///
-    /// Invariant: `messages` is empty then.
-    all: bool,
-    /// Id of the client's redirect target, if that connection has closed.
-    lost_redirect: Option<u64>,
-    waker: Option<Waker>,
-}
-
 impl InvalidationQueue {
     pub(crate) fn new(account: Account) -> InvalidationQueue {
         InvalidationQueue { waiting: Mutex::default(), account, is_redirect_target: false.into() }
@@ -181,6 +156,31 @@ impl InvalidationQueue {
         self.charge_memory(0);
         Some(std::mem::replace(&mut *waiting, emptied))
     }
+}
+
+/// What the current command of a tracking client has used.
+#[derive(Default)]
+pub(crate) struct CommandKeys {
+    /// The keys that the command names or has read.
+    pub(crate) keys: BTreeSet<Box<[u8]>>,
+    /// True if the client will cache a value that the command has read.
+    pub(crate) is_cached: bool,
+    /// True if the command empties a database.
+    pub(crate) flushes: bool,
+}
+
+#[derive(Default)]
+struct QueuedInvalidations {
+    /// The keys of each message.
+    messages: Vec<Vec<Arc<[u8]>>>,
+    bytes: usize,
+    /// True if the client's entire cache is invalid.
+    ///
+    /// Invariant: `messages` is empty then.
+    all: bool,
+    /// Id of the client's redirect target, if that connection has closed.
+    lost_redirect: Option<u64>,
+    waker: Option<Waker>,
 }
 
 impl QueuedInvalidations {

@@ -20,8 +20,7 @@ use std::sync::atomic::Ordering::{self, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -127,22 +126,6 @@ pub(crate) struct ClientRegistry {
     pub(crate) watching: Arc<()>,
 }
 
-#[derive(Default)]
-struct Connections {
-    all: BTreeMap<u64, Arc<ClientInfo>>,
-    /// The ids of the connections that still have to authenticate.
-    ///
-    /// Invariant: each is a key of `all`.
-    unauthenticated: BTreeSet<u64>,
-}
-
-impl Connections {
-    fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
-        self.unauthenticated.remove(&id);
-        self.all.remove(&id)
-    }
-}
-
 impl ClientRegistry {
     pub(crate) fn next_id(&self) -> u64 {
         self.latest_id.fetch_add(1, Ordering::Relaxed) + 1
@@ -203,6 +186,22 @@ impl ClientRegistry {
     }
 }
 
+#[derive(Default)]
+struct Connections {
+    all: BTreeMap<u64, Arc<ClientInfo>>,
+    /// The ids of the connections that still have to authenticate.
+    ///
+    /// Invariant: each is a key of `all`.
+    unauthenticated: BTreeSet<u64>,
+}
+
+impl Connections {
+    fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.unauthenticated.remove(&id);
+        self.all.remove(&id)
+    }
+}
+
 /// The part of a connection that other connections can see and act on.
 pub(crate) struct ClientInfo {
     pub(crate) id: u64,
@@ -230,105 +229,6 @@ pub(crate) struct ClientInfo {
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
     pub(crate) task: ConnectionTask,
-}
-
-/// The state of a connection after a batch of commands.
-#[derive(Clone, Copy)]
-pub(crate) struct ClientActivity {
-    /// Number of the last command.
-    pub(crate) command: u16,
-    /// Number of commands since MULTI; `None` outside a transaction.
-    pub(crate) queued: Option<usize>,
-    /// Number of watched keys.
-    pub(crate) watched: usize,
-    /// Memory of the connection in bytes.
-    pub(crate) memory_bytes: usize,
-}
-
-/// A handle for aborting the task of a connection. It is empty until the task is spawned.
-#[derive(Clone, Default)]
-pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
-
-impl ConnectionTask {
-    pub(crate) fn set(&self, task: AbortHandle) {
-        let _ = self.0.set(task);
-    }
-
-    fn abort(&self) {
-        self.0.get().inspect(|task| task.abort());
-    }
-
-    /// Opens an account in the memory budget for clients. If the budget closes the account, the
-    /// task is aborted.
-    fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
-        let task = self.clone();
-        node.account(move || {
-            tracing::warn!(
-                "closed the Redis connection of {address}: the clients of this node use too much \
-                 memory, and this client used the most"
-            );
-            task.abort();
-        })
-    }
-}
-
-/// How `CLIENT UNBLOCK` ends a client's wait.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Unblock {
-    /// The command ends as if it had timed out.
-    AsTimeout,
-    WithError,
-}
-
-/// Attributes that the client sets or selects.
-#[derive(Clone, Default)]
-pub(crate) struct ClientDetails {
-    pub(crate) name: String,
-    /// Name of the user that the client has authenticated as.
-    pub(crate) user: String,
-    /// The id of that user. `None` unless the client has a login that was checked against the
-    /// cluster's users.
-    pub(crate) user_id: Option<u64>,
-    pub(crate) library_name: String,
-    pub(crate) library_version: String,
-    pub(crate) protocol: Protocol,
-    pub(crate) table: String,
-    /// True if that table is strict.
-    pub(crate) is_strict: bool,
-    /// The database number by which the table was selected, unless that was by its name.
-    pub(crate) number: Option<u8>,
-    /// Numbers of subscriptions: to channels, patterns and shard channels.
-    pub(crate) subscriptions: [usize; 3],
-    /// Tracking settings, if the client has turned on CLIENT TRACKING.
-    pub(crate) cache: Option<TrackingMode>,
-}
-
-/// Destination and mode of a client's invalidation messages.
-#[derive(Clone, Copy)]
-pub(crate) struct TrackingMode {
-    /// Id of another connection that receives this connection's invalidations.
-    pub(crate) redirect: Option<u64>,
-    pub(crate) is_broadcast: bool,
-}
-
-impl ClientDetails {
-    pub(crate) fn is_subscribed(&self) -> bool {
-        self.subscriptions != [0; 3]
-    }
-
-    /// Redis's letters for the state of the connection.
-    fn flags(&self, is_in_multi: bool, is_blocked: bool) -> String {
-        let flags = [
-            (self.is_subscribed(), 'P'),
-            (is_in_multi, 'x'),
-            (is_blocked, 'b'),
-            (self.cache.is_some(), 't'),
-            (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
-        ];
-        let set: String =
-            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
-        if set.is_empty() { "N".to_owned() } else { set }
-    }
 }
 
 impl ClientInfo {
@@ -453,6 +353,105 @@ impl ClientInfo {
         );
         line
     }
+}
+
+/// The state of a connection after a batch of commands.
+#[derive(Clone, Copy)]
+pub(crate) struct ClientActivity {
+    /// Number of the last command.
+    pub(crate) command: u16,
+    /// Number of commands since MULTI; `None` outside a transaction.
+    pub(crate) queued: Option<usize>,
+    /// Number of watched keys.
+    pub(crate) watched: usize,
+    /// Memory of the connection in bytes.
+    pub(crate) memory_bytes: usize,
+}
+
+/// A handle for aborting the task of a connection. It is empty until the task is spawned.
+#[derive(Clone, Default)]
+pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
+
+impl ConnectionTask {
+    pub(crate) fn set(&self, task: AbortHandle) {
+        let _ = self.0.set(task);
+    }
+
+    fn abort(&self) {
+        self.0.get().inspect(|task| task.abort());
+    }
+
+    /// Opens an account in the memory budget for clients. If the budget closes the account, the
+    /// task is aborted.
+    fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
+        let task = self.clone();
+        node.account(move || {
+            tracing::warn!(
+                "closed the Redis connection of {address}: the clients of this node use too much \
+                 memory, and this client used the most"
+            );
+            task.abort();
+        })
+    }
+}
+
+/// How `CLIENT UNBLOCK` ends a client's wait.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unblock {
+    /// The command ends as if it had timed out.
+    AsTimeout,
+    WithError,
+}
+
+/// Attributes that the client sets or selects.
+#[derive(Clone, Default)]
+pub(crate) struct ClientDetails {
+    pub(crate) name: String,
+    /// Name of the user that the client has authenticated as.
+    pub(crate) user: String,
+    /// The id of that user. `None` unless the client has a login that was checked against the
+    /// cluster's users.
+    pub(crate) user_id: Option<u64>,
+    pub(crate) library_name: String,
+    pub(crate) library_version: String,
+    pub(crate) protocol: Protocol,
+    pub(crate) table: String,
+    /// True if that table is strict.
+    pub(crate) is_strict: bool,
+    /// The database number by which the table was selected, unless that was by its name.
+    pub(crate) number: Option<u8>,
+    /// Numbers of subscriptions: to channels, patterns and shard channels.
+    pub(crate) subscriptions: [usize; 3],
+    /// Tracking settings, if the client has turned on CLIENT TRACKING.
+    pub(crate) cache: Option<TrackingMode>,
+}
+
+impl ClientDetails {
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions != [0; 3]
+    }
+
+    /// Redis's letters for the state of the connection.
+    fn flags(&self, is_in_multi: bool, is_blocked: bool) -> String {
+        let flags = [
+            (self.is_subscribed(), 'P'),
+            (is_in_multi, 'x'),
+            (is_blocked, 'b'),
+            (self.cache.is_some(), 't'),
+            (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
+        ];
+        let set: String =
+            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+        if set.is_empty() { "N".to_owned() } else { set }
+    }
+}
+
+/// Destination and mode of a client's invalidation messages.
+#[derive(Clone, Copy)]
+pub(crate) struct TrackingMode {
+    /// Id of another connection that receives this connection's invalidations.
+    pub(crate) redirect: Option<u64>,
+    pub(crate) is_broadcast: bool,
 }
 
 fn seconds_since(then: u64) -> u64 {

@@ -38,13 +38,6 @@ pub(crate) struct ClientPause {
     ended: Notify,
 }
 
-/// The end of the current pause in each mode, `ALL` and `WRITE`.
-#[derive(Clone, Copy, Default)]
-struct PauseDeadlines {
-    all: Option<Instant>,
-    writes: Option<Instant>,
-}
-
 impl ClientPause {
     /// Returns false if no pause is active. An expired pause still counts until the next call of
     /// [`ClientPause::blocks`].
@@ -96,9 +89,24 @@ impl ClientPause {
     }
 }
 
+/// The end of the current pause in each mode, `ALL` and `WRITE`.
+#[derive(Clone, Copy, Default)]
+struct PauseDeadlines {
+    all: Option<Instant>,
+    writes: Option<Instant>,
+}
+
 /// A leaky bucket for the time during which clients have paused any table of this node.
 #[derive(Clone, Default)]
 pub(crate) struct PauseBudget(Arc<Mutex<Bucket>>);
+
+impl PauseBudget {
+    /// Starts to charge a pause that lasts at most `time`. If the budget is too small, returns the
+    /// time that is left in it.
+    pub(crate) fn charge(&self, time: Duration) -> Result<PauseCharge, Duration> {
+        lock(&self.0).begin(Instant::now(), time).map(|()| PauseCharge(self.clone()))
+    }
+}
 
 #[derive(Default)]
 struct Bucket {
@@ -138,14 +146,6 @@ impl Bucket {
 
 /// Spends the budget until it is dropped.
 pub(crate) struct PauseCharge(PauseBudget);
-
-impl PauseBudget {
-    /// Starts to charge a pause that lasts at most `time`. If the budget is too small, returns the
-    /// time that is left in it.
-    pub(crate) fn charge(&self, time: Duration) -> Result<PauseCharge, Duration> {
-        lock(&self.0).begin(Instant::now(), time).map(|()| PauseCharge(self.clone()))
-    }
-}
 
 impl Drop for PauseCharge {
     fn drop(&mut self) {

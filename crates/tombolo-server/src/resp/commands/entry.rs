@@ -64,6 +64,28 @@ pub(crate) struct CommandEntry {
     pub(crate) keeps_caching: bool,
 }
 
+impl CommandEntry {
+    pub(super) const fn secret_from(
+        self,
+        secret_from: fn(Args<'_>) -> Option<usize>,
+    ) -> CommandEntry {
+        CommandEntry { secret_from, ..self }
+    }
+
+    pub(super) const fn script_at(self, position: usize) -> CommandEntry {
+        CommandEntry { script_at: Some(position), ..self }
+    }
+
+    /// Raises the size limit of the command. Its work must be at most proportional to its size.
+    pub(super) const fn takes_mib(self, mebibytes: usize) -> CommandEntry {
+        CommandEntry { max_bytes: mebibytes << 20, ..self }
+    }
+
+    pub(super) const fn keeps_caching(self) -> CommandEntry {
+        CommandEntry { keeps_caching: true, ..self }
+    }
+}
+
 const fn entry(run: Handler, spec: Spec) -> CommandEntry {
     CommandEntry {
         spec,
@@ -107,28 +129,6 @@ pub(super) const fn exec(spec: Spec) -> CommandEntry {
 pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     session.server().commands().help(session.spec(), reply);
     Ok(())
-}
-
-impl CommandEntry {
-    pub(super) const fn secret_from(
-        self,
-        secret_from: fn(Args<'_>) -> Option<usize>,
-    ) -> CommandEntry {
-        CommandEntry { secret_from, ..self }
-    }
-
-    pub(super) const fn script_at(self, position: usize) -> CommandEntry {
-        CommandEntry { script_at: Some(position), ..self }
-    }
-
-    /// Raises the size limit of the command. Its work must be at most proportional to its size.
-    pub(super) const fn takes_mib(self, mebibytes: usize) -> CommandEntry {
-        CommandEntry { max_bytes: mebibytes << 20, ..self }
-    }
-
-    pub(super) const fn keeps_caching(self) -> CommandEntry {
-        CommandEntry { keeps_caching: true, ..self }
-    }
 }
 
 /// Calls `check` with the arguments of a command line.

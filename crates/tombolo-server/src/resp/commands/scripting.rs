@@ -113,16 +113,16 @@ struct LibraryChange {
     replies_with_name: bool,
 }
 
-/// Libraries as a client sends them.
-enum LibraryPayload {
-    Source(Vec<u8>),
-    Dump(Vec<u8>),
-}
-
 impl LibraryChange {
     fn deleting(gone: Vec<String>) -> LibraryChange {
         LibraryChange { texts: None, gone, replaces: true, replies_with_name: false }
     }
+}
+
+/// Libraries as a client sends them.
+enum LibraryPayload {
+    Source(Vec<u8>),
+    Dump(Vec<u8>),
 }
 
 async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -44,8 +44,7 @@ use tombolo_redis::protocol::{
 };
 use tombolo_redis::spec::Done;
 
-use super::clients::BlockedClients;
-use super::clients::ClientInfo;
+use super::clients::{BlockedClients, ClientInfo};
 use super::commands::entry::AsyncHandler;
 use super::dispatch::{self, CallOutcome, CallResults, Pipeline, ReceivedCommand, Step};
 use super::execute::{BlockedCommand, RunLength, WaiterBackoff, execute_long, parse_call_result};
@@ -108,30 +107,6 @@ pub(crate) struct Connection {
     /// The arguments with which a blocking command is retried. They can differ from the input:
     /// `XREAD` replaces the id `$` with the stream's last id at the time of the first attempt.
     pinned: Option<Arc<Command>>,
-}
-
-/// What has woken an idle connection.
-enum ConnectionEvent {
-    /// Input has arrived.
-    Input,
-    /// A push message has arrived, such as a published message or an invalidation.
-    Message,
-    /// The client has closed the connection, a time limit has passed, or the user was deleted.
-    End,
-}
-
-/// Why [`Connection::execute`] has returned.
-enum BatchEnd {
-    /// No complete command is left in the input.
-    Drained,
-    /// The replies must be sent before more commands run.
-    RepliesFull,
-    /// The connection has used up its turn, and must let others run.
-    Yield,
-    /// The current command has to wait. The number is its size in the read buffer, where it stays.
-    Waiting(Step, usize),
-    /// The connection closes once the replies are sent.
-    Close,
 }
 
 impl Connection {
@@ -1111,6 +1086,30 @@ impl Connection {
             }
         }
     }
+}
+
+/// What has woken an idle connection.
+enum ConnectionEvent {
+    /// Input has arrived.
+    Input,
+    /// A push message has arrived, such as a published message or an invalidation.
+    Message,
+    /// The client has closed the connection, a time limit has passed, or the user was deleted.
+    End,
+}
+
+/// Why [`Connection::execute`] has returned.
+enum BatchEnd {
+    /// No complete command is left in the input.
+    Drained,
+    /// The replies must be sent before more commands run.
+    RepliesFull,
+    /// The connection has used up its turn, and must let others run.
+    Yield,
+    /// The current command has to wait. The number is its size in the read buffer, where it stays.
+    Waiting(Step, usize),
+    /// The connection closes once the replies are sent.
+    Close,
 }
 
 /// Returns true if the replies have to be sent before another command runs.

@@ -60,6 +60,47 @@ const LONG_TRANSACTION_BYTES: usize = 256 << 10;
 /// Approximate memory of a queued command besides its arguments, in bytes.
 const QUEUED_COMMAND_OVERHEAD: usize = 64;
 
+/// The result of one attempt to run a command: it is done, or has to wait for something.
+pub(crate) enum Step {
+    /// The reply is written.
+    Done,
+    /// The command has not begun, because the selected database number may mean another table now.
+    /// The session has to select the number again.
+    FollowNumber,
+    /// The command waits for the end of `CLIENT PAUSE` or `TOMBOLO PAUSE`.
+    Paused,
+    /// The command waits until a large transaction has released the table's lock.
+    Congested,
+    /// The command reads a strict table, and waits for a read barrier.
+    Barrier,
+    /// The command has to be packed into a call, which goes to the leader. `EXEC` always takes this
+    /// step; its call runs on this node if the transaction only reads.
+    Call,
+    /// The command needs too much work for the connection's thread, and has to run on its own.
+    Long,
+    /// The command waits until the messages of earlier scripts are published, or until earlier
+    /// subscriptions are confirmed. That keeps the order of a connection's effects.
+    BehindMessages,
+    /// The command would take an element from a blocked client that came first, and retries
+    /// shortly.
+    BehindWaiters,
+    /// A blocking command, such as `BLPOP`, has found no element.
+    NoElement,
+    /// The command continues in this asynchronous handler.
+    Later(AsyncHandler),
+    /// Like `Later`, but the client decides how long the command waits, as with `WAIT`.
+    Waits(AsyncHandler),
+}
+
+impl From<Executed> for Step {
+    fn from(executed: Executed) -> Step {
+        match executed {
+            Executed::Replied => Step::Done,
+            Executed::Nothing => Step::NoElement,
+        }
+    }
+}
+
 // The fast path: batches of data commands.
 
 /// Runs the current command of `requests`, and the following ones for as long as they may join the
@@ -682,47 +723,6 @@ fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> D
 }
 
 // The end of an attempt: errors, statistics and `MONITOR`.
-
-/// The result of one attempt to run a command: it is done, or has to wait for something.
-pub(crate) enum Step {
-    /// The reply is written.
-    Done,
-    /// The command has not begun, because the selected database number may mean another table now.
-    /// The session has to select the number again.
-    FollowNumber,
-    /// The command waits for the end of `CLIENT PAUSE` or `TOMBOLO PAUSE`.
-    Paused,
-    /// The command waits until a large transaction has released the table's lock.
-    Congested,
-    /// The command reads a strict table, and waits for a read barrier.
-    Barrier,
-    /// The command has to be packed into a call, which goes to the leader. `EXEC` always takes this
-    /// step; its call runs on this node if the transaction only reads.
-    Call,
-    /// The command needs too much work for the connection's thread, and has to run on its own.
-    Long,
-    /// The command waits until the messages of earlier scripts are published, or until earlier
-    /// subscriptions are confirmed. That keeps the order of a connection's effects.
-    BehindMessages,
-    /// The command would take an element from a blocked client that came first, and retries
-    /// shortly.
-    BehindWaiters,
-    /// A blocking command, such as `BLPOP`, has found no element.
-    NoElement,
-    /// The command continues in this asynchronous handler.
-    Later(AsyncHandler),
-    /// Like `Later`, but the client decides how long the command waits, as with `WAIT`.
-    Waits(AsyncHandler),
-}
-
-impl From<Executed> for Step {
-    fn from(executed: Executed) -> Step {
-        match executed {
-            Executed::Replied => Step::Done,
-            Executed::Nothing => Step::NoElement,
-        }
-    }
-}
 
 /// Ends an attempt whose reply begins at the offset `start`. If the command has failed, its partial
 /// reply is replaced with the error. Returns [`Step::Done`], or the step in which the command

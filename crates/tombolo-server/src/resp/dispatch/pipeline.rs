@@ -79,64 +79,6 @@ pub(crate) struct Pipeline {
     has_revocation: bool,
 }
 
-/// What a pipeline remembers about a command, so that it need not parse the command again.
-#[derive(Clone, Copy)]
-struct JoinedCommand {
-    spec: &'static Spec,
-    /// The size of the command in the input, in bytes.
-    size: usize,
-    /// Set if the command looks like a lock or a job queue.
-    risky_use: Option<RiskyUse>,
-}
-
-/// A complete command in the input of a connection.
-#[derive(Clone, Copy)]
-pub(crate) struct ReceivedCommand<'a> {
-    pub(crate) args: Args<'a>,
-    /// The command as the client has sent it.
-    pub(crate) bytes: &'a [u8],
-}
-
-struct OpenTransaction {
-    /// The offset of the transaction's first command in [`Pipeline::commands`].
-    start: usize,
-    writes: bool,
-}
-
-/// The length of a prefix of a pipeline, in commands and in bytes of data commands.
-#[derive(Default)]
-struct PipelinePrefix {
-    commands: usize,
-    bytes: usize,
-}
-
-/// What has become of a pipeline's call.
-pub(crate) enum CallOutcome {
-    /// The call has run. These are its encoded replies.
-    Replied(Arc<[u8]>),
-    /// An `EXEC` has run no data command: the transaction had none, or a watched key has changed.
-    Idle,
-    /// The call was refused without any effect. Each command may still succeed alone.
-    NoEffect(Failure),
-    /// All commands have failed, or their outcome is unknown.
-    Failed(Failure),
-}
-
-/// Returns true if a transaction of this client can be part of a larger pipeline. It cannot if this
-/// node has to do more for it than check each command, for example check watched keys.
-fn takes_transactions(session: &Session) -> bool {
-    session.watches().tables().next().is_none()
-        && session.tracking().is_none()
-        && session.table().is_writable()
-        && !session.table().is_paused()
-        && session.check_not_typed().is_ok()
-}
-
-/// Returns true for `TOMBOLO LEASE`, whose subcommands touch no key.
-fn is_lease_command(spec: &Spec) -> bool {
-    spec.name == "tombolo|lease"
-}
-
 impl Pipeline {
     /// Begins a pipeline with the current command, which is `EXEC` or needs the leader.
     /// `more_bytes` is the size of the further commands for which memory is allocated in advance.
@@ -445,6 +387,64 @@ impl Pipeline {
         };
         finish_attempt(session, ended, start, reply)
     }
+}
+
+/// What a pipeline remembers about a command, so that it need not parse the command again.
+#[derive(Clone, Copy)]
+struct JoinedCommand {
+    spec: &'static Spec,
+    /// The size of the command in the input, in bytes.
+    size: usize,
+    /// Set if the command looks like a lock or a job queue.
+    risky_use: Option<RiskyUse>,
+}
+
+/// A complete command in the input of a connection.
+#[derive(Clone, Copy)]
+pub(crate) struct ReceivedCommand<'a> {
+    pub(crate) args: Args<'a>,
+    /// The command as the client has sent it.
+    pub(crate) bytes: &'a [u8],
+}
+
+struct OpenTransaction {
+    /// The offset of the transaction's first command in [`Pipeline::commands`].
+    start: usize,
+    writes: bool,
+}
+
+/// The length of a prefix of a pipeline, in commands and in bytes of data commands.
+#[derive(Default)]
+struct PipelinePrefix {
+    commands: usize,
+    bytes: usize,
+}
+
+/// What has become of a pipeline's call.
+pub(crate) enum CallOutcome {
+    /// The call has run. These are its encoded replies.
+    Replied(Arc<[u8]>),
+    /// An `EXEC` has run no data command: the transaction had none, or a watched key has changed.
+    Idle,
+    /// The call was refused without any effect. Each command may still succeed alone.
+    NoEffect(Failure),
+    /// All commands have failed, or their outcome is unknown.
+    Failed(Failure),
+}
+
+/// Returns true if a transaction of this client can be part of a larger pipeline. It cannot if this
+/// node has to do more for it than check each command, for example check watched keys.
+fn takes_transactions(session: &Session) -> bool {
+    session.watches().tables().next().is_none()
+        && session.tracking().is_none()
+        && session.table().is_writable()
+        && !session.table().is_paused()
+        && session.check_not_typed().is_ok()
+}
+
+/// Returns true for `TOMBOLO LEASE`, whose subcommands touch no key.
+fn is_lease_command(spec: &Spec) -> bool {
+    spec.name == "tombolo|lease"
 }
 
 /// The results of a call, which its data commands take one by one.

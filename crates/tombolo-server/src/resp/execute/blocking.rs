@@ -209,14 +209,6 @@ pub(super) struct TicketGuard {
     ticket: Option<Ticket>,
 }
 
-/// Sends a request about a ticket to the leader. Returns false if the leader replies that the key
-/// is locked.
-async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, WriteError> {
-    let argument = &errand.encode();
-    let call = Call { procedure: Errand::PROCEDURE, argument, ..Call::default() };
-    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *Errand::BUSY)
-}
-
 impl TicketGuard {
     /// Takes over the ticket of an attempt that has found no element.
     pub(super) fn new(table: RawTable, ticket: Ticket) -> TicketGuard {
@@ -278,6 +270,14 @@ impl Drop for TicketGuard {
             task::spawn(async move { _ = send_ticket_request(&table, &Errand::Leave(id)).await });
         }
     }
+}
+
+/// Sends a request about a ticket to the leader. Returns false if the leader replies that the key
+/// is locked.
+async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, WriteError> {
+    let argument = &errand.encode();
+    let call = Call { procedure: Errand::PROCEDURE, argument, ..Call::default() };
+    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *Errand::BUSY)
 }
 
 /// Wakes a consumer in `XREADGROUP … BLOCK … CLAIM` when a pending entry has become idle.

@@ -92,39 +92,6 @@ pub(crate) struct LocalBatch<'b> {
     transactions: MeteredTransactions<'b>,
 }
 
-/// The transactions of a batch, with the limit on the time for which they hold the lock.
-struct MeteredTransactions<'b> {
-    batch: TransactionBatch<'b>,
-    /// Units of work since the lock was taken. Meaningless while `batch` is not locked.
-    work_under_lock: u64,
-}
-
-/// Calls `run` with a batch for the selected table, and releases the table's lock afterwards.
-///
-/// `run` must not change the session's table, user or protocol.
-#[inline]
-pub(crate) fn with_batch<R>(
-    session: &mut Session,
-    protocol: Protocol,
-    run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
-) -> R {
-    let handles = Arc::clone(session.handles());
-    debug_assert_eq!(handles.table.name(), session.table().name());
-    let server = &*handles.server;
-    let text_of = &|reference: &[u8]| text_of(server.node(), reference);
-    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
-    let header = Header { manners: session.manners(), ..header(session, protocol) };
-    let mut batch = LocalBatch {
-        host: &host,
-        executor: Executor::new(&host, &header),
-        transactions: MeteredTransactions {
-            batch: handles.table.transactions(),
-            work_under_lock: 0,
-        },
-    };
-    run(session, &mut batch)
-}
-
 impl LocalBatch<'_> {
     /// Releases the table's lock until the next write. Call this before anything that may wait, or
     /// that takes a lock which others hold while they use a table.
@@ -168,34 +135,11 @@ impl LocalBatch<'_> {
     }
 }
 
-/// A command with everything that its transaction needs. The transaction may run more than once,
-/// for example if another thread has changed its keys.
-struct MeteredCommand<'c, 'e> {
-    session: &'c mut Session,
-    executor: &'c mut Executor<'e>,
-    spec: &'c Spec,
-    args: Args<'c>,
-    reply: &'c mut Reply,
-    reply_start: usize,
-    /// Units of work that were done before the next run, under the same hold of the lock.
-    earlier_work: u64,
-    /// Units of work of all runs so far.
-    work: u64,
-}
-
-impl MeteredCommand<'_, '_> {
-    // Out of line, because reads, direct transactions and staged ones each call it.
-    #[inline(never)]
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
-        self.reply.truncate(self.reply_start);
-        let allowance =
-            self.session.server().clients().scheduler().allowance_after(self.earlier_work);
-        self.session.meter_mut().allow(transaction, allowance);
-        let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
-        let executed = executed.map_err(TransactionFailure::from);
-        self.work += self.session.meter_mut().count_work(transaction);
-        executed
-    }
+/// The transactions of a batch, with the limit on the time for which they hold the lock.
+struct MeteredTransactions<'b> {
+    batch: TransactionBatch<'b>,
+    /// Units of work since the lock was taken. Meaningless while `batch` is not locked.
+    work_under_lock: u64,
 }
 
 impl MeteredTransactions<'_> {
@@ -289,6 +233,62 @@ impl MeteredTransactions<'_> {
         if self.work_under_lock > MAX_WORK_UNDER_LOCK {
             self.batch.unlock();
         }
+    }
+}
+
+/// Calls `run` with a batch for the selected table, and releases the table's lock afterwards.
+///
+/// `run` must not change the session's table, user or protocol.
+#[inline]
+pub(crate) fn with_batch<R>(
+    session: &mut Session,
+    protocol: Protocol,
+    run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
+) -> R {
+    let handles = Arc::clone(session.handles());
+    debug_assert_eq!(handles.table.name(), session.table().name());
+    let server = &*handles.server;
+    let text_of = &|reference: &[u8]| text_of(server.node(), reference);
+    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
+    let header = Header { manners: session.manners(), ..header(session, protocol) };
+    let mut batch = LocalBatch {
+        host: &host,
+        executor: Executor::new(&host, &header),
+        transactions: MeteredTransactions {
+            batch: handles.table.transactions(),
+            work_under_lock: 0,
+        },
+    };
+    run(session, &mut batch)
+}
+
+/// A command with everything that its transaction needs. The transaction may run more than once,
+/// for example if another thread has changed its keys.
+struct MeteredCommand<'c, 'e> {
+    session: &'c mut Session,
+    executor: &'c mut Executor<'e>,
+    spec: &'c Spec,
+    args: Args<'c>,
+    reply: &'c mut Reply,
+    reply_start: usize,
+    /// Units of work that were done before the next run, under the same hold of the lock.
+    earlier_work: u64,
+    /// Units of work of all runs so far.
+    work: u64,
+}
+
+impl MeteredCommand<'_, '_> {
+    // Out of line, because reads, direct transactions and staged ones each call it.
+    #[inline(never)]
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
+        self.reply.truncate(self.reply_start);
+        let allowance =
+            self.session.server().clients().scheduler().allowance_after(self.earlier_work);
+        self.session.meter_mut().allow(transaction, allowance);
+        let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
+        let executed = executed.map_err(TransactionFailure::from);
+        self.work += self.session.meter_mut().count_work(transaction);
+        executed
     }
 }
 

@@ -157,22 +157,6 @@ type CachedVersion = (u64, Option<Receipt>);
 #[derive(Default)]
 pub(crate) struct TrackedKeys(Mutex<TrackingTable>);
 
-#[derive(Default)]
-struct TrackingTable {
-    /// For each key the clients that have read it, with the version that each has seen.
-    readers: HashMap<Arc<[u8]>, Vec<CachedVersion>>,
-    /// For each key, the `NOLOOP` clients that are writing it now. The flag is true if an
-    /// invalidation for that client was deferred.
-    deferred: HashMap<Arc<[u8]>, Vec<(u64, bool)>>,
-    /// The approximate memory of `readers`, in bytes.
-    ///
-    /// Invariant: it is 0 exactly if `readers` is empty.
-    bytes: usize,
-    /// The account for these bytes in the budget for clients. If the budget closes it, all keys are
-    /// invalidated.
-    account: Option<Account>,
-}
-
 impl TrackedKeys {
     /// Records that a client is about to read a key, so that the key's next change invalidates it.
     pub(crate) fn note(&self, caches: &TrackingClients, client: u64, table: &RawTable, key: &[u8]) {
@@ -326,6 +310,22 @@ impl TrackedKeys {
         drop(tracked);
         caches.flushed();
     }
+}
+
+#[derive(Default)]
+struct TrackingTable {
+    /// For each key the clients that have read it, with the version that each has seen.
+    readers: HashMap<Arc<[u8]>, Vec<CachedVersion>>,
+    /// For each key, the `NOLOOP` clients that are writing it now. The flag is true if an
+    /// invalidation for that client was deferred.
+    deferred: HashMap<Arc<[u8]>, Vec<(u64, bool)>>,
+    /// The approximate memory of `readers`, in bytes.
+    ///
+    /// Invariant: it is 0 exactly if `readers` is empty.
+    bytes: usize,
+    /// The account for these bytes in the budget for clients. If the budget closes it, all keys are
+    /// invalidated.
+    account: Option<Account>,
 }
 
 impl TrackingTable {

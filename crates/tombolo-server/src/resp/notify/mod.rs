@@ -62,52 +62,6 @@ pub(crate) struct Notifier {
     pub(crate) caches: TrackingClients,
 }
 
-/// A table whose changes are followed.
-pub(crate) struct FollowedTable {
-    pub(crate) table: RawTable,
-    /// Database number of the table, for notifications.
-    database: AtomicU8,
-    /// True if the table had an outage at the last check.
-    is_unserved: AtomicBool,
-    /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
-    reported: AtomicU64,
-    pub(crate) readers: TrackedKeys,
-    /// The position in the table's feed. Lock it before `readers`.
-    reading: Mutex<FeedPosition>,
-}
-
-/// The position in the change feed of a table, with the state for naming events.
-struct FeedPosition {
-    watch: Watch,
-    endings: KeyEndTracker,
-    /// The announcements of the transaction whose changes are being read, if it has made any.
-    announced: Option<Vec<u8>>,
-    /// The table's count of [skipped writes](RawTable::skips) at the last check.
-    skips: u64,
-    /// The waker of the table's task. Connections poll the feed with this waker too, so that the
-    /// task stays registered.
-    task: Waker,
-}
-
-/// Changes that are reported together, usually those of one command.
-#[derive(Default)]
-struct ChangeBatch {
-    /// The keys to invalidate in the caches of clients.
-    written: Vec<ChangedKey>,
-    /// The latest notification, if it concerns a collection or a counter. It is not repeated for
-    /// further records of that key.
-    latest: Option<(Arc<[u8]>, EventName)>,
-}
-
-impl ChangeBatch {
-    fn note(&mut self, key: Arc<[u8]>, is_element: bool) {
-        match self.written.iter_mut().rev().take(MAX_BATCH_CHANGES).find(|known| known.key == key) {
-            Some(known) => known.is_element |= is_element,
-            None => self.written.push(ChangedKey { key, is_element }),
-        }
-    }
-}
-
 impl Notifier {
     pub(crate) fn new(node: Node, registry: Arc<ClientRegistry>) -> Notifier {
         Notifier {
@@ -293,36 +247,18 @@ impl Notifier {
     }
 }
 
-fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
-    if is_long { aside(step) } else { step() }
-}
-
-/// The task of a followed table. Reports its changes until it is dropped, or no client needs them.
-async fn run(
-    notifier: Weak<Notifier>,
-    followed: Weak<FollowedTable>,
-    expiries: impl Future<Output = ()>,
-) {
-    let mut polls = tokio::time::interval(SKIP_POLL_INTERVAL);
-    let invalidated = poll_fn(|context| {
-        while polls.poll_tick(context).is_ready() {}
-        let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
-            return Poll::Ready(());
-        };
-        if notifier.drop_unwanted(followed.table.name()) {
-            return Poll::Ready(());
-        }
-        lock(&followed.reading).task.clone_from(context.waker());
-        // `report_changes` is ready once the table was dropped, which invalidates everything cached
-        // from it.
-        followed.report_changes(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
-    });
-    tokio::select! {
-        () = invalidated => {}
-        // Dropping the table ends both futures. Let the first one finish, because it invalidates
-        // the caches.
-        () = async { expiries.await; pending::<()>().await } => {}
-    }
+/// A table whose changes are followed.
+pub(crate) struct FollowedTable {
+    pub(crate) table: RawTable,
+    /// Database number of the table, for notifications.
+    database: AtomicU8,
+    /// True if the table had an outage at the last check.
+    is_unserved: AtomicBool,
+    /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
+    reported: AtomicU64,
+    pub(crate) readers: TrackedKeys,
+    /// The position in the table's feed. Lock it before `readers`.
+    reading: Mutex<FeedPosition>,
 }
 
 impl FollowedTable {
@@ -532,5 +468,69 @@ impl FollowedTable {
             let database = self.database.load(Ordering::Relaxed);
             notifier.publisher.publish(&notifier.node, database, keyspace::DELETED, &key);
         }
+    }
+}
+
+/// The position in the change feed of a table, with the state for naming events.
+struct FeedPosition {
+    watch: Watch,
+    endings: KeyEndTracker,
+    /// The announcements of the transaction whose changes are being read, if it has made any.
+    announced: Option<Vec<u8>>,
+    /// The table's count of [skipped writes](RawTable::skips) at the last check.
+    skips: u64,
+    /// The waker of the table's task. Connections poll the feed with this waker too, so that the
+    /// task stays registered.
+    task: Waker,
+}
+
+/// Changes that are reported together, usually those of one command.
+#[derive(Default)]
+struct ChangeBatch {
+    /// The keys to invalidate in the caches of clients.
+    written: Vec<ChangedKey>,
+    /// The latest notification, if it concerns a collection or a counter. It is not repeated for
+    /// further records of that key.
+    latest: Option<(Arc<[u8]>, EventName)>,
+}
+
+impl ChangeBatch {
+    fn note(&mut self, key: Arc<[u8]>, is_element: bool) {
+        match self.written.iter_mut().rev().take(MAX_BATCH_CHANGES).find(|known| known.key == key) {
+            Some(known) => known.is_element |= is_element,
+            None => self.written.push(ChangedKey { key, is_element }),
+        }
+    }
+}
+
+fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
+    if is_long { aside(step) } else { step() }
+}
+
+/// The task of a followed table. Reports its changes until it is dropped, or no client needs them.
+async fn run(
+    notifier: Weak<Notifier>,
+    followed: Weak<FollowedTable>,
+    expiries: impl Future<Output = ()>,
+) {
+    let mut polls = tokio::time::interval(SKIP_POLL_INTERVAL);
+    let invalidated = poll_fn(|context| {
+        while polls.poll_tick(context).is_ready() {}
+        let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
+            return Poll::Ready(());
+        };
+        if notifier.drop_unwanted(followed.table.name()) {
+            return Poll::Ready(());
+        }
+        lock(&followed.reading).task.clone_from(context.waker());
+        // `report_changes` is ready once the table was dropped, which invalidates everything cached
+        // from it.
+        followed.report_changes(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
+    });
+    tokio::select! {
+        () = invalidated => {}
+        // Dropping the table ends both futures. Let the first one finish, because it invalidates
+        // the caches.
+        () = async { expiries.await; pending::<()>().await } => {}
     }
 }

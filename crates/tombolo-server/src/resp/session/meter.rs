@@ -17,8 +17,7 @@ use tombolo_data::{Allowance, Transaction};
 use tombolo_redis::Notes;
 use tombolo_redis::spec::Spec;
 
-use crate::resp::statistics::ServerCounters;
-use crate::resp::statistics::Statistics;
+use crate::resp::statistics::{ServerCounters, Statistics};
 
 /// The length of a turn: how long a connection may run commands before it yields, in nanoseconds.
 const TURN_NANOS: u64 = 1_000_000;

@@ -41,18 +41,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use tombolo::Receipt;
-use tombolo::SubscribeError;
-use tombolo::WriteError;
 use tombolo::raw::{Account, RawTable};
+use tombolo::{Receipt, SubscribeError, WriteError};
 use tombolo_platform::task;
-use tombolo_redis::Notes;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
     self, ADMIN, Done, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
 };
-use tombolo_redis::{Announces, DATABASES, Manners, Refusal, Ticket, Yields, check_publish};
+use tombolo_redis::{Announces, DATABASES, Manners, Notes, Refusal, Ticket, Yields, check_publish};
 
 use super::acl::{DEFAULT_USER, log, user_number};
 use super::clients::invalidations::CommandKeys;
@@ -177,6 +174,21 @@ impl Session {
     /// Makes the connection close once the reply to the current command is sent.
     pub(crate) fn close_after_reply(&mut self) {
         self.closes = true;
+    }
+
+    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a data
+    /// command. No data command changes that state, so one test covers an entire batch.
+    #[inline]
+    pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
+        self.login.is_authenticated
+            && self.login.early.is_none()
+            && self.queue.is_none()
+            && self.selection.provisional == 0
+            && !self.client.is_sentinel
+            && !self.subscriptions.restricts(protocol)
+            && !self.subscriptions.has_unconfirmed()
+            && !self.selection.table.is_typed()
+            && !needs_read_barrier(&self.selection.table)
     }
 
     // Access to the parts. A part that is handed out mutably upholds its own invariants.
@@ -316,6 +328,11 @@ impl Session {
         (&self.server, &self.client, &mut self.subscriptions)
     }
 
+    /// Returns the node's Sentinel, if the client has connected to the Sentinel port.
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.server.failover().sentinel().filter(|_| self.client.is_sentinel)
+    }
+
     // The current command.
 
     /// Makes a received command the current one, before its checks. `spec` is `None` for an
@@ -348,15 +365,51 @@ impl Session {
         self.current.spec
     }
 
+    /// Returns the command table entry of the running command.
+    pub(crate) fn spec(&self) -> &'static Spec {
+        self.current.spec.expect("only a known command runs")
+    }
+
     /// Replaces the current command without counting a new one. `EXEC` does so for each queued
     /// command, so that errors and ACL refusals name that command.
     pub(crate) fn set_command(&mut self, spec: Option<&'static Spec>) {
         self.current.spec = spec;
     }
 
+    /// Returns the client context that the executor needs for the current command: the user, the
+    /// command's ticket in the wait queues, and the keyspace events that are wanted.
+    #[inline]
+    pub(crate) fn manners(&self) -> Manners {
+        let CurrentCommand { ticket, yields, .. } = self.current;
+        let table = self.selection.table_number;
+        let Login { number: user, is_unrestricted, .. } = self.login;
+        let announcing = self.announcing(Announces::Commands);
+        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
+    }
+
+    /// Returns a client context that only asks for keyspace events, and only if notifications are
+    /// on.
+    #[inline]
+    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
+        let classes = self.server.notifier().publisher.classes();
+        match classes.any() {
+            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
+            false => Manners::default(),
+        }
+    }
+
     /// Returns the ticket of the current command in the leader's wait queues, if it has one.
     pub(crate) fn ticket(&self) -> Option<Ticket> {
         self.current.ticket
+    }
+
+    /// Returns a new ticket for the leader's wait queues. The leader assigns its rank.
+    pub(crate) fn new_ticket(&self) -> Ticket {
+        Ticket {
+            rank: None,
+            node: self.server.run_info().node_number(),
+            id: tombolo_platform::random(),
+        }
     }
 
     /// Gives the current command, which may block, a ticket for the leader's wait queues.
@@ -388,381 +441,7 @@ impl Session {
         self.current.yields = Yields::ToAll;
     }
 
-    /// Attributes the time since the last measurement to the commands that have run in it.
-    pub(crate) fn read_clock(&mut self) {
-        self.meter.read_clock(self.server.statistics());
-    }
-
-    /// Adds the commands and lookups of this connection to the counters of the server.
-    pub(crate) fn report_counts(&mut self) {
-        self.meter.report(self.server.counters());
-    }
-
-    // MULTI and WATCH.
-
-    /// Starts to queue commands. The connection must not be in a transaction.
-    pub(crate) fn begin_multi(&mut self) {
-        debug_assert!(self.queue.is_none(), "MULTI calls are not nested");
-        self.queue = Some(Box::new(MultiQueue::new(self.selected())));
-    }
-
-    /// Ends the transaction, for `EXEC` or `DISCARD`. Returns its commands and the watched keys,
-    /// which end with it. Returns `None`, and changes nothing, outside a transaction.
-    pub(crate) fn take_multi(&mut self) -> Option<(Box<MultiQueue>, WatchedKeys)> {
-        Some((self.queue.take()?, std::mem::take(&mut self.watches)))
-    }
-
-    /// Reverses [`Session::take_multi`], so that `EXEC` can be attempted again.
-    pub(crate) fn restore_multi(&mut self, queue: Box<MultiQueue>, watches: WatchedKeys) {
-        assert!(self.queue.is_none(), "no command runs between two attempts of an EXEC");
-        self.queue = Some(queue);
-        self.watches = watches;
-    }
-
-    /// Watches keys of the selected table. Fails if the connection would watch too many.
-    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
-        debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
-        self.watches.add(&self.selection.table, keys)?;
-        self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
-        Ok(())
-    }
-
-    pub(crate) fn unwatch(&mut self) {
-        self.watches = WatchedKeys::default();
-    }
-
-    // Writes and their acknowledgements.
-
-    /// Records a local write to the selected table. Its reply waits for acknowledgements.
-    #[inline]
-    pub(crate) fn record_local_write(&mut self, receipt: Receipt) {
-        self.writes.wrote_to_selected(&self.selection.table, receipt);
-    }
-
-    /// Queues the messages that the current script has published, until its write is acknowledged.
-    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
-        self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
-    }
-
-    /// Waits until the pending writes are acknowledged. For each write that times out, replaces
-    /// its reply in `reply` with a `NOACK` error, and discards the messages of its script.
-    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
-        let withheld_from = self.subscriptions.withheld_from();
-        let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
-        self.outbox.drop_of(&failed);
-        debug_assert_eq!(self.writes.pending(), 0, "no reply waits any more");
-    }
-
-    /// Sends the notifications and invalidations of the selected table, if the connection has
-    /// written since the last call.
-    #[inline]
-    pub(crate) fn notify_of_writes(&mut self) {
-        if self.writes.take_has_written() {
-            self.server.notifier().catch_up(&self.selection.table);
-        }
-    }
-
-    /// Discards the cached read barrier. Call this whenever new input may have arrived.
-    #[inline]
-    pub(crate) fn expire_barrier(&mut self) {
-        self.barrier.expire();
-    }
-
-    /// Returns the result of a barrier that covers the current command in the selected table, or
-    /// `None` if the command needs a new one.
-    pub(crate) fn barrier_result(&self) -> Option<Result<(), WriteError>> {
-        self.barrier.result(&self.selection.table)
-    }
-
-    // SUBSCRIBE, MONITOR and CLIENT TRACKING.
-
-    /// Subscribes to a channel or pattern. Its confirmation will begin at the offset `start` of the
-    /// reply buffer. Returns false if the connection had that subscription already.
-    pub(crate) fn subscribe(
-        &mut self,
-        kind: SubscriptionKind,
-        name: &[u8],
-        start: usize,
-    ) -> Result<bool, SubscribeError> {
-        let server = &self.server;
-        let limit = server.settings().max_unread;
-        let sentinel = server.failover().sentinel().filter(|_| self.client.is_sentinel);
-        let open = || {
-            sentinel
-                .map_or_else(|| server.node().subscriber(limit), |it| it.channels.subscriber(limit))
-        };
-        self.subscriptions.subscribe(kind, name, start, open)
-    }
-
-    pub(crate) fn start_monitoring(&mut self) {
-        self.monitoring = Some(Box::new(self.server.clients().monitors().join()));
-    }
-
-    /// Turns `CLIENT TRACKING` on, or replaces its options.
-    pub(crate) fn start_tracking(&mut self, options: TrackingOptions) {
-        let notifier = self.server.notifier();
-        let table = &self.selection.table;
-        Tracking::replace(&mut self.tracking, notifier, self.client.id, table, options);
-    }
-
-    pub(crate) fn stop_tracking(&mut self) {
-        self.tracking = None;
-    }
-
-    /// Takes the tracking state out of the session if the command cannot affect the client's
-    /// cache, so that the command takes the fast path. [`Session::resume_tracking`] must follow.
-    pub(crate) fn suspend_tracking_for(
-        &mut self,
-        spec: &Spec,
-        args: Args<'_>,
-    ) -> Option<Box<Tracking>> {
-        self.tracking.take_if(|tracking| tracking.is_unaffected_by(spec, args))
-    }
-
-    pub(crate) fn resume_tracking(&mut self, tracking: Box<Tracking>) {
-        debug_assert!(self.tracking.is_none(), "a data command does not turn tracking on");
-        self.tracking = Some(tracking);
-    }
-
-    // What commands need to know about the connection.
-
-    /// Returns the node's Sentinel, if the client has connected to the Sentinel port.
-    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
-        self.server.failover().sentinel().filter(|_| self.client.is_sentinel)
-    }
-
-    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a data
-    /// command. No data command changes that state, so one test covers an entire batch.
-    #[inline]
-    pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
-        self.login.is_authenticated
-            && self.login.early.is_none()
-            && self.queue.is_none()
-            && self.selection.provisional == 0
-            && !self.client.is_sentinel
-            && !self.subscriptions.restricts(protocol)
-            && !self.subscriptions.has_unconfirmed()
-            && !self.selection.table.is_typed()
-            && !needs_read_barrier(&self.selection.table)
-    }
-
-    /// Returns the client context that the executor needs for the current command: the user, the
-    /// command's ticket in the wait queues, and the keyspace events that are wanted.
-    #[inline]
-    pub(crate) fn manners(&self) -> Manners {
-        let CurrentCommand { ticket, yields, .. } = self.current;
-        let table = self.selection.table_number;
-        let Login { number: user, is_unrestricted, .. } = self.login;
-        let announcing = self.announcing(Announces::Commands);
-        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
-    }
-
-    /// Returns a client context that only asks for keyspace events, and only if notifications are
-    /// on.
-    #[inline]
-    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
-        let classes = self.server.notifier().publisher.classes();
-        match classes.any() {
-            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
-            false => Manners::default(),
-        }
-    }
-
-    /// Returns the role that `INFO` reports: normally `master`, because every node accepts writes.
-    /// For a client with [`ONE_PRIMARY`] in its name, all nodes but one report `slave`.
-    pub(crate) fn role(&self) -> &'static str {
-        let is_primary =
-            || self.server.failover().master_choice().only_primary() == self.server.node().name();
-        let wants_one = self.client.details().name.contains(ONE_PRIMARY);
-        if wants_one && !is_primary() { "slave" } else { "master" }
-    }
-
-    /// Returns a new ticket for the leader's wait queues. The leader assigns its rank.
-    pub(crate) fn new_ticket(&self) -> Ticket {
-        Ticket {
-            rank: None,
-            node: self.server.run_info().node_number(),
-            id: tombolo_platform::random(),
-        }
-    }
-
-    /// Returns the command table entry of the running command.
-    pub(crate) fn spec(&self) -> &'static Spec {
-        self.current.spec.expect("only a known command runs")
-    }
-
-    /// Charges `bytes` of temporary memory to the current command, until the command ends. Of
-    /// several calls, the largest counts.
-    ///
-    /// # Errors
-    ///
-    /// If the clients together exceed their memory budget, and this one uses the most. The
-    /// connection closes then.
-    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
-        self.memory.command_bytes = self.memory.command_bytes.max(bytes);
-        self.charge_buffers(self.memory.buffer_bytes)
-    }
-
-    /// Exempts a large reply of `bytes` bytes from the memory budget for a limited time. Its write
-    /// has already happened, so disconnecting the client now would lose any elements that it has
-    /// removed.
-    pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
-        if bytes > LARGE_REPLY_BYTES {
-            let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
-            self.memory.begin_loan(2 * bytes, term);
-        }
-    }
-
-    /// Ends that exemption, so that all memory of the connection counts towards the budget again.
-    pub(crate) fn end_loan(&mut self) {
-        self.memory.end_loan();
-    }
-
-    /// Returns the time at which the current loan ends, if there is one.
-    pub(crate) fn loan_due(&self) -> Option<Instant> {
-        self.memory.loan_due
-    }
-
-    /// Forgets the temporary memory of the command that has ended.
-    pub(crate) fn release_command(&mut self) {
-        self.memory.command_bytes = 0;
-    }
-
-    /// Charges the connection's total memory, given the size of its buffers. Fails as
-    /// [`Session::charge_memory`] does.
-    #[inline]
-    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
-        // A vector may have twice the capacity that it uses.
-        let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
-        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
-        let state = queue
-            + tracking
-            + self.watches.memory_bytes()
-            + self.writes.memory_bytes()
-            + self.outbox.memory_bytes();
-        self.memory.report(buffer_bytes, state)
-    }
-
-    /// Waits until the current command may read this node's copy of `table`. Only a strict table
-    /// needs such a read barrier.
-    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
-        let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
-        passed.map_err(|error| self.server.failure_of(error))
-    }
-
-    /// Lets other connections run if this one has used up its turn.
-    pub(crate) async fn yield_turn(&mut self) {
-        if self.meter.is_turn_over() {
-            Box::pin(self.server.clients().scheduler().yield_turn()).await;
-            self.meter.begin_turn();
-            self.meter.restart();
-        }
-    }
-
-    /// Runs `work` on a blocking thread, once the client's user is below its limit of such threads.
-    pub(crate) async fn run_blocking<R: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> R + Send + 'static,
-    ) -> Result<R, Failure> {
-        let turn = self.server.clients().scheduler().reserve_thread(&self.login.name).await;
-        let done = task::spawn_blocking(move || {
-            // The thread stays reserved until the work ends, even if the connection is closed
-            // earlier.
-            let _turn = turn;
-            work()
-        });
-        // The blocking task is cancelled only when the runtime shuts down.
-        done.await.map_err(|_| Failure::Stopped)
-    }
-
-    /// Publishes the messages that scripts have left in the outbox. Their writes must be
-    /// acknowledged.
-    pub(crate) async fn flush_outbox(&mut self) {
-        self.meter.restart();
-        while let Some(message) = self.outbox.take() {
-            // The script's reply is already written, so a refused message can only be dropped.
-            let _ = self.publish(message.is_shard, &message.channel, &message.payload);
-            self.meter.read_clock(self.server.statistics());
-            self.yield_turn().await;
-        }
-    }
-
-    /// Writes the invalidations of all finished writes, if this connection receives invalidations.
-    pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
-        if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
-            self.server.notifier().catch_up_all();
-            self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
-        }
-    }
-
-    /// Ends a command of a tracking client, whose reply begins at `start`. Writes the invalidations
-    /// of all writes that the command may have seen, and returns the new position of the reply.
-    pub(crate) fn write_invalidations_around(
-        &mut self,
-        start: usize,
-        reply: &mut Reply,
-    ) -> Range<usize> {
-        let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
-        let command = command.unwrap_or_default();
-        if !command.keys.is_empty() || self.current.spec.is_some_and(|spec| spec.has(READ | WRITE))
-        {
-            self.selection.table.wait_for_current_write();
-        }
-        self.server.notifier().catch_up_all();
-        match reply.protocol {
-            // A RESP2 client receives its invalidations on another connection.
-            Protocol::Resp2 => start..reply.len(),
-            Protocol::Resp3 => self.client.invalidations.write_around(&command, start, reply),
-        }
-    }
-
-    /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
-    /// that have no invalidations of their own.
-    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
-        self.selection.table.wait_for_current_write();
-        self.server.notifier().catch_up_all();
-        if reply.protocol == Protocol::Resp3 {
-            let moved =
-                self.client.invalidations.write_around(&CommandKeys::default(), start, reply);
-            self.writes.shift_replies(start, moved.start - start);
-        }
-    }
-
-    /// Publishes the time and the state of the connection for `CLIENT LIST`.
-    pub(crate) fn touch(&self) {
-        self.client.touch(ClientActivity {
-            command: self.current.spec.map_or(u16::MAX, |spec| spec.number),
-            queued: self.queue.as_ref().map(|queue| queue.order.len()),
-            watched: self.watches.keys,
-            memory_bytes: self.memory.reported_bytes,
-        });
-    }
-
-    /// Returns this connection's line of `CLIENT LIST`.
-    pub(crate) fn describe(&self) -> String {
-        self.client.line(&self.server.databases(), self.server.commands())
-    }
-
-    /// Records the numbers of subscriptions for CLIENT LIST and INFO.
-    pub(crate) fn note_subscriptions(&mut self) {
-        let counted = || Arc::clone(&self.server.clients().registry().subscribed);
-        self.subscribed = self.subscriptions.is_subscribed().then(counted);
-        let kinds = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
-        self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
-    }
-
-    /// Publishes a message to the cluster. Returns the number of its receivers.
-    pub(crate) fn publish(
-        &self,
-        is_shard: bool,
-        channel: &[u8],
-        message: &[u8],
-    ) -> Result<usize, Failure> {
-        check_publish(channel)?;
-        let kind = if is_shard { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
-        let receivers = self.server.node().publish(kind.topic(channel), message);
-        receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
-    }
+    // The selected table.
 
     pub(crate) fn selected(&self) -> SelectedTable {
         SelectedTable { table: self.selection.table.clone(), number: self.selection.number }
@@ -781,31 +460,6 @@ impl Session {
             tracking.follow(&table);
         }
         self.selection.select(&self.server, table, number);
-    }
-
-    /// Marks `number` as provisional if `table`, which the connection has got for it, is a
-    /// placeholder.
-    pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
-        if is_placeholder(table, number) {
-            self.selection.mark_provisional(number);
-        }
-    }
-
-    /// Returns true if [`Session::report_use`] has had this use in the current second.
-    #[inline]
-    pub(crate) fn has_reported(&self, risky_use: RiskyUse) -> bool {
-        self.selection.reported[risky_use as usize] == self.server.uses().second()
-    }
-
-    /// Reports that the selected table is used for locks or job queues, at most once a second. A
-    /// strict table is safe for those, so nothing is reported for it.
-    pub(crate) fn report_use(&mut self, risky_use: RiskyUse) {
-        let uses = self.server.uses();
-        let second = uses.second();
-        let before = std::mem::replace(&mut self.selection.reported[risky_use as usize], second);
-        if before != second && !self.selection.table.is_strict() {
-            uses.report(self.server.node(), self.selection.table.name(), risky_use);
-        }
     }
 
     /// Fails unless the selected table can serve commands. If the table was dropped and created
@@ -849,6 +503,145 @@ impl Session {
     /// True if this connection has paused `table`, so that its writes would wait for itself.
     pub(crate) fn has_paused(&self, table: &RawTable) -> bool {
         self.pauses.iter().any(|pause| pause.blocks(table.name()))
+    }
+
+    /// Returns true if [`Session::report_use`] has had this use in the current second.
+    #[inline]
+    pub(crate) fn has_reported(&self, risky_use: RiskyUse) -> bool {
+        self.selection.reported[risky_use as usize] == self.server.uses().second()
+    }
+
+    /// Reports that the selected table is used for locks or job queues, at most once a second. A
+    /// strict table is safe for those, so nothing is reported for it.
+    pub(crate) fn report_use(&mut self, risky_use: RiskyUse) {
+        let uses = self.server.uses();
+        let second = uses.second();
+        let before = std::mem::replace(&mut self.selection.reported[risky_use as usize], second);
+        if before != second && !self.selection.table.is_strict() {
+            uses.report(self.server.node(), self.selection.table.name(), risky_use);
+        }
+    }
+
+    /// Waits until the current command may read this node's copy of `table`. Only a strict table
+    /// needs such a read barrier.
+    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
+        let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
+        passed.map_err(|error| self.server.failure_of(error))
+    }
+
+    /// Discards the cached read barrier. Call this whenever new input may have arrived.
+    #[inline]
+    pub(crate) fn expire_barrier(&mut self) {
+        self.barrier.expire();
+    }
+
+    /// Returns the result of a barrier that covers the current command in the selected table, or
+    /// `None` if the command needs a new one.
+    pub(crate) fn barrier_result(&self) -> Option<Result<(), WriteError>> {
+        self.barrier.result(&self.selection.table)
+    }
+
+    // Provisional database numbers; see the module's overview.
+
+    /// Marks `number` as provisional if `table`, which the connection has got for it, is a
+    /// placeholder.
+    pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
+        if is_placeholder(table, number) {
+            self.selection.mark_provisional(number);
+        }
+    }
+
+    /// Returns true if any database number of this connection is provisional.
+    #[inline]
+    pub(crate) fn has_provisional_numbers(&self) -> bool {
+        self.selection.provisional != 0
+    }
+
+    /// Returns the selected number, if it is provisional.
+    fn provisional_number(&self) -> Option<u8> {
+        self.selection.number.filter(|number| self.selection.is_provisional(*number))
+    }
+
+    /// Returns true if the selected number is provisional, and now means another table.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.provisional_number().is_some_and(|number| {
+            let name = self.server.table_name(number);
+            // A strict placeholder is dropped before its number is reassigned.
+            let was_released =
+                self.selection.table.is_strict() && self.selection.table.is_withdrawn();
+            name != self.selection.table.name()
+                || was_released && !self.selection.table.was_written()
+        })
+    }
+
+    /// Returns true if [`Session::follow_number`] must run before `command`, because the selected
+    /// number is provisional and its table may have changed.
+    #[cold]
+    pub(crate) fn must_follow(&self, command: &Spec) -> bool {
+        let Some(number) = self.provisional_number() else { return false };
+        // Logging in, quitting and selecting another database work without the old number.
+        if command.has(NO_AUTH) || matches!(command.run, spec::Run::Select) {
+            return false;
+        }
+        let uses_table = command.has(READ | WRITE) || command.group == Group::Transactions;
+        self.has_moved()
+            || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
+    }
+
+    /// Selects the provisional number again, which may give another table now. If the connection
+    /// has state in the old table, it cannot move, and is marked for closing.
+    pub(crate) async fn follow_number(&mut self) -> Done {
+        let Some(number) = self.provisional_number() else { return Ok(()) };
+        let old = self.selection.table.clone();
+        let server = &self.server;
+        let given = async {
+            while old.is_withdrawn() && server.table_name(number) == old.name() {
+                sleep(TABLE_POLL_INTERVAL).await;
+            }
+        };
+        // Wait for the new owner. Otherwise the connection would recreate the dropped placeholder
+        // at once.
+        let _ = timeout(HANDOVER_TIMEOUT, given).await;
+        let table = self.server.select_number(number).await?;
+        if table.name() == old.name() && !old.is_withdrawn() {
+            return Ok(());
+        }
+        let has_state = self.queue.is_some() || self.watches.keys > 0 || self.tracking.is_some();
+        if has_state || old.was_written() {
+            self.closes = true;
+            return Ok(());
+        }
+        self.selection.clear_provisional(number);
+        self.note_opened(&table, number);
+        self.select(SelectedTable { table, number: Some(number) });
+        Ok(())
+    }
+
+    /// Checks the provisional numbers after the connection's writes were acknowledged, and clears
+    /// those that need no further checks.
+    ///
+    /// # Errors
+    ///
+    /// If a write to a placeholder has raced with the creation of another table under its number.
+    /// The replies must not be sent then, because readers of that number will not find the write.
+    #[cold]
+    pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
+        let opened = self.selection.provisional;
+        for number in (1..DATABASES).filter(|number| opened & (1 << number) != 0) {
+            let default = default_name(number);
+            let is_written =
+                self.server.node().raw_table(&default).is_some_and(|it| it.was_written());
+            if is_written && self.server.table_name(number) != default {
+                return Err(io::Error::other(format!("database {number} is another table now")));
+            }
+            // `EXEC` and `DISCARD` return to a database that was selected earlier, so keep all
+            // numbers during a transaction.
+            let is_in_use = self.selection.number == Some(number) || self.queue.is_some();
+            if is_written || !is_in_use {
+                self.selection.clear_provisional(number);
+            }
+        }
+        Ok(())
     }
 
     // Authentication and ACL permissions.
@@ -1078,99 +871,309 @@ impl Session {
         self.login.user.rights_in(self.selection.table.name(), &database)
     }
 
-    // Provisional database numbers; see the module's overview.
+    // `MULTI` and `WATCH`.
 
-    /// Returns true if any database number of this connection is provisional.
-    #[inline]
-    pub(crate) fn has_provisional_numbers(&self) -> bool {
-        self.selection.provisional != 0
+    /// Starts to queue commands. The connection must not be in a transaction.
+    pub(crate) fn begin_multi(&mut self) {
+        debug_assert!(self.queue.is_none(), "MULTI calls are not nested");
+        self.queue = Some(Box::new(MultiQueue::new(self.selected())));
     }
 
-    /// Returns the selected number, if it is provisional.
-    fn provisional_number(&self) -> Option<u8> {
-        self.selection.number.filter(|number| self.selection.is_provisional(*number))
+    /// Ends the transaction, for `EXEC` or `DISCARD`. Returns its commands and the watched keys,
+    /// which end with it. Returns `None`, and changes nothing, outside a transaction.
+    pub(crate) fn take_multi(&mut self) -> Option<(Box<MultiQueue>, WatchedKeys)> {
+        Some((self.queue.take()?, std::mem::take(&mut self.watches)))
     }
 
-    /// Returns true if the selected number is provisional, and now means another table.
-    pub(crate) fn has_moved(&self) -> bool {
-        self.provisional_number().is_some_and(|number| {
-            let name = self.server.table_name(number);
-            // A strict placeholder is dropped before its number is reassigned.
-            let was_released =
-                self.selection.table.is_strict() && self.selection.table.is_withdrawn();
-            name != self.selection.table.name()
-                || was_released && !self.selection.table.was_written()
-        })
+    /// Reverses [`Session::take_multi`], so that `EXEC` can be attempted again.
+    pub(crate) fn restore_multi(&mut self, queue: Box<MultiQueue>, watches: WatchedKeys) {
+        assert!(self.queue.is_none(), "no command runs between two attempts of an EXEC");
+        self.queue = Some(queue);
+        self.watches = watches;
     }
 
-    /// Returns true if [`Session::follow_number`] must run before `command`, because the selected
-    /// number is provisional and its table may have changed.
-    #[cold]
-    pub(crate) fn must_follow(&self, command: &Spec) -> bool {
-        let Some(number) = self.provisional_number() else { return false };
-        // Logging in, quitting and selecting another database work without the old number.
-        if command.has(NO_AUTH) || matches!(command.run, spec::Run::Select) {
-            return false;
-        }
-        let uses_table = command.has(READ | WRITE) || command.group == Group::Transactions;
-        self.has_moved()
-            || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
-    }
-
-    /// Selects the provisional number again, which may give another table now. If the connection
-    /// has state in the old table, it cannot move, and is marked for closing.
-    pub(crate) async fn follow_number(&mut self) -> Done {
-        let Some(number) = self.provisional_number() else { return Ok(()) };
-        let old = self.selection.table.clone();
-        let server = &self.server;
-        let given = async {
-            while old.is_withdrawn() && server.table_name(number) == old.name() {
-                sleep(TABLE_POLL_INTERVAL).await;
-            }
-        };
-        // Wait for the new owner. Otherwise the connection would recreate the dropped placeholder
-        // at once.
-        let _ = timeout(HANDOVER_TIMEOUT, given).await;
-        let table = self.server.select_number(number).await?;
-        if table.name() == old.name() && !old.is_withdrawn() {
-            return Ok(());
-        }
-        let has_state = self.queue.is_some() || self.watches.keys > 0 || self.tracking.is_some();
-        if has_state || old.was_written() {
-            self.closes = true;
-            return Ok(());
-        }
-        self.selection.clear_provisional(number);
-        self.note_opened(&table, number);
-        self.select(SelectedTable { table, number: Some(number) });
+    /// Watches keys of the selected table. Fails if the connection would watch too many.
+    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
+        debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
+        self.watches.add(&self.selection.table, keys)?;
+        self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
         Ok(())
     }
 
-    /// Checks the provisional numbers after the connection's writes were acknowledged, and clears
-    /// those that need no further checks.
+    pub(crate) fn unwatch(&mut self) {
+        self.watches = WatchedKeys::default();
+    }
+
+    // Writes and their acknowledgements.
+
+    /// Records a local write to the selected table. Its reply waits for acknowledgements.
+    #[inline]
+    pub(crate) fn record_local_write(&mut self, receipt: Receipt) {
+        self.writes.wrote_to_selected(&self.selection.table, receipt);
+    }
+
+    /// Queues the messages that the current script has published, until its write is acknowledged.
+    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
+        self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
+    }
+
+    /// Waits until the pending writes are acknowledged. For each write that times out, replaces
+    /// its reply in `reply` with a `NOACK` error, and discards the messages of its script.
+    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
+        let withheld_from = self.subscriptions.withheld_from();
+        let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
+        self.outbox.drop_of(&failed);
+        debug_assert_eq!(self.writes.pending(), 0, "no reply waits any more");
+    }
+
+    /// Sends the notifications and invalidations of the selected table, if the connection has
+    /// written since the last call.
+    #[inline]
+    pub(crate) fn notify_of_writes(&mut self) {
+        if self.writes.take_has_written() {
+            self.server.notifier().catch_up(&self.selection.table);
+        }
+    }
+
+    /// Publishes the messages that scripts have left in the outbox. Their writes must be
+    /// acknowledged.
+    pub(crate) async fn flush_outbox(&mut self) {
+        self.meter.restart();
+        while let Some(message) = self.outbox.take() {
+            // The script's reply is already written, so a refused message can only be dropped.
+            let _ = self.publish(message.is_shard, &message.channel, &message.payload);
+            self.meter.read_clock(self.server.statistics());
+            self.yield_turn().await;
+        }
+    }
+
+    // Pub/sub and `MONITOR`.
+
+    /// Subscribes to a channel or pattern. Its confirmation will begin at the offset `start` of the
+    /// reply buffer. Returns false if the connection had that subscription already.
+    pub(crate) fn subscribe(
+        &mut self,
+        kind: SubscriptionKind,
+        name: &[u8],
+        start: usize,
+    ) -> Result<bool, SubscribeError> {
+        let server = &self.server;
+        let limit = server.settings().max_unread;
+        let sentinel = server.failover().sentinel().filter(|_| self.client.is_sentinel);
+        let open = || {
+            sentinel
+                .map_or_else(|| server.node().subscriber(limit), |it| it.channels.subscriber(limit))
+        };
+        self.subscriptions.subscribe(kind, name, start, open)
+    }
+
+    /// Records the numbers of subscriptions for CLIENT LIST and INFO.
+    pub(crate) fn note_subscriptions(&mut self) {
+        let counted = || Arc::clone(&self.server.clients().registry().subscribed);
+        self.subscribed = self.subscriptions.is_subscribed().then(counted);
+        let kinds = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
+        self.client.details().subscriptions = kinds.map(|kind| self.subscriptions.count(kind));
+    }
+
+    /// Publishes a message to the cluster. Returns the number of its receivers.
+    pub(crate) fn publish(
+        &self,
+        is_shard: bool,
+        channel: &[u8],
+        message: &[u8],
+    ) -> Result<usize, Failure> {
+        check_publish(channel)?;
+        let kind = if is_shard { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
+        let receivers = self.server.node().publish(kind.topic(channel), message);
+        receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
+    }
+
+    pub(crate) fn start_monitoring(&mut self) {
+        self.monitoring = Some(Box::new(self.server.clients().monitors().join()));
+    }
+
+    // Client-side caching.
+
+    /// Turns `CLIENT TRACKING` on, or replaces its options.
+    pub(crate) fn start_tracking(&mut self, options: TrackingOptions) {
+        let notifier = self.server.notifier();
+        let table = &self.selection.table;
+        Tracking::replace(&mut self.tracking, notifier, self.client.id, table, options);
+    }
+
+    pub(crate) fn stop_tracking(&mut self) {
+        self.tracking = None;
+    }
+
+    /// Takes the tracking state out of the session if the command cannot affect the client's
+    /// cache, so that the command takes the fast path. [`Session::resume_tracking`] must follow.
+    pub(crate) fn suspend_tracking_for(
+        &mut self,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Option<Box<Tracking>> {
+        self.tracking.take_if(|tracking| tracking.is_unaffected_by(spec, args))
+    }
+
+    pub(crate) fn resume_tracking(&mut self, tracking: Box<Tracking>) {
+        debug_assert!(self.tracking.is_none(), "a data command does not turn tracking on");
+        self.tracking = Some(tracking);
+    }
+
+    /// Writes the invalidations of all finished writes, if this connection receives invalidations.
+    pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
+        if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
+            self.server.notifier().catch_up_all();
+            self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
+        }
+    }
+
+    /// Ends a command of a tracking client, whose reply begins at `start`. Writes the invalidations
+    /// of all writes that the command may have seen, and returns the new position of the reply.
+    pub(crate) fn write_invalidations_around(
+        &mut self,
+        start: usize,
+        reply: &mut Reply,
+    ) -> Range<usize> {
+        let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
+        let command = command.unwrap_or_default();
+        if !command.keys.is_empty() || self.current.spec.is_some_and(|spec| spec.has(READ | WRITE))
+        {
+            self.selection.table.wait_for_current_write();
+        }
+        self.server.notifier().catch_up_all();
+        match reply.protocol {
+            // A RESP2 client receives its invalidations on another connection.
+            Protocol::Resp2 => start..reply.len(),
+            Protocol::Resp3 => self.client.invalidations.write_around(&command, start, reply),
+        }
+    }
+
+    /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
+    /// that have no invalidations of their own.
+    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
+        self.selection.table.wait_for_current_write();
+        self.server.notifier().catch_up_all();
+        if reply.protocol == Protocol::Resp3 {
+            let moved =
+                self.client.invalidations.write_around(&CommandKeys::default(), start, reply);
+            self.writes.shift_replies(start, moved.start - start);
+        }
+    }
+
+    // The connection's share of memory and processor time.
+
+    /// Charges `bytes` of temporary memory to the current command, until the command ends. Of
+    /// several calls, the largest counts.
     ///
     /// # Errors
     ///
-    /// If a write to a placeholder has raced with the creation of another table under its number.
-    /// The replies must not be sent then, because readers of that number will not find the write.
-    #[cold]
-    pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
-        let opened = self.selection.provisional;
-        for number in (1..DATABASES).filter(|number| opened & (1 << number) != 0) {
-            let default = default_name(number);
-            let is_written =
-                self.server.node().raw_table(&default).is_some_and(|it| it.was_written());
-            if is_written && self.server.table_name(number) != default {
-                return Err(io::Error::other(format!("database {number} is another table now")));
-            }
-            // `EXEC` and `DISCARD` return to a database that was selected earlier, so keep all
-            // numbers during a transaction.
-            let is_in_use = self.selection.number == Some(number) || self.queue.is_some();
-            if is_written || !is_in_use {
-                self.selection.clear_provisional(number);
-            }
+    /// If the clients together exceed their memory budget, and this one uses the most. The
+    /// connection closes then.
+    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
+        self.memory.command_bytes = self.memory.command_bytes.max(bytes);
+        self.charge_buffers(self.memory.buffer_bytes)
+    }
+
+    /// Charges the connection's total memory, given the size of its buffers. Fails as
+    /// [`Session::charge_memory`] does.
+    #[inline]
+    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
+        // A vector may have twice the capacity that it uses.
+        let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
+        let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
+        let state = queue
+            + tracking
+            + self.watches.memory_bytes()
+            + self.writes.memory_bytes()
+            + self.outbox.memory_bytes();
+        self.memory.report(buffer_bytes, state)
+    }
+
+    /// Forgets the temporary memory of the command that has ended.
+    pub(crate) fn release_command(&mut self) {
+        self.memory.command_bytes = 0;
+    }
+
+    /// Exempts a large reply of `bytes` bytes from the memory budget for a limited time. Its write
+    /// has already happened, so disconnecting the client now would lose any elements that it has
+    /// removed.
+    pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
+        if bytes > LARGE_REPLY_BYTES {
+            let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
+            self.memory.begin_loan(2 * bytes, term);
         }
-        Ok(())
+    }
+
+    /// Ends that exemption, so that all memory of the connection counts towards the budget again.
+    pub(crate) fn end_loan(&mut self) {
+        self.memory.end_loan();
+    }
+
+    /// Returns the time at which the current loan ends, if there is one.
+    pub(crate) fn loan_due(&self) -> Option<Instant> {
+        self.memory.loan_due
+    }
+
+    /// Lets other connections run if this one has used up its turn.
+    pub(crate) async fn yield_turn(&mut self) {
+        if self.meter.is_turn_over() {
+            Box::pin(self.server.clients().scheduler().yield_turn()).await;
+            self.meter.begin_turn();
+            self.meter.restart();
+        }
+    }
+
+    /// Runs `work` on a blocking thread, once the client's user is below its limit of such threads.
+    pub(crate) async fn run_blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, Failure> {
+        let turn = self.server.clients().scheduler().reserve_thread(&self.login.name).await;
+        let done = task::spawn_blocking(move || {
+            // The thread stays reserved until the work ends, even if the connection is closed
+            // earlier.
+            let _turn = turn;
+            work()
+        });
+        // The blocking task is cancelled only when the runtime shuts down.
+        done.await.map_err(|_| Failure::Stopped)
+    }
+
+    // Statistics, `INFO` and `CLIENT LIST`.
+
+    /// Attributes the time since the last measurement to the commands that have run in it.
+    pub(crate) fn read_clock(&mut self) {
+        self.meter.read_clock(self.server.statistics());
+    }
+
+    /// Adds the commands and lookups of this connection to the counters of the server.
+    pub(crate) fn report_counts(&mut self) {
+        self.meter.report(self.server.counters());
+    }
+
+    /// Publishes the time and the state of the connection for `CLIENT LIST`.
+    pub(crate) fn touch(&self) {
+        self.client.touch(ClientActivity {
+            command: self.current.spec.map_or(u16::MAX, |spec| spec.number),
+            queued: self.queue.as_ref().map(|queue| queue.order.len()),
+            watched: self.watches.keys,
+            memory_bytes: self.memory.reported_bytes,
+        });
+    }
+
+    /// Returns this connection's line of `CLIENT LIST`.
+    pub(crate) fn describe(&self) -> String {
+        self.client.line(&self.server.databases(), self.server.commands())
+    }
+
+    /// Returns the role that `INFO` reports: normally `master`, because every node accepts writes.
+    /// For a client with [`ONE_PRIMARY`] in its name, all nodes but one report `slave`.
+    pub(crate) fn role(&self) -> &'static str {
+        let is_primary =
+            || self.server.failover().master_choice().only_primary() == self.server.node().name();
+        let wants_one = self.client.details().name.contains(ONE_PRIMARY);
+        if wants_one && !is_primary() { "slave" } else { "master" }
     }
 }
 
@@ -1406,9 +1409,6 @@ impl ReplyMode {
 #[derive(Default)]
 pub(crate) struct ReadBarrier(Option<Box<BarrierResult>>);
 
-/// The table of a barrier, its count of reloads at the end of the barrier, and the result.
-type BarrierResult = (RawTable, u64, Result<(), WriteError>);
-
 impl ReadBarrier {
     /// Discards the barrier, because input may arrive that the barrier does not cover.
     #[inline]
@@ -1438,6 +1438,9 @@ impl ReadBarrier {
         result
     }
 }
+
+/// The table of a barrier, its count of reloads at the end of the barrier, and the result.
+type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
 #[cfg(test)]
 mod tests {

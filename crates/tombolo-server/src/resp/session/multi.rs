@@ -59,16 +59,6 @@ pub(crate) struct MultiQueue {
     pub(crate) has_error: bool,
 }
 
-/// Where a queued command runs.
-pub(crate) enum QueuedCommand {
-    /// In the first part.
-    First,
-    /// In the later part with this index.
-    Later(usize),
-    /// By itself on this node, once the commands before it have run.
-    Alone(Command),
-}
-
 impl MultiQueue {
     pub(crate) fn new(home: SelectedTable) -> MultiQueue {
         MultiQueue {
@@ -180,6 +170,16 @@ impl MultiQueue {
     }
 }
 
+/// Where a queued command runs.
+pub(crate) enum QueuedCommand {
+    /// In the first part.
+    First,
+    /// In the later part with this index.
+    Later(usize),
+    /// By itself on this node, once the commands before it have run.
+    Alone(Command),
+}
+
 /// The keys that a connection watches for its next `EXEC`, in all tables.
 ///
 /// Invariant: `keys` and `bytes` are the totals over `tables`, and stay within their limits.
@@ -190,14 +190,6 @@ pub(crate) struct WatchedKeys {
     bytes: usize,
     /// A clone of the registry's counter, which counts the connection as watching in `INFO`.
     pub(crate) counted: Option<Arc<()>>,
-}
-
-/// The watched keys of one table.
-struct TableWatches {
-    table: RawTable,
-    keys: HashSet<Box<[u8]>>,
-    /// One watch for each WATCH that has added keys.
-    watches: Vec<KeyWatch>,
 }
 
 impl WatchedKeys {
@@ -258,4 +250,12 @@ impl WatchedKeys {
         let here = self.tables.iter().filter(|known| known.table.name() == table.name());
         here.flat_map(|known| &known.watches).collect()
     }
+}
+
+/// The watched keys of one table.
+struct TableWatches {
+    table: RawTable,
+    keys: HashSet<Box<[u8]>>,
+    /// One watch for each WATCH that has added keys.
+    watches: Vec<KeyWatch>,
 }

@@ -39,13 +39,6 @@ pub(crate) struct Tracking {
     pub(crate) command: CommandKeys,
 }
 
-/// The keys that the current command of a `NOLOOP` client may write. Their invalidations are
-/// deferred until it is known whose write caused them.
-struct PendingOwnWrite {
-    keys: Vec<Vec<u8>>,
-    is_script: bool,
-}
-
 impl Drop for Tracking {
     fn drop(&mut self) {
         self.ends(None);
@@ -191,6 +184,13 @@ impl Tracking {
             readers.release(&self.notifier.caches, self.client, &key, is_own);
         }
     }
+}
+
+/// The keys that the current command of a `NOLOOP` client may write. Their invalidations are
+/// deferred until it is known whose write caused them.
+struct PendingOwnWrite {
+    keys: Vec<Vec<u8>>,
+    is_script: bool,
 }
 
 /// Maximum number of prefixes per client. Every changed key is compared with all of them.

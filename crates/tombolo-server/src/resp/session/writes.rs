@@ -50,27 +50,6 @@ pub(crate) struct WriteTracker {
     has_written: bool,
 }
 
-/// The latest write to one table. Acknowledgements are cumulative, so it stands for all earlier
-/// ones.
-struct LatestWrite {
-    table: RawTable,
-    receipt: Receipt,
-    /// True for writes that were already awaited, such as forwarded ones. They have an entry of
-    /// their own, because another node may have made them, and receipts of different nodes are not
-    /// comparable.
-    is_settled: bool,
-    /// True if the write has to be acknowledged before the next replies are sent.
-    is_awaited: bool,
-}
-
-/// A write, with the position of its command's reply in the reply buffer.
-struct PendingWrite {
-    reply: Range<usize>,
-    /// Index of the write's table in [`WriteTracker::latest`].
-    slot: usize,
-    receipt: Receipt,
-}
-
 impl WriteTracker {
     /// Records a local write. Its reply is withheld until the write is acknowledged.
     pub(crate) fn wrote(&mut self, table: &RawTable, receipt: Receipt) {
@@ -271,6 +250,27 @@ impl WriteTracker {
     }
 }
 
+/// The latest write to one table. Acknowledgements are cumulative, so it stands for all earlier
+/// ones.
+struct LatestWrite {
+    table: RawTable,
+    receipt: Receipt,
+    /// True for writes that were already awaited, such as forwarded ones. They have an entry of
+    /// their own, because another node may have made them, and receipts of different nodes are not
+    /// comparable.
+    is_settled: bool,
+    /// True if the write has to be acknowledged before the next replies are sent.
+    is_awaited: bool,
+}
+
+/// A write, with the position of its command's reply in the reply buffer.
+struct PendingWrite {
+    reply: Range<usize>,
+    /// Index of the write's table in [`WriteTracker::latest`].
+    slot: usize,
+    receipt: Receipt,
+}
+
 /// The messages that the scripts of a connection have published. They wait here until the script's
 /// write is acknowledged, so that a subscriber that reacts to one finds the write on its own node.
 #[derive(Default)]
@@ -279,10 +279,6 @@ pub(crate) struct ScriptOutbox {
     /// wrote.
     messages: VecDeque<(Message, Option<usize>)>,
     bytes: usize,
-}
-
-fn size(message: &Message) -> usize {
-    2 * size_of::<Message>() + message.channel.len() + message.payload.len()
 }
 
 impl ScriptOutbox {
@@ -313,4 +309,8 @@ impl ScriptOutbox {
         self.bytes -= size(&message);
         Some(message)
     }
+}
+
+fn size(message: &Message) -> usize {
+    2 * size_of::<Message>() + message.channel.len() + message.payload.len()
 }
