@@ -132,8 +132,9 @@ async fn follow(caller: &Caller, client: &Sender) {
         if !client.send(Ok(event)).await {
             return;
         }
+        let pause = (took * LIVE_PAUSE_FACTOR).clamp(MIN_LIVE_INTERVAL, MAX_LIVE_INTERVAL);
         tokio::select! {
-            () = tokio::time::sleep((took * LIVE_PAUSE_FACTOR).clamp(MIN_LIVE_INTERVAL, MAX_LIVE_INTERVAL)) => {}
+            () = tokio::time::sleep(pause) => {}
             () = client.closed() => return,
         }
     }

@@ -32,8 +32,8 @@ const MAX_CACHED_DECISION_BYTES: usize = 16 << 20;
 const DECISION_OVERHEAD: usize = 160;
 
 /// The error for a user that fails [`may_choose`].
-pub(crate) const LUA_PERMISSIONS_NEEDED: &str = "setting a Lua conflict function requires the permissions to run \
-                                 FUNCTION LOAD, and to read and write all keys of the table";
+pub(crate) const LUA_PERMISSIONS_NEEDED: &str = "setting a Lua conflict function requires the \
+    permissions to run FUNCTION LOAD, and to read and write all keys of the table";
 
 type Decision = Result<Option<Vec<u8>>, String>;
 

@@ -170,8 +170,8 @@ impl Libraries {
             bytes += loaded.size();
             if earlier == MAX_LIBRARIES || bytes > max_bytes {
                 return Err(Failure::Other(format!(
-                    "OOM the cluster stores at most {MAX_LIBRARIES} libraries with {max_bytes} bytes in total; \
-                     delete unused libraries with FUNCTION DELETE"
+                    "OOM the cluster stores at most {MAX_LIBRARIES} libraries with {max_bytes} \
+                     bytes in total; delete unused libraries with FUNCTION DELETE"
                 )));
             }
             let mut functions = loaded.library.functions.iter().map(|function| &function.name);

@@ -291,8 +291,8 @@ impl Users {
             users.iter().find(|(_, it)| it.describe().len() > MAX_RULES_BYTES).map(|it| it.0)
         {
             return Err(Failure::Other(format!(
-                "ERR the rules of user '{name}' have more than {MAX_RULES_BYTES} bytes; shorten them with \
-                 key patterns and command categories"
+                "ERR the rules of user '{name}' have more than {MAX_RULES_BYTES} bytes; shorten \
+                 them with key patterns and command categories"
             )));
         }
         // The changes are one batch, so that no node sees a part of them.

@@ -338,8 +338,8 @@ impl ClientInfo {
             line,
             " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
              ssub={shards} multi={queued} watch={watched} qbuf=0 qbuf-free=0 argv-mem=0 \
-             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={memory_bytes} events=r cmd={} user={} \
-             redir={redirect} resp={} lib-name={} lib-ver={} table={}",
+             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={memory_bytes} events=r \
+             cmd={} user={} redir={redirect} resp={} lib-name={} lib-ver={} table={}",
             details.name,
             self.age(),
             seconds_since(self.last_active.load(Ordering::Relaxed)),

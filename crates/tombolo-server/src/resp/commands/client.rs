@@ -354,7 +354,10 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
         },
         false => ClientFilter::parse(args)?,
     };
-    let is_wrong = |condition: &ClientCondition| matches!(condition, ClientCondition::Ids(ids) if ids.iter().any(|id| *id <= 0));
+    let is_wrong = |condition: &ClientCondition| match condition {
+        ClientCondition::Ids(ids) => ids.iter().any(|id| *id <= 0),
+        _ => false,
+    };
     if filter.conditions.values().any(is_wrong) {
         return Err(wrong_id());
     }

@@ -130,13 +130,7 @@ impl BlockedCommand {
 
     /// Waits until another attempt may succeed. Returns false if the command has timed out.
     pub(crate) async fn wait(&mut self) -> Result<bool, Failure> {
-        let deadline = self.deadline;
-        let over = async {
-            match deadline {
-                Some(deadline) => sleep_until(deadline).await,
-                None => pending().await,
-            }
-        };
+        let over = sleep_until_some(self.deadline);
         let BlockedCommand {
             table,
             command,
@@ -199,6 +193,14 @@ impl BlockedCommand {
             // This node no longer gets the table's writes, so the client must move to another node.
             outage = table.next_outage() => Err(of_call(outage, Duration::ZERO)),
         }
+    }
+}
+
+/// Sleeps until `deadline`, or for ever if there is none.
+async fn sleep_until_some(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
     }
 }
 

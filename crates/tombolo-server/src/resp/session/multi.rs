@@ -205,7 +205,8 @@ impl WatchedKeys {
         let bytes: usize = new.iter().map(|key| key.len()).sum();
         if self.keys + new.len() > MAX_WATCHED_KEYS || self.bytes + bytes > MAX_WATCHED_BYTES {
             let text = format!(
-                "ERR a connection can watch at most {MAX_WATCHED_KEYS} keys with {MAX_WATCHED_BYTES} bytes in total"
+                "ERR a connection can watch at most {MAX_WATCHED_KEYS} keys with \
+                 {MAX_WATCHED_BYTES} bytes in total"
             );
             return Err(Failure::Other(text));
         }
