@@ -184,7 +184,7 @@ fn databases_can_be_limited() {
 }
 
 #[test]
-fn scripts_have_the_rights_of_their_caller_on_every_node() {
+fn scripts_have_the_permissions_of_their_caller_on_every_node() {
     let servers = pair();
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on nopass ~a +eval +evalsha +get", "+OK|");
@@ -230,7 +230,7 @@ fn three_nodes_have_the_same_users() {
 }
 
 #[test]
-fn a_user_that_was_deleted_during_a_split_does_not_return() {
+fn a_user_that_was_deleted_during_a_partition_does_not_return() {
     let servers = pair();
     let mut one = servers[0].connect();
     let mut two = servers[1].connect();
@@ -451,7 +451,7 @@ fn refusals_over_http_are_in_the_log() {
 const TWO_USERS: &str = "user bob on >old ~* &* +@all\nuser eve on >pw ~* +@all\n";
 
 #[test]
-fn the_first_change_on_another_island_brings_back_no_user_of_the_file() {
+fn the_first_change_on_another_side_brings_back_no_user_of_the_file() {
     let file = File::new("islands", TWO_USERS);
     let one = Server::start(file.settings());
     let two = Server::named("n2", &[&one], file.settings(), true);
@@ -497,7 +497,7 @@ fn a_login_before_the_join_is_checked_again_after_it() {
 }
 
 #[test]
-fn a_right_that_has_not_arrived_before_the_join_is_not_denied() {
+fn a_permission_that_has_not_arrived_before_the_join_is_not_denied() {
     let file = File::new("granted", "user default on nopass +ping\nuser eve on >pw ~* &* +@all\n");
     let one = Server::start(file.settings());
     one.connect_as("eve", "pw").ask("acl setuser default ~* +select", "+OK|");

@@ -230,7 +230,7 @@ fn without_password(mut error: String) -> String {
 }
 
 #[test]
-fn users_have_the_rights_that_redis_gives_them() {
+fn users_have_the_permissions_that_redis_gives_them() {
     if !is_wanted() {
         return;
     }
@@ -292,7 +292,7 @@ fn every_command_is_in_the_categories_of_redis() {
 }
 
 #[test]
-fn every_command_needs_the_rights_on_keys_that_redis_asks_for() {
+fn every_command_needs_the_permissions_on_keys_that_redis_requires() {
     if !is_wanted() {
         return;
     }

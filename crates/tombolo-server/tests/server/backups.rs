@@ -245,7 +245,7 @@ fn a_restore_leaves_presence_as_it_is() {
         run(&mut client, &format!("tombolo with {live} {write} has-come new"));
         fleet.stop("n2");
         fleet.start("n2");
-        fleet.until_whole();
+        fleet.until_healthy();
         // Three records are left, beside the grant and the term of the live lease.
         until("the others are freed", || fleet.servers().all(|it| status(it).records == 5));
         let keys = ["of-ended-lease", "has-left", "has-changed", "has-come", "of-ended-node"];

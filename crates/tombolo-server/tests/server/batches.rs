@@ -13,7 +13,7 @@ fn pipeline(server: &Server, commands: &str) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn a_mixed_pipeline_is_answered_alike_by_the_leader_and_by_other_nodes() {
+fn a_mixed_pipeline_gets_the_same_replies_from_the_leader_and_from_other_nodes() {
     let round = "rpush l a b;incr n;expire n 100;append s x;lpop l;incr l;setnx p 1;del p;getdel p;\
                  zincrby z 1 m;expire n x;persist n;ttl n;hsetnx l f 1;incrbyfloat f 0.5;\
                  copy s c db 1;incr n;get s;";
@@ -31,7 +31,7 @@ fn stage_all_writes(server: &Server) -> Client {
 }
 
 #[test]
-fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
+fn a_mixed_pipeline_is_forwarded_to_the_leader_in_batches() {
     let servers = pair();
     let _tracker = stage_all_writes(&servers[0]);
     let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
@@ -45,7 +45,7 @@ fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
 }
 
 #[test]
-fn transactions_travel_with_the_pipeline_around_them() {
+fn transactions_are_forwarded_with_the_pipeline_around_them() {
     let servers = pair();
     let _tracker = stage_all_writes(&servers[0]);
     let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
@@ -58,7 +58,7 @@ fn transactions_travel_with_the_pipeline_around_them() {
 }
 
 #[test]
-fn transactions_in_a_pipeline_are_answered_as_if_sent_command_by_command() {
+fn transactions_in_a_pipeline_get_replies_as_if_sent_command_by_command() {
     let round = "multi;incr n;lpush n x;blpop l 0;rpush l a b;exec;lpop l;multi;get n;exec;\
                  multi;exec;multi;incr n;nonsense;exec;multi;incr n;discard;\
                  multi;incr n;multi;exec;\

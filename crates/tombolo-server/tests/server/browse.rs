@@ -93,7 +93,7 @@ fn the_live_status_begins_with_everything_and_goes_on_with_changes() {
 }
 
 #[test]
-fn collections_are_shown_with_their_type_and_members() {
+fn collections_are_shown_with_their_type_and_elements() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     for command in ["hset h f 1", "zadd z 1.5 m", "sadd s m", "rpush l b a", "incr n", "incr n"] {
@@ -172,7 +172,7 @@ fn records_of_every_kind_are_found_by_a_pattern() {
 }
 
 #[test]
-fn a_watch_tells_every_change_once_also_over_several_streams() {
+fn a_watch_reports_every_change_once_also_over_several_streams() {
     let server = Server::start(Settings::default());
     set(&server, "default", "room:1", "chess");
     set(&server, "default", "user:1", "ada");

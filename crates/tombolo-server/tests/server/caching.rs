@@ -18,7 +18,7 @@ fn stale(key: &str) -> String {
 }
 
 #[apply(simulated)]
-fn a_client_is_told_once_of_a_key_that_it_has_read() {
+fn a_client_is_notified_once_of_a_key_that_it_has_read() {
     let servers = pair();
     let mut other = servers[1].connect();
     let mut client = tracking(&servers[0], "");
@@ -40,7 +40,7 @@ fn a_client_is_told_once_of_a_key_that_it_has_read() {
 }
 
 #[apply(simulated)]
-fn a_noloop_client_of_a_follower_is_told_only_of_the_writes_of_others() {
+fn a_noloop_client_of_a_follower_is_notified_only_of_the_writes_of_others() {
     let servers = crate::support::pair();
     let mut other = servers[0].connect();
     let mut client = tracking(&servers[1], "bcast noloop");
@@ -52,7 +52,7 @@ fn a_noloop_client_of_a_follower_is_told_only_of_the_writes_of_others() {
 }
 
 #[apply(simulated)]
-fn a_client_is_told_of_a_key_in_a_table_that_was_created_anew() {
+fn a_client_is_notified_of_a_key_in_a_table_that_was_created_anew() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
     other.ask("tombolo create rooms", "+OK|");
@@ -134,7 +134,7 @@ fn a_client_can_ignore_its_own_writes() {
 }
 
 #[apply(simulated)]
-fn a_client_is_told_of_a_key_that_it_has_read_in_a_transaction() {
+fn a_client_is_notified_of_a_key_that_it_has_read_in_a_transaction() {
     let server = Server::start(Settings::default());
     let mut client = tracking(&server, "");
     client.ask("multi", "+OK|");
@@ -145,7 +145,7 @@ fn a_client_is_told_of_a_key_that_it_has_read_in_a_transaction() {
 }
 
 #[apply(simulated)]
-fn all_keys_of_one_write_are_told_in_one_message_for_each_prefix() {
+fn all_keys_of_one_write_are_invalidated_in_one_message_for_each_prefix() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");
@@ -164,7 +164,7 @@ fn all_keys_of_one_write_are_told_in_one_message_for_each_prefix() {
 }
 
 #[apply(simulated)]
-fn a_client_is_told_of_keys_that_are_forgotten_to_make_room() {
+fn a_client_is_notified_of_keys_that_are_forgotten_to_free_memory() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");
@@ -180,7 +180,7 @@ fn a_client_is_told_of_keys_that_are_forgotten_to_make_room() {
 }
 
 #[apply(simulated)]
-fn a_client_of_resp2_is_told_on_another_connection() {
+fn a_client_of_resp2_is_notified_on_another_connection() {
     let server = Server::start(Settings::default());
     let mut told = server.connect();
     let id = told.call("client id");
@@ -202,7 +202,7 @@ fn a_client_of_resp2_is_told_on_another_connection() {
 }
 
 #[apply(simulated)]
-fn a_client_hears_that_nobody_is_told_in_its_place() {
+fn a_client_learns_that_its_redirect_target_is_gone() {
     let server = Server::start(Settings::default());
     let mut told = server.connect();
     let id = told.call("client id");
@@ -238,7 +238,7 @@ fn options_are_those_of_redis() {
 }
 
 #[apply(simulated)]
-fn a_client_is_told_of_a_collection_that_it_has_read() {
+fn a_client_is_notified_of_a_collection_that_it_has_read() {
     let servers = pair();
     let mut other = servers[1].connect();
     let mut client = tracking(&servers[0], "");
@@ -251,7 +251,7 @@ fn a_client_is_told_of_a_collection_that_it_has_read() {
 }
 
 #[test]
-fn a_change_is_told_before_the_reply_to_a_later_command() {
+fn a_change_is_invalidated_before_the_reply_to_a_later_command() {
     let servers = pair();
     let mut other = servers[1].connect();
     let mut client = tracking(&servers[1], "bcast");
@@ -386,7 +386,7 @@ fn a_client_can_ignore_the_write_of_its_own_script() {
 }
 
 #[apply(simulated)]
-fn a_flush_in_a_transaction_tells_that_everything_has_changed() {
+fn a_flush_in_a_transaction_invalidates_everything() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");

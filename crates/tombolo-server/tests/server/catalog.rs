@@ -35,7 +35,7 @@ fn has_table(fleet: &Fleet, node: &str, table: &str) -> bool {
 }
 
 #[apply(simulated)]
-fn a_number_is_not_given_while_a_member_is_cut_off() {
+fn a_number_is_not_given_while_a_node_is_cut_off() {
     let fleet = Fleet::new("n1 n2 n3");
     fleet.isolate("n3");
     fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is down", "when it is back"]);
@@ -65,7 +65,7 @@ fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
 }
 
 #[apply(simulated)]
-fn a_number_is_not_given_while_a_member_is_stopped_that_knows_of_no_strict_table() {
+fn a_number_is_not_given_while_a_node_is_stopped_that_knows_of_no_strict_table() {
     let mut fleet = Fleet::new("n1 n2 n3");
     fleet.stop("n3");
     fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 has shut down", "tombolo forget n3"]);
@@ -135,7 +135,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
 }
 
 #[apply(simulated)]
-fn a_strict_table_is_told_to_a_node_whose_only_peer_hears_of_it_later() {
+fn a_strict_table_reaches_a_node_whose_only_peer_learns_of_it_later() {
     let mut fleet = locked();
     fleet["n1"].connect().ask("tombolo create db7", "+OK|");
     fleet["n1"].connect().ask("select 2\r\nset k v", "+OK|+OK|");
@@ -195,7 +195,7 @@ fn a_node_that_does_not_serve_ends_its_http_watches_and_begins_none() {
 }
 
 #[apply(simulated)]
-fn a_fixed_number_needs_no_absent_member_and_is_never_another_table() {
+fn a_fixed_number_needs_no_absent_node_and_is_never_another_table() {
     let settings = Settings { strict_databases: vec![7], ..Settings::default() };
     let fleet = Fleet::with("n1 n2 n3", settings);
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
@@ -216,7 +216,7 @@ fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
     let mut fleet = Fleet::with("n1 n2", settings);
     fleet.settings.strict_databases.clear();
     fleet.start("n3");
-    fleet.until_whole();
+    fleet.until_healthy();
     fleet.isolate("n3");
     for line in ["select 7", LOCKS] {
         fleet["n1"].connect().refused(line, &["TRYAGAIN", "n3 is down"]);
@@ -246,13 +246,13 @@ fn changes_that_a_minority_refuses_have_no_effect_later() {
 }
 
 #[apply(simulated)]
-fn a_drop_holds_for_a_node_that_missed_it_and_frees_the_name_and_the_number() {
+fn a_drop_applies_for_a_node_that_missed_it_and_frees_the_name_and_the_number() {
     let mut fleet = locked();
     fleet.stop("n3");
     insist(&mut fleet["n1"].connect(), "tombolo drop locks");
     fleet.stop("n1 n2");
     fleet.start("n3 n2 n1");
-    fleet.until_whole();
+    fleet.until_healthy();
     until("the table is gone", || !has_table(&fleet, "n3", "locks"));
     insist(&mut fleet["n3"].connect(), LOCKS);
     fleet.database("n1", 7).ask("set lock bob nx", "+OK|");
@@ -286,7 +286,7 @@ fn a_table_with_the_name_of_a_dropped_one_is_kept_until_the_log_knows_better() {
 }
 
 #[apply(simulated)]
-fn a_namesake_from_a_split_is_set_aside_with_its_keys() {
+fn a_namesake_from_a_partition_is_set_aside_with_its_keys() {
     let fleet = locked();
     fleet.isolate("n3");
     let mut alone = fleet["n3"].connect();
@@ -354,7 +354,7 @@ fn a_strict_table_does_not_end_the_wait_of_the_others_for_the_expected_nodes() {
             client.refused("function list", &["LOADING"]);
         }
         fleet.start("n3");
-        fleet.until_whole();
+        fleet.until_healthy();
         assert_eq!(insist(&mut fleet["n1"].connect(), "get session"), Value::Null);
         fleet["n1"].connect().call("tombolo drop locks");
     }
@@ -387,7 +387,7 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
     client.expect("+OK\r\n");
     assert!(client.line().starts_with("-LOADING"));
     fleet.start("n3");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(insist(&mut client, "fcall one 0"), 1);
     client.refused("fcall two 0", &["Function not found"]);
 }

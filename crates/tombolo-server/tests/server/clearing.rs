@@ -62,7 +62,7 @@ fn members_that_follow_the_delete_stay() {
 }
 
 #[apply(simulated)]
-fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
+fn the_delete_removes_what_it_saw_and_frees_it_during_a_partition() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
     fill(&mut clients[0], "hset", "f# old");
@@ -80,7 +80,7 @@ fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
 }
 
 #[apply(simulated)]
-fn subscribers_hear_of_the_delete_once() {
+fn subscribers_learn_of_the_delete_once() {
     let servers = pair();
     let [mut client, mut subscriber] = servers.each_ref().map(Server::connect);
     fill(&mut client, "sadd", "m#");

@@ -125,7 +125,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
 }
 
 #[apply(simulated)]
-fn a_held_table_previews_its_merge_and_merges_on_approval() {
+fn a_blocked_table_previews_its_merge_and_merges_on_approval() {
     let (servers, mut clients) = declared("policy newest merge manual");
     clients[0].ask("set before 0", "+OK|");
     clients[0].refused("tombolo approve t", &["has no blocked merge"]);
@@ -162,7 +162,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
 }
 
 #[apply(simulated)]
-fn one_side_of_a_held_table_is_chosen() {
+fn one_side_of_a_blocked_table_is_chosen() {
     let (servers, mut clients) = declared("policy ignore");
     cut(&servers);
     clients[0].ask("set one 1", "+OK|");
@@ -182,7 +182,7 @@ fn one_side_of_a_held_table_is_chosen() {
 }
 
 #[apply(simulated)]
-fn bags_of_two_islands_are_united() {
+fn bags_of_two_sides_are_united() {
     let (servers, mut clients) = declared("kind bag policy newest");
     let bags = servers.each_ref().map(|server| server.node.raw_table("t").unwrap());
     bags[0].insert_object(b"k", b"common", None).unwrap();

@@ -34,7 +34,7 @@ fn every_node_shows_the_result_of_the_function_that_the_table_has_named() {
         load(&mut admin, "return 'another text'");
         fleet.stop("n1 n2 n3");
         fleet.start("n1 n2 n3");
-        fleet.until_whole();
+        fleet.until_healthy();
         let mut clients = ["n1", "n2", "n3"].map(|name| fleet.database(name, 4));
         fleet.isolate("n1");
         fleet.isolate("n2");
@@ -72,7 +72,7 @@ fn a_policy_that_no_node_can_carry_out_is_refused() {
 }
 
 #[apply(simulated)]
-fn a_worker_hears_of_nodes_and_conflicts_and_resolves_only_what_it_has_seen() {
+fn a_worker_learns_of_nodes_and_conflicts_and_resolves_only_what_it_has_seen() {
     let (servers, [mut one, mut two]) = declared("policy merge_only");
     one.ask("acl setuser ada on >pw ~other &* +@all", "+OK|");
     let mut listeners = [servers[0].connect(), servers[0].connect_as("ada", "pw")];
@@ -101,7 +101,7 @@ fn a_worker_hears_of_nodes_and_conflicts_and_resolves_only_what_it_has_seen() {
 }
 
 #[apply(simulated)]
-fn a_worker_hears_of_each_of_many_conflicts_or_loses_its_connection() {
+fn a_worker_learns_of_each_of_many_conflicts_or_loses_its_connection() {
     let (servers, mut clients) = declared("policy merge_only");
     let mut worker = servers[0].connect();
     worker.call("subscribe __tombolo__:conflict:t");
@@ -130,7 +130,7 @@ fn a_decision_does_not_replace_what_the_writer_of_a_sibling_wrote_after_its_rest
     let siblings = worker.call("tombolo siblings k");
     fleet.stop("n2");
     fleet.start("n2");
-    fleet.until_whole();
+    fleet.until_healthy();
     fleet.database("n2", 4).ask("set k unseen", "+OK|");
     until("the write is here", || worker.call("get k") == "unseen");
     let dot = siblings[0]["dot"].as_str().unwrap();

@@ -107,7 +107,7 @@ fn nodes_with_different_configurations_agree_and_become_ready() {
     }
     let owners = NODES.map(|name| table_of(&fleet, name, 4));
     assert!(owners[0] != "db4" && owners.iter().all(|it| *it == owners[0]), "{owners:?}");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(declaration(&fleet, "n1", "rooms"), declaration(&fleet, "n2", "rooms"));
 }
 

@@ -33,7 +33,7 @@ fn the_policy_covers_every_numbered_database_on_every_node() {
 }
 
 #[test]
-fn a_database_that_was_first_used_during_a_split_gets_the_policy() {
+fn a_database_that_was_first_used_during_a_partition_gets_the_policy() {
     let servers = pair();
     let mut client = servers[0].connect();
     client.ask("config set maxmemory-policy volatile-ttl", "+OK|");

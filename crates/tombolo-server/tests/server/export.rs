@@ -166,7 +166,7 @@ fn an_export_is_of_one_moment_and_writers_do_not_wait_for_its_reader() {
 }
 
 #[test]
-fn an_export_needs_the_right_to_read_everything_until_its_end() {
+fn an_export_needs_permission_to_read_everything_until_its_end() {
     let (server, mut admin) = server();
     fill(&mut admin, 'a');
     let refused = ["~* +@all -sync", "~shop:* +@all", "%W~* +@all", "~* +@all db=0"];
@@ -206,7 +206,7 @@ fn replicas_transactions_and_a_crowd_of_exports_are_refused() {
 }
 
 #[test]
-fn an_export_of_a_strict_table_has_every_answered_write_or_is_refused() {
+fn an_export_of_a_strict_table_has_every_acknowledged_write_or_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let settings = Settings { ack_timeout: Duration::from_secs(1), ..Settings::default() };
     let servers = strict_trio(dir.path(), settings);
@@ -279,7 +279,7 @@ fn a_stream_of_redis_is_restored_with_its_groups() {
 }
 
 #[test]
-fn a_dump_after_a_split_skips_no_entry_that_a_group_has_yet_to_deliver() {
+fn a_dump_after_a_partition_skips_no_entry_that_a_group_has_yet_to_deliver() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
     run(&mut one, "xgroup create s g 0 mkstream; xgroup createconsumer s g ada");

@@ -55,7 +55,7 @@ fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_p
 fn a_zonal_table_gives_no_further_master() {
     let fleet = Fleet::new("n1@a n2@b n3@c");
     insist(&mut fleet["n1"].connect(), "tombolo create trial consistency zonal");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(risks(&fleet), ["zonal_without_site_scope"]);
     until_masters(&fleet, "n1");
     fleet.isolate("n1");
@@ -75,7 +75,7 @@ fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
     fleet.stop("n3");
     fleet.scope = FailoverScope::Cluster;
     fleet.start("n3@c");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(risks(&fleet), ["unequal_failover", "small_site"]);
 }
 

@@ -39,7 +39,7 @@ fn records(server: &Server) -> usize {
 }
 
 #[test]
-fn dead_keys_are_freed_while_a_member_is_down() {
+fn dead_keys_are_freed_while_a_node_is_down() {
     let servers = trio();
     let [leader, follower, absent] = &servers;
     absent.node.admin().cut("n1").unwrap();

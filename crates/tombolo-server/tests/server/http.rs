@@ -440,7 +440,7 @@ fn the_old_values_of_table_options_are_accepted_and_shown_as_the_new_ones() {
 }
 
 #[apply(simulated)]
-fn only_drills_need_the_drills_flag() {
+fn only_fault_injection_needs_its_flag() {
     let server = Server::named("n1", &[], Settings::default(), false);
     for path in ["cut?peer=n2", "heal", "rehearse?on=true"] {
         let answer = post(server.http, &format!("/api/v1/fault-injection/{path}"), Value::Null);

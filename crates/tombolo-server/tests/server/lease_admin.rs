@@ -152,7 +152,7 @@ fn an_operator_revokes_the_lease_of_any_user() {
 }
 
 #[apply(simulated)]
-fn an_operator_revokes_the_lease_of_a_rust_program() {
+fn an_operator_revokes_the_lease_of_a_rust_application() {
     const ONLINE: Definition<'static, Table<String, u32>> =
         Definition::new("online").owner_down(OwnerDown::Hide);
     let (server, mut admin) = server();

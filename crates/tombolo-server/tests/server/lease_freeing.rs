@@ -78,7 +78,7 @@ fn restart_cut_off(fleet: &mut Fleet) {
 fn heal_while_renewing(fleet: &Fleet, client: &mut Client, id: &str) {
     fleet.servers().for_each(|server| server.node.admin().heal());
     renew(client, id, 30);
-    fleet.until_whole();
+    fleet.until_healthy();
 }
 
 #[apply(simulated)]
@@ -206,7 +206,7 @@ fn a_lease_that_lost_a_record_ends_everywhere() {
 }
 
 #[apply(simulated)]
-fn a_restart_frees_no_record_that_waits_for_a_forgotten_member() {
+fn a_restart_frees_no_record_that_waits_for_a_forgotten_node() {
     for forgets_first in [true, false] {
         let mut fleet = cluster("");
         let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
@@ -271,7 +271,7 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     until("the records are freed", || status(&fleet["n3"]).records == 0);
     fleet["n3"].node.set_max_memory(None);
     fleet.start("n1 n2");
-    fleet.until_whole();
+    fleet.until_healthy();
     all_reply(&fleet, "mget a b", json!(["1", "2"]));
 }
 
@@ -292,7 +292,7 @@ fn a_node_restarted_after_freeing_gets_the_lease_back() {
 }
 
 #[apply(simulated)]
-fn an_idle_node_causes_no_hold() {
+fn an_idle_node_blocks_no_merge() {
     let fleet = cluster("merge manual");
     let mut client = fleet.database("n1", 4);
     let id = grant_and(&mut client, "set a 1");

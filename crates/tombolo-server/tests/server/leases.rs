@@ -44,7 +44,7 @@ fn renew(client: &mut Client, id: &str, seconds: u64) {
 }
 
 #[test]
-fn pipelined_revocations_travel_to_the_leader_in_batches() {
+fn pipelined_revocations_are_forwarded_to_the_leader_in_batches() {
     const USERS: u64 = 300;
     let (servers, [mut leader, mut follower]) = declared(&format!("{HIDES} consistency ordered"));
     let kept = grant(&mut follower, 600_000);
@@ -117,7 +117,7 @@ fn records_last_as_long_as_their_lease_and_leave_nothing() {
 }
 
 #[apply(simulated)]
-fn the_far_side_hides_the_records_and_tells_its_clients() {
+fn the_far_side_hides_the_records_and_notifies_its_clients() {
     let (servers, [mut near, mut far]) = declared(&format!("{HIDES} index 4"));
     let id = grant(&mut near, 1_000);
     near.ask(&format!("tombolo with {id} set ada here"), "+OK|");
@@ -140,7 +140,7 @@ fn the_far_side_hides_the_records_and_tells_its_clients() {
 }
 
 #[apply(simulated)]
-fn a_member_of_two_leases_is_told_to_leave_with_the_second() {
+fn a_member_of_two_leases_is_reported_as_removed_with_the_second() {
     let (servers, [mut client, _]) = declared(&format!("{ROOMS} index 4"));
     let ids = [(); 2].map(|()| grant(&mut client, 600_000));
     for id in &ids {
@@ -157,7 +157,7 @@ fn a_member_of_two_leases_is_told_to_leave_with_the_second() {
 }
 
 #[apply(simulated)]
-fn many_records_are_counted_once_while_a_member_is_absent() {
+fn many_records_are_counted_once_while_a_node_is_absent() {
     let (servers, [mut client, _]) = declared(HIDES);
     cut(&servers);
     let pairs: Vec<_> = (0..5_000).map(|key| format!("{key} v")).collect();
@@ -173,7 +173,7 @@ fn many_records_are_counted_once_while_a_member_is_absent() {
 }
 
 #[apply(simulated)]
-fn a_revocation_wins_over_renewals_and_writes_beyond_a_split() {
+fn a_revocation_wins_over_renewals_and_writes_beyond_a_partition() {
     let (servers, [mut one, mut two]) = declared(HIDES);
     let id = grant(&mut one, 600_000);
     one.ask(&format!("tombolo with {id} set a 1"), "+OK|");
@@ -209,12 +209,12 @@ fn a_lease_outlasts_the_node_that_gave_it_and_a_restart_of_all() {
     fleet.stop("n2 n3");
     sleep(Duration::from_secs(21));
     fleet.start("n1 n2 n3");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(insist(&mut fleet.database("n1", 4), "mget long short"), json!(["1", null]));
 }
 
 #[apply(simulated)]
-fn a_lease_belongs_to_its_user_and_gives_no_rights() {
+fn a_lease_belongs_to_its_user_and_gives_no_permissions() {
     let (server, mut admin) = server();
     admin.refused("tombolo lease grant 1000", &["owner_down=hide"]);
     admin.ask(&format!("tombolo create t {HIDES}"), "+OK|");
@@ -326,7 +326,7 @@ fn a_lease_withdraws_only_its_own_copy_and_the_last_one_sends_the_event() {
 }
 
 #[apply(simulated)]
-fn a_withdrawal_during_a_partition_spares_the_copies_of_other_owners() {
+fn a_removal_during_a_partition_spares_the_copies_of_other_owners() {
     let (servers, [mut one, mut two]) = declared(ROOMS);
     let [first, second] = [&mut one, &mut two].map(|client| grant(client, 600_000));
     one.ask(&format!("tombolo with {first} sadd lobby ada bob eve max"), ":4|");
@@ -343,7 +343,7 @@ fn a_withdrawal_during_a_partition_spares_the_copies_of_other_owners() {
 }
 
 #[apply(simulated)]
-fn a_withdrawal_beats_a_concurrent_expire_of_a_member_with_several_copies() {
+fn a_removal_beats_a_concurrent_expire_of_a_member_with_several_copies() {
     let script = "eval \"return redis.call('expire', KEYS[1], 500)\" 1 lobby";
     for expire in ["expire lobby 500", script] {
         let (servers, [mut one, mut two]) = declared(ROOMS);
@@ -580,7 +580,7 @@ fn a_lease_is_bound_to_its_table() {
 }
 
 #[apply(simulated)]
-fn a_bag_answers_the_commands_of_sets() {
+fn a_bag_serves_the_commands_of_sets() {
     let (_servers, [mut client, _]) = declared("kind bag");
     let cases = [
         ("sadd a 1 2 3 2", json!(3)),

@@ -85,7 +85,7 @@ fn a_pop_whose_reply_is_too_large_takes_nothing() {
 }
 
 #[test]
-fn the_limit_of_a_reply_holds_when_another_node_leads() {
+fn the_limit_of_a_reply_applies_when_another_node_leads() {
     let one = Server::start(Settings::default());
     let two =
         Server::named("n2", &[&one], Settings { max_reply: 1_000, ..Settings::default() }, false);
@@ -156,7 +156,7 @@ fn sort_cannot_multiply_its_elements() {
 }
 
 #[test]
-fn a_pattern_cannot_hold_up_the_node() {
+fn a_pattern_cannot_stall_the_node() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.command(&[b"SET", &[b'a'; 100_000], b"v"]);
@@ -212,7 +212,7 @@ fn health_is_served_beside_idle_connections() {
 }
 
 #[test]
-fn strangers_that_keep_asking_make_room_for_probes() {
+fn busy_unauthenticated_clients_are_evicted_for_probes() {
     let server = Server::start(Settings::default());
     server.connect().ask("acl setuser default >word", "+OK|");
     // Each wrong password keeps its connection busy for a while, so that these last for minutes.
@@ -263,7 +263,7 @@ fn no_table_is_created_while_the_memory_is_full() {
 }
 
 #[test]
-fn strangers_make_room_and_do_not_stay() {
+fn unauthenticated_clients_are_evicted_and_do_not_stay() {
     let settings = Settings {
         password: Some("secret".into()),
         max_connections: 2,
@@ -324,7 +324,7 @@ fn the_commands_of_a_client_that_does_not_read_wait_within_the_budget() {
 }
 
 #[test]
-fn a_client_may_send_a_whole_pipeline_before_it_reads() {
+fn a_client_may_send_an_entire_pipeline_before_it_reads() {
     // Together far more than the sockets hold, in both directions.
     const ROUNDS: usize = 400;
     let value = vec![b'v'; 100_000];
@@ -347,7 +347,7 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads() {
 }
 
 #[test]
-fn a_client_may_send_a_whole_pipeline_behind_a_command_that_blocks() {
+fn a_client_may_send_an_entire_pipeline_behind_a_command_that_blocks() {
     const ROUNDS: usize = 400;
     let server = Server::start(Settings::default());
     let mut client = server.connect();
@@ -432,7 +432,7 @@ fn the_expiry_of_a_deleted_collection_does_not_stay_until_its_deadline() {
 }
 
 #[test]
-fn a_cache_of_counters_or_expiring_hashes_stays_filled_and_takes_every_write() {
+fn a_cache_of_counters_or_expiring_hashes_stays_full_and_takes_every_write() {
     const FILLED: u64 = 110;
     let server = Server::start(Settings::default());
     for (name, command) in [("counters", "incr KEY"), ("hashes", "hset KEY a 1")] {
@@ -462,7 +462,7 @@ fn a_client_that_waits_for_an_element_learns_that_its_table_is_dropped() {
 }
 
 #[test]
-fn a_member_from_another_island_gets_the_expiry_of_a_collection_that_was_deleted() {
+fn an_element_from_another_side_gets_the_expiry_of_a_collection_that_was_deleted() {
     let servers = crate::support::pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
     for command in ["hset h a 1", "expire h 86400", "hset marker a 1"] {

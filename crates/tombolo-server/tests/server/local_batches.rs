@@ -138,7 +138,7 @@ fn monitors_and_the_slow_log_see_each_command_of_a_batch() {
 }
 
 #[test]
-fn invalidations_keep_their_places_among_the_replies_of_a_batch() {
+fn invalidations_keep_their_positions_among_the_replies_of_a_batch() {
     let invalidation = |key| json!(["invalidate", [key]]);
     let (server, mut client) = leader();
     one_by_one(&mut client, "hello 3;client tracking on;get a;");

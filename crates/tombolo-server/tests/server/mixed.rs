@@ -10,7 +10,7 @@ use crate::support::{Server, pair, until};
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_program_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_procedure() {
+fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_procedure() {
     let servers = pair();
     let own = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let runtime = own.handle().clone();

@@ -79,7 +79,7 @@ fn a_number_that_was_written_is_not_free_although_it_is_empty() {
     fleet["n1"].connect().refused(ROOMS, &["database 4 is the table db4"]);
     fleet.stop("n1 n2");
     fleet.start("n1 n2");
-    fleet.until_whole();
+    fleet.until_healthy();
     let body = json!({ "name": "rooms", "index": 4 });
     let reply = web::post(fleet["n1"].http, "/api/v1/tables/create", body.clone());
     web::refused(reply, 409, &["database 4 is the table db4"]);

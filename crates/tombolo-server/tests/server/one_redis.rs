@@ -70,7 +70,7 @@ fn two_writes_that_are_sent_at_once_take_effect_one_after_the_other() {
 }
 
 #[test]
-fn exactly_one_client_is_told_that_it_was_first() {
+fn exactly_one_client_learns_that_it_was_first() {
     let servers = trio();
     let mut clients = servers.each_ref().map(Server::connect);
     for _ in 0..ROUNDS {
@@ -223,7 +223,7 @@ fn waiting_clients_of_a_follower_get_each_element_in_their_order() {
 }
 
 #[test]
-fn an_eventual_database_takes_plain_writes_where_they_are_asked() {
+fn an_eventual_database_takes_plain_writes_on_any_node() {
     let servers =
         trio_with(&Settings { consistency: Consistency::Eventual, ..Settings::default() });
     let mut clients = servers.each_ref().map(Server::connect);
@@ -242,7 +242,7 @@ fn an_eventual_database_takes_plain_writes_where_they_are_asked() {
 }
 
 #[test]
-fn a_write_that_finds_no_room_fails_alone_in_its_pipeline() {
+fn a_write_that_finds_no_memory_fails_alone_in_its_pipeline() {
     let servers = pair();
     for mut client in servers.each_ref().map(Server::connect) {
         client.ask("tombolo create t policy newest consistency ordered max_memory 5000", "+OK|");

@@ -131,7 +131,7 @@ fn restart(fleet: &mut Fleet, nodes: &str, downtime: Duration) {
     fleet.stop(nodes);
     sleep(downtime);
     fleet.start(nodes);
-    fleet.until_whole();
+    fleet.until_healthy();
 }
 
 /// Runs one command on n1 and a later one on n2 during a partition, and heals the partition.
@@ -309,7 +309,7 @@ fn dbsize_of_a_large_table_leaves_out_the_keys_of_nodes_that_are_down() {
 }
 
 #[apply(simulated)]
-fn a_hidden_value_makes_no_room_for_a_write_of_its_key() {
+fn a_hidden_value_frees_no_memory_for_a_write_of_its_key() {
     let fleet = cluster("owner_down hide");
     client(&fleet["n3"]).ask(&format!("set k {}", kilobyte()), "+OK|");
     all_reply(&fleet, "exists k", json!(1));
@@ -517,7 +517,7 @@ fn a_new_function_decides_the_keys_that_the_old_one_left_unresolved() {
 }
 
 #[apply(simulated)]
-fn siblings_from_a_snapshot_are_decided_when_the_program_opens_the_table() {
+fn siblings_from_a_snapshot_are_decided_when_the_application_opens_the_table() {
     let mut fleet = cluster(RUST.0);
     // The nodes return as daemons, without the resolver.
     restart(&mut fleet, ALL_NODES, Duration::ZERO);
@@ -565,7 +565,7 @@ fn an_alteration_to_the_function_of_another_table_raises_the_alarm() {
 }
 
 #[apply(simulated)]
-fn deletes_make_room_beside_a_dead_node_although_they_leave_tombstones() {
+fn deletes_free_memory_beside_a_dead_node_although_they_leave_tombstones() {
     let mut fleet = cluster("policy last_writer_wins max_memory 20000");
     kill(&mut fleet, "n3");
     let mut writer = client(&fleet["n1"]);

@@ -188,7 +188,7 @@ fn a_client_that_does_not_read_is_disconnected_and_slows_nobody() {
 }
 
 #[apply(simulated)]
-fn notifications_tell_of_keys_on_whichever_node_they_change() {
+fn notifications_report_keys_on_whichever_node_they_change() {
     let servers = pair();
     let mut subscriber = servers[0].connect();
     let mut client = servers[1].connect();
@@ -239,7 +239,7 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
 }
 
 #[apply(simulated)]
-fn the_expiry_of_a_collection_or_counter_is_told_once() {
+fn the_expiry_of_a_collection_or_counter_is_reported_once() {
     let server = Server::start(Settings::default());
     let mut subscriber = server.connect();
     let mut client = server.connect();
@@ -279,7 +279,7 @@ fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
 }
 
 #[apply(simulated)]
-fn a_command_on_several_members_is_one_event() {
+fn a_command_on_several_elements_is_one_event() {
     let servers = pair();
     let mut subscriber = servers[1].connect();
     let mut client = servers[1].connect();
@@ -306,7 +306,7 @@ fn a_command_on_several_members_is_one_event() {
 }
 
 #[apply(simulated)]
-fn increments_that_are_taken_away_are_told_once() {
+fn increments_that_are_taken_away_are_reported_once() {
     let (server, mut client) = server();
     let mut subscriber = server.connect();
     client.ask("config set notify-keyspace-events KA", "+OK|");

@@ -15,7 +15,7 @@ fn with_user(rules: &str) -> (Server, Client, Client) {
 }
 
 #[apply(simulated)]
-fn a_later_change_on_another_island_brings_back_neither_a_user_nor_a_password() {
+fn a_later_change_on_another_side_brings_back_neither_a_user_nor_a_password() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
     one.ask("acl setuser gone on >old ~* +get", "+OK|");
@@ -35,7 +35,7 @@ fn a_later_change_on_another_island_brings_back_neither_a_user_nor_a_password() 
 }
 
 #[apply(simulated)]
-fn a_user_that_two_islands_created_is_turned_off_by_the_latest_change() {
+fn a_user_that_two_sides_created_is_turned_off_by_the_latest_change() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
     one.ask("acl setuser other", "+OK|");
@@ -75,7 +75,7 @@ fn no_command_pretends_to_revoke_the_configured_password() {
 }
 
 #[apply(simulated)]
-fn a_waiting_pop_needs_its_rights_when_the_element_comes() {
+fn a_waiting_pop_needs_its_permissions_when_the_element_comes() {
     let (_server, mut admin, mut ada) = with_user("~* +@all");
     ada.send("blpop jobs 0\r\n");
     until("it waits", || admin.info("clients").contains("blocked_clients:1"));
@@ -131,7 +131,7 @@ fn a_collection_is_shown_over_http_only_to_users_who_may_read_its_type() {
 }
 
 #[apply(simulated)]
-fn a_write_that_waits_for_a_pause_needs_its_rights_when_the_pause_ends() {
+fn a_write_that_waits_for_a_pause_needs_its_permissions_when_the_pause_ends() {
     for (pause, unpause) in [
         ("tombolo pause default 60000", "tombolo unpause default"),
         ("client pause 60000 write", "client unpause"),

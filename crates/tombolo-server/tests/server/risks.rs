@@ -41,7 +41,7 @@ fn a_node_without_a_data_directory_or_without_expect_is_named() {
     named(fleet.servers().chain([&n4]), &["no_data_dir"]);
     drop(n4);
     fleet.start("n4");
-    fleet.until_whole();
+    fleet.until_healthy();
     named(fleet.servers(), &[]);
 }
 
@@ -50,7 +50,7 @@ fn two_voters_and_voters_in_one_zone_are_named_before_and_after_the_first_strict
     let mut fleet = Fleet::new("n1@a");
     named(fleet.servers(), &[]);
     fleet.start("n2@a");
-    fleet.until_whole();
+    fleet.until_healthy();
     let before = named(fleet.servers(), &["two_voters", "one_zone"]);
     assert!(before.contains("n1 and n2") && before.contains("zone a has 2 of the 2"), "{before}");
     fleet["n1"].connect().ask("tombolo create ids consistency strict index 7", "+OK|");

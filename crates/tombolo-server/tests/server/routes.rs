@@ -83,7 +83,7 @@ fn every_route_needs_its_command_its_table_and_its_key() {
 }
 
 #[test]
-fn no_route_shows_a_member_of_a_collection_that_the_user_may_not_read() {
+fn no_route_shows_an_element_of_a_collection_that_the_user_may_not_read() {
     let servers = pair();
     let [mut admin, mut other] = servers.each_ref().map(Server::connect);
     let server = &servers[0];
@@ -121,7 +121,7 @@ fn no_route_shows_a_member_of_a_collection_that_the_user_may_not_read() {
 }
 
 #[test]
-fn no_route_makes_an_answer_that_the_budget_has_no_room_for() {
+fn no_route_makes_a_response_that_exceeds_the_budget() {
     let (server, mut admin) = server();
     admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
     // Each of these bytes takes six in JSON. The budget is 8 MiB.

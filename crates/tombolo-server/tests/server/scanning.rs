@@ -80,7 +80,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
 
 /// In tables that can have collections, the records of members begin with these bytes.
 #[test]
-fn a_program_may_begin_keys_with_any_bytes() {
+fn an_application_may_begin_keys_with_any_bytes() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.ask("tombolo create bytes policy last_writer_wins", "+OK|");

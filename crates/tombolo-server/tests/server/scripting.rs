@@ -324,7 +324,7 @@ fn watched_keys_of_several_databases_are_compared() {
 }
 
 #[test]
-fn a_transaction_tells_how_values_are_stored() {
+fn a_transaction_reports_how_values_are_stored() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.ask("multi", "+OK|");

@@ -198,7 +198,7 @@ fn a_node_that_requires_a_majority_has_no_clients_while_it_is_cut_off() {
 }
 
 #[apply(simulated)]
-fn only_one_side_of_a_split_is_ready_with_a_majority() {
+fn only_one_side_of_a_partition_is_ready_with_a_majority() {
     let servers = trio();
     assert!(servers.iter().all(has_majority));
     let mut client = servers[2].connect();
@@ -224,7 +224,7 @@ fn of_two_halves_the_one_with_the_lowest_name_has_the_majority() {
 }
 
 #[apply(simulated)]
-fn the_port_asks_for_a_login_and_reaches_no_data() {
+fn the_port_requires_a_login_and_reaches_no_data() {
     let password = Some("secret".into());
     let server = start("n1", None, Settings { password, ..Settings::default() });
     let mut data = server.connect_as("default", "secret");

@@ -8,7 +8,7 @@ use tombolo_world::{apply, simulated};
 use crate::support::server;
 
 #[apply(simulated)]
-fn a_program_and_a_client_read_the_strings_of_each_other() {
+fn an_application_and_a_client_read_the_strings_of_each_other() {
     let (server, mut client) = server();
     let options = [
         "",
@@ -38,7 +38,7 @@ fn a_program_and_a_client_read_the_strings_of_each_other() {
 }
 
 #[apply(simulated)]
-fn a_program_and_a_client_share_a_bag() {
+fn an_application_and_a_client_share_a_bag() {
     let (server, mut client) = server();
     client.ask("tombolo create rooms kind bag owner_down hide index 4", "+OK|");
     client.ask("select 4\r\nsadd hall ada", "+OK|:1|");
@@ -49,7 +49,7 @@ fn a_program_and_a_client_share_a_bag() {
 }
 
 #[apply(simulated)]
-fn a_table_that_a_program_cannot_share_is_refused_with_the_remedy() {
+fn a_table_that_an_application_cannot_share_is_refused_with_the_remedy() {
     let (server, mut client) = server();
     let node = &server.node;
     client.ask("tombolo create t kind ordered_set\r\nselect t\r\nset a text", "+OK|+OK|+OK|");

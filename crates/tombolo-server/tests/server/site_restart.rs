@@ -23,7 +23,7 @@ fn reasons(server: &Server) -> String {
 fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     let mut fleet = Fleet::new("n1@eu n2@eu n3@eu n4@us");
     insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
-    fleet.until_whole();
+    fleet.until_healthy();
     let mut early = fleet.database("n1", 1);
     early.ask("mset deleted 1 kept 1", "+OK|");
     early.ask("incrby visits 1", ":1|");
@@ -61,7 +61,7 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
 }
 
 #[apply(simulated)]
-fn a_site_behind_a_silent_proxy_is_ready_and_refuses_only_its_strict_tables() {
+fn a_site_behind_an_unresponsive_proxy_is_ready_and_refuses_only_its_strict_tables() {
     let mut fleet = Fleet::new("n1@eu n2@us n3@ap");
     insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
     insist(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 2");
@@ -86,7 +86,7 @@ fn a_site_behind_a_silent_proxy_is_ready_and_refuses_only_its_strict_tables() {
 fn a_restarted_site_is_no_majority_of_its_cluster() {
     let mut fleet = Fleet::new("n1@a n2@b n3@c");
     insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
-    fleet.until_whole();
+    fleet.until_healthy();
     fleet.stop("n1 n2");
     insist(&mut fleet.database("n3", 1), "set k v");
     fleet.stop("n3");
@@ -109,7 +109,7 @@ fn a_restarted_site_is_no_majority_of_its_cluster() {
 fn closed_ports_give_a_restarted_site_no_majority_of_its_cluster() {
     let mut fleet = Fleet::new("n1@a n2@b n3@c");
     insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
-    fleet.until_whole();
+    fleet.until_healthy();
     fleet.stop("n1 n2 n3");
     fleet.expect = Some(3);
     fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);

@@ -116,18 +116,18 @@ fn watch_sees_the_writes_of_other_sites_to_its_keys_only() {
 }
 
 #[apply(simulated)]
-fn a_table_that_would_hold_its_merges_cannot_be_zonal() {
+fn a_table_that_would_block_its_merges_cannot_be_zonal() {
     let (_server, mut client) = crate::support::server();
     client.refused("tombolo create t consistency zonal merge manual", &["merge=auto"]);
     client.refused("tombolo create t consistency zonal kind bag", &["consistency=eventual"]);
 }
 
 #[apply(simulated)]
-fn a_node_that_starts_alone_still_knows_the_members_of_its_site() {
+fn a_node_that_starts_alone_still_knows_the_nodes_of_its_site() {
     let mut fleet =
         Fleet::scoped("n1@eu n2@us n3@us n4@us", Settings::default(), FailoverScope::Site);
     insist(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
-    fleet.until_whole();
+    fleet.until_healthy();
     for (node, name, serves) in [("n4@us", "n4", false), ("n1@eu", "n1", true)] {
         fleet.isolate(name);
         fleet.stop(name);

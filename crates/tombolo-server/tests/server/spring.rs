@@ -34,7 +34,7 @@ fn next_end(listener: &mut Client) -> String {
 }
 
 #[apply(simulated)]
-fn sessions_and_their_events_outlive_the_node_that_the_program_began_with() {
+fn sessions_and_their_events_outlive_the_node_that_the_application_began_with() {
     let one = Server::start(Settings::default());
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);

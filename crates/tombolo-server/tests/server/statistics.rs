@@ -265,7 +265,7 @@ fn a_monitor_sees_the_commands_of_scripts_and_transactions_once() {
 }
 
 #[test]
-fn a_monitor_sees_commands_that_travel_to_the_leader_together() {
+fn a_monitor_sees_commands_that_are_forwarded_to_the_leader_together() {
     // One of the two does not lead.
     for server in &pair() {
         let mut monitor = server.connect();
@@ -345,7 +345,7 @@ fn info_lists_all_tables_only_on_request() {
 }
 
 #[test]
-fn info_tells_of_the_peak_of_memory_and_of_what_is_not_saved() {
+fn info_reports_the_peak_of_memory_and_what_is_not_saved() {
     let dir = tempfile::tempdir().unwrap();
     let every = std::time::Duration::from_millis(50);
     let builder = tombolo::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);

@@ -223,7 +223,7 @@ fn a_cached_range_is_invalidated_by_an_entry() {
 }
 
 #[apply(simulated)]
-fn after_a_split_a_group_delivers_the_entries_of_both_sides() {
+fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
     // Large entries are applied in parts. The nodes are catching up meanwhile, and hold some back.
     for padding in [0, 1 << 20].map(|size| vec![b'x'; size]) {
         let servers = pair();
@@ -279,7 +279,7 @@ fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
 }
 
 #[apply(simulated)]
-fn watch_sees_the_delete_of_a_stream_of_which_a_split_has_left_only_a_group() {
+fn watch_sees_the_delete_of_a_stream_of_which_a_partition_has_left_only_a_group() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
     one.ask("xadd s 1 n 1\r\nxgroup create s g 0", "$3|1-0|+OK|");

@@ -85,7 +85,7 @@ fn an_entry_is_not_removed_before_a_waiting_consumer_has_had_it() {
 }
 
 #[test]
-fn keys_that_are_set_together_with_a_past_expiry_are_told_to_expire() {
+fn keys_that_are_set_together_with_a_past_expiry_are_reported_as_expired() {
     in_both_kinds(|servers| {
         let [mut client, mut subscriber] = [1, 2].map(|node| servers[node].connect());
         client.ask("config set notify-keyspace-events KA", "+OK|");
@@ -100,7 +100,7 @@ fn keys_that_are_set_together_with_a_past_expiry_are_told_to_expire() {
 }
 
 #[test]
-fn a_new_score_of_negative_zero_is_answered_with_its_sign() {
+fn a_new_score_of_negative_zero_is_returned_with_its_sign() {
     let (_server, mut client) = server();
     client.ask("zincrby z -0 a", "$2|-0|");
     client.ask("zadd z incr -0 b", "$2|-0|");
@@ -128,7 +128,7 @@ fn the_waiters_of_a_node_that_is_gone_keep_no_element() {
 }
 
 #[test]
-fn a_blocked_client_is_told_of_an_expiry() {
+fn a_blocked_client_is_notified_of_an_expiry() {
     in_both_kinds(|servers| {
         let mut client = servers[1].connect();
         client.call("hello 3");
@@ -141,7 +141,7 @@ fn a_blocked_client_is_told_of_an_expiry() {
 }
 
 #[test]
-fn each_expiry_is_told_once_and_before_the_next_write_of_its_key() {
+fn each_expiry_is_reported_once_and_before_the_next_write_of_its_key() {
     let ends = [
         ("set K 1 px 300", "set expire expired"),
         ("set K 1 px 300;incr K", "set expire incrby expired"),
@@ -182,7 +182,7 @@ fn each_expiry_is_told_once_and_before_the_next_write_of_its_key() {
 }
 
 #[test]
-fn a_server_that_is_behind_the_upkeep_tells_the_expiry_of_a_number_once() {
+fn a_server_that_is_behind_the_garbage_collection_reports_the_expiry_of_a_number_once() {
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events Ex", "+OK|");
     let mut subscriber = server.connect();
@@ -475,7 +475,7 @@ fn a_queue_that_is_moved_while_it_is_filled_and_emptied_delivers_each_job_once()
 }
 
 #[test]
-fn a_pause_holds_every_part_of_a_transaction() {
+fn a_pause_blocks_every_part_of_a_transaction() {
     let servers = trio();
     let mut operator = servers[1].connect();
     for lines in ["flushall", "get k\r\nselect 1\r\nset k 1"] {
@@ -505,7 +505,7 @@ fn a_released_entry_is_copied_and_a_claimer_is_woken_behind_other_readers() {
 }
 
 #[test]
-fn a_read_of_a_missing_key_is_told_on_every_node() {
+fn a_read_of_a_missing_key_is_reported_on_every_node() {
     in_both_kinds(|servers| {
         let [mut client, mut subscriber] = [1, 2].map(|node| servers[node].connect());
         client.ask("config set notify-keyspace-events Em", "+OK|");

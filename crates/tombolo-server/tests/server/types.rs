@@ -106,7 +106,7 @@ fn lists_keep_the_elements_of_both_sides_and_popped_ones_do_not_return() {
 }
 
 #[test]
-fn an_expiry_covers_members_that_arrive_late() {
+fn an_expiry_covers_elements_that_arrive_late() {
     let mut split = Split::after(&["sadd s a", "sadd t a"]);
     accepted(&mut split.clients[1], "sadd s late");
     accepted(&mut split.clients[0], "pexpire s 300");
@@ -122,7 +122,7 @@ fn an_expiry_covers_members_that_arrive_late() {
 }
 
 #[test]
-fn a_string_wins_over_members_and_a_delete_ends_both() {
+fn a_string_wins_over_elements_and_a_delete_ends_both() {
     let mut split = Split::after(&[]);
     accepted(&mut split.clients[0], "set k text");
     accepted(&mut split.clients[1], "hset k f 1");
@@ -382,7 +382,7 @@ fn pushes_in_a_row_stay_together_at_the_other_end_too() {
 }
 
 #[test]
-fn a_pipeline_for_the_leader_is_answered_in_its_order() {
+fn a_pipeline_for_the_leader_gets_its_replies_in_order() {
     let servers = pair();
     let mut client = servers[1].connect();
     client.send("hincrby h f 2\r\nzadd h nx 1 m\r\nhsetnx h f 0\r\nhincrby h f 3\r\nhget h f\r\n");
@@ -411,7 +411,7 @@ fn fill(client: &mut Client, key: &str) {
 }
 
 #[test]
-fn a_large_collection_is_deleted_whole() {
+fn a_large_collection_is_deleted_entirely() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     fill(&mut client, "large");
@@ -429,7 +429,7 @@ fn fill_with_long_members(client: &mut Client, key: &str) {
 }
 
 #[test]
-fn large_collections_are_copied_moved_and_replaced_whole() {
+fn large_collections_are_copied_moved_and_replaced_entirely() {
     let servers = pair();
     let [mut client, mut other] = servers.each_ref().map(Server::connect);
     fill_with_long_members(&mut client, "a");
@@ -542,7 +542,7 @@ fn a_job_is_claimed_by_one_client() {
 }
 
 #[test]
-fn commands_that_wait_are_told_that_their_table_was_dropped() {
+fn commands_that_wait_learn_that_their_table_was_dropped() {
     let server = Server::start(Settings::default());
     let [mut admin, mut popper, mut writer] = [(); 3].map(|()| server.connect());
     popper.ask("select 3", "+OK|");

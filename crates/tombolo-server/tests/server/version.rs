@@ -6,7 +6,7 @@ use tombolo_server::resp::Settings;
 use crate::support::{pair, server, strict_trio, until};
 
 #[test]
-fn a_cache_is_told_of_the_keys_that_a_script_has_read() {
+fn a_cache_is_notified_of_the_keys_that_a_script_has_read() {
     let servers = pair();
     let mut other = servers[0].connect();
     let mut client = servers[1].connect();

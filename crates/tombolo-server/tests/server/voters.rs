@@ -47,7 +47,7 @@ fn a_cluster_grows_from_one_node_to_seven_and_is_removed_down_to_another() {
 fn the_old_nodes_may_stop_at_once_when_as_many_new_ones_have_joined() {
     let mut fleet = counting("n1 n2 n3");
     fleet.start("n4 n5 n6");
-    fleet.until_whole();
+    fleet.until_healthy();
     until("all are members", || fleet.group("n4").nodes.len() == 6);
     fleet.stop("n1 n2 n3");
     assert_eq!(next_id(&fleet, "n5"), 2);
@@ -97,7 +97,7 @@ fn any_majority_starts_the_cluster_again_after_a_clean_stop_of_all() {
         assert_eq!(next_id(&fleet, "n3"), id);
         let others = ["n1", "n2", "n4", "n5"].into_iter().filter(|it| !majority.contains(it));
         others.for_each(|name| fleet.start(name));
-        fleet.until_whole();
+        fleet.until_healthy();
     }
 }
 

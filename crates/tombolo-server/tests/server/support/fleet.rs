@@ -49,7 +49,7 @@ impl Fleet {
             disks,
         };
         fleet.start(nodes);
-        fleet.until_whole();
+        fleet.until_healthy();
         fleet
     }
 
@@ -101,10 +101,10 @@ impl Fleet {
 
     pub fn heal(&self) {
         self.servers().for_each(|server| server.node.admin().heal());
-        self.until_whole();
+        self.until_healthy();
     }
 
-    pub fn until_whole(&self) {
+    pub fn until_healthy(&self) {
         until("the cluster is whole", || {
             self.servers().all(|server| {
                 let status = server.node.status();

@@ -26,7 +26,7 @@ pub struct Redis(Child, SocketAddr);
 
 impl Redis {
     pub fn start() -> Redis {
-        Redis::start_program("redis-server")
+        Redis::start_application("redis-server")
     }
 
     /// Starts the Redis 8 that `./test` has installed. Without one, says that the test is skipped.
@@ -35,10 +35,10 @@ impl Redis {
         if program.is_none() {
             eprintln!("SKIPPED: TOMBOLO_TEST_REDIS_8 does not name the server of Redis 8.8");
         }
-        program.as_deref().map(Redis::start_program)
+        program.as_deref().map(Redis::start_application)
     }
 
-    fn start_program(program: &str) -> Redis {
+    fn start_application(program: &str) -> Redis {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let mut command = Command::new(program);
         command.args(["--port", &free.port().to_string(), "--bind", "127.0.0.1"]);
