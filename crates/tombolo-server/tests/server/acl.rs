@@ -1,4 +1,4 @@
-//! Users and their rights, on one node and across nodes.
+//! Users and their ACL permissions, on one node and across nodes.
 
 use std::{
     fs,
@@ -149,7 +149,7 @@ fn deleted_users_are_disconnected() {
     assert!(admin.call("client kill user default").as_i64().unwrap() >= 1);
     other.expect_end();
     admin.ask("acl deluser default", "-ERR The 'default' user cannot be removed|");
-    // A user that deletes itself gets the answer.
+    // A user that deletes itself still gets the reply.
     let mut itself = server.connect();
     admin.ask("acl setuser c on nopass +@all", "+OK|");
     itself.ask("auth c x", "+OK|");
@@ -175,7 +175,7 @@ fn databases_can_be_limited() {
     app.ask("flushall", refusal);
     app.ask("tombolo drop default", refusal);
     app.ask("tombolo conflicts", refusal);
-    // A user that can write the tables of Tombolo itself has the rights of all others.
+    // A user that can write the internal tables effectively has the permissions of all others.
     admin.ask("acl setuser app alldbs", "+OK|");
     app.ask("select tombolo:users", refusal);
     app.ask("select 0", "+OK|");
@@ -216,7 +216,7 @@ fn three_nodes_have_the_same_users() {
     whole(&servers);
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on >secret ~* +get", "+OK|");
-    // The answer comes when the other nodes have the user.
+    // The reply comes when the other nodes have the user.
     let mut apps = servers.each_ref().map(|server| server.connect_as("app", "secret"));
     for app in &mut apps {
         app.ask("get a", "$-1|");

@@ -185,8 +185,8 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         match part.as_str() {
-            // Redis guesses rules on commands from the commands that are left. DRYRUN tells if both
-            // allow the same.
+            // Redis derives the text of its command rules from the commands that remain. DRYRUN
+            // shows whether both allow the same.
             "commands" => drop(parts.next()),
             "age-seconds" | "client-info" | "id" | "version" => drop(parts.next()),
             // Redis 7.0 lacks these, so the lengths of the lists differ too.
@@ -312,7 +312,7 @@ fn every_command_needs_the_permissions_on_keys_that_redis_requires() {
             for client in &mut both {
                 client.ask(&format!("acl setuser k reset +@all &* {rule}"), "+OK|");
             }
-            // DRYRUN looks at the number of words and at keys, but not at other arguments.
+            // DRYRUN checks the number of arguments and the keys, but not the other arguments.
             for words in [
                 "a",
                 "b",
@@ -349,8 +349,8 @@ fn every_command_needs_the_permissions_on_keys_that_redis_requires() {
                     continue;
                 }
                 let [expected, got] = both.each_mut().map(|client| client.call(&line));
-                // An error is about the words, not the rights: some commands take others than in
-                // the Redis that is installed.
+                // An error concerns the arguments, not the permissions: some commands have another
+                // arity than in the installed Redis.
                 let is_same = got.as_str().map(refused) == expected.as_str().map(refused);
                 if expected.get("error").is_none() && !is_same {
                     different.push(format!("{line} with {rule}: {got}, Redis {expected}"));

@@ -1,4 +1,5 @@
-//! Batches: pipelines that travel to the leader together, and writes that are seen together.
+//! Batches: pipelines that are forwarded to the leader together, and writes that become visible
+//! together.
 
 use crate::support::{Client, Server, pair};
 use serde_json::json;
@@ -22,8 +23,8 @@ fn a_mixed_pipeline_gets_the_same_replies_from_the_leader_and_from_other_nodes()
     assert_eq!(on_leader, elsewhere);
 }
 
-/// Makes the server stage its transactions while the result lives. A staged transaction drops the
-/// writes that it repeats, so the number of writes tells the number of transactions.
+/// Makes the server stage its transactions until the result is dropped. A staged transaction drops
+/// repeated writes, so the number of writes reveals the number of transactions.
 fn stage_all_writes(server: &Server) -> Client {
     let mut tracker = server.connect();
     tracker.ask("client tracking on bcast prefix none:", "+OK|");

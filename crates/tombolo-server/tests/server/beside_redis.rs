@@ -368,7 +368,7 @@ fn a_dump_of_any_type_goes_to_redis_and_comes_back() {
     let server = Server::start(Settings::default());
     let mut there = redis.connect();
     let mut here = server.connect();
-    // Redis has another form for each type from 512 members on at the latest.
+    // From 512 elements on at the latest, Redis uses another encoding for each type.
     for count in [1, 20, 600] {
         let numbers = (0..count).map(|number| (number * number * 1_000 - 70_000).to_string());
         let mut values: Vec<String> = numbers.collect();

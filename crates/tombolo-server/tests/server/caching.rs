@@ -1,4 +1,4 @@
-//! CLIENT TRACKING: clients are told when keys change that they have cached.
+//! `CLIENT TRACKING`: clients get an invalidation when a key changes that they have cached.
 
 use crate::support::{Client, Server, pair, until};
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn a_client_is_notified_once_of_a_key_that_it_has_read() {
     let mut client = tracking(&servers[0], "");
     for _ in 0..20 {
         other.ask("mset a 1 b 1 c 1", "+OK|");
-        // Changes before the read are not told.
+        // Changes before the read cause no invalidation.
         client.ask("mget a b", "*2|$1|1|$1|1|");
         other.ask("set a 1", "+OK|");
         client.expect(stale("a"));
@@ -151,7 +151,7 @@ fn all_keys_of_one_write_are_invalidated_in_one_message_for_each_prefix() {
     let mut client = tracking(&server, "");
     client.ask("get k:h", "_|");
     client.ask("client tracking off", "+OK|");
-    // Earlier reads of the client are not told apart from this one.
+    // The server does not distinguish the client's earlier reads from this one.
     client.ask("client tracking on bcast noloop prefix k: prefix l:", "+OK|");
     // A hash changes by one record for each field.
     other.ask("hset k:h a 1 b 2", ":2|");

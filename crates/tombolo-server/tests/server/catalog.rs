@@ -1,4 +1,5 @@
-//! Strict tables and their numbers, as they are created and dropped in splits and across restarts.
+//! Strict tables and their numbers, as they are created and dropped during partitions and across
+//! restarts.
 
 use std::io::BufRead;
 use std::time::Duration;
@@ -226,7 +227,7 @@ fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
 #[apply(simulated)]
 fn changes_that_a_minority_refuses_have_no_effect_later() {
     let fleet = locked();
-    // A leader that has just been cut off would still propose a change, and answer `UNCERTAIN`.
+    // A leader that has just been cut off would still propose a change, and reply `UNCERTAIN`.
     let follower = if fleet.group("n1").leader.as_deref() == Some("n3") { "n2" } else { "n3" };
     fleet.isolate(follower);
     let mut alone = fleet[follower].connect();

@@ -1,4 +1,4 @@
-//! A node that may show parts of transactions says so in every place.
+//! A node that may show parts of transactions reports that in every interface.
 
 use crate::support::{Server, cut, heal, pair, until, web, whole};
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ fn a_node_that_applies_a_large_difference_says_so_and_stays_ready() {
     assert_eq!(places(&servers[1]), BTreeSet::new());
     let mut writer = servers[0].connect();
     let mut said = BTreeSet::new();
-    // A busy machine may miss the state, so the split is repeated.
+    // A busy machine may miss the state, so the partition is repeated.
     until("every place has said so", || {
         cut(&servers);
         for key in 0..12 {

@@ -1,12 +1,11 @@
-//! The delete of a large collection, which is one write (rule 15 of
-//! `docs/internals/replication.md`).
+//! Deleting a large collection, which is one write; see rule "Range tombstones".
 
 use crate::support::{Client, Server, cut, heal, pair, until, whole};
 use serde_json::json;
 use tombolo::raw::RawTable;
 use tombolo_world::{apply, simulated};
 
-/// Gives the key `k` 3,000 members, by a command in which `#` stands for a number.
+/// Gives the key `k` 3,000 elements, by a command in which `#` stands for a number.
 fn fill(client: &mut Client, command: &str, member: &str) {
     for thousand in [0, 1_000, 2_000] {
         let numbers = thousand..thousand + 1_000;

@@ -1,4 +1,4 @@
-//! Conflicts and joins over the Redis protocol, on two nodes with a network split.
+//! Conflicts and merges over the Redis protocol, on two nodes with a network partition.
 
 use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
@@ -149,7 +149,7 @@ fn a_blocked_table_previews_its_merge_and_merges_on_approval() {
     assert_eq!(metric(&servers[0], "merge_blocked"), "1");
     let summary = clients[0].call("tombolo status")["summary"].clone();
     assert!(summary.as_str().unwrap().contains("is blocked"), "{summary}");
-    // Meanwhile each island serves its clients.
+    // Meanwhile each side serves its clients.
     let (code, ready) = web::get(servers[0].http, "/ready");
     assert_eq!((code, &ready["ready"]), (200, &json!(true)), "{ready}");
     clients[0].ask("get two", "_|");

@@ -1,4 +1,4 @@
-//! Conflicts that a Redis client decides: by a function in Lua, or after an event.
+//! Conflicts that a Redis client resolves: by a Lua conflict function, or after an event.
 
 use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
@@ -227,8 +227,8 @@ fn a_user_that_may_not_read_hashes_is_not_shown_their_conflicts() {
     assert_eq!(keys_in(&reader.call("tombolo conflicts table t"), "conflicts"), ["string"]);
 }
 
-/// Returns two nodes whose third member is down, so that no result of a conflict is written. The
-/// function of table 4 has deleted `gone` keys, has merged `kept`, and fails for `bad`.
+/// Returns two nodes whose third node is down, so that no resolution is written. The function of
+/// table 4 has deleted the `gone` keys, has merged `kept`, and fails for `bad`.
 fn keys_deleted_by_the_function(consistency: &str, gone: usize) -> (Fleet, [Client; 2]) {
     let mut fleet = Fleet::new("n1 n2 n3");
     let mut admin = fleet["n1"].connect();

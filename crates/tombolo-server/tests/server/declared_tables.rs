@@ -183,7 +183,7 @@ fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
     clients[1].ask("tombolo create carts policy lua(union) index 4", "+OK|");
 }
 
-/// Restores a backup through the HTTP port, and returns the answer.
+/// Restores a backup through the HTTP port, and returns the response.
 fn restore_by_http(server: &Server, file: &[u8], query: &str) -> Value {
     let mut client = Client::connect(server.http);
     client.send(format!(

@@ -12,7 +12,7 @@ use crate::support::{Server, cut, until, web, whole};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
-/// Returns the names of the nodes that answer 200 to `/ready?CHECK`, separated by spaces.
+/// Returns the names of the nodes that respond with 200 to `/ready?CHECK`, separated by spaces.
 fn passing<'s>(servers: impl IntoIterator<Item = &'s Server>, check: &str) -> String {
     let path = format!("/ready?{check}");
     let passing = servers.into_iter().filter(|server| web::get(server.http, &path).0 == 200);

@@ -6,7 +6,7 @@ use tombolo_server::resp::Settings;
 /// Number of keys whose leftovers are several times as large as what may wait.
 const MANY: usize = 12_000;
 
-/// Sends commands, each of which must be answered by a number.
+/// Sends commands, each of which must reply with a number.
 fn send_all(client: &mut Client, commands: &[String]) {
     client.send(commands.iter().map(|command| format!("{command}\r\n")).collect::<String>());
     for command in commands {

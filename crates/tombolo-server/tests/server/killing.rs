@@ -1,4 +1,4 @@
-//! The work of a client that is thrown out is dropped, wherever it waits.
+//! The work of a killed client is cancelled, wherever it waits.
 
 use std::sync::{Mutex, mpsc};
 use std::thread;

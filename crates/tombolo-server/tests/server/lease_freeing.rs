@@ -1,5 +1,5 @@
-//! Nodes free the records of ended leases and of lost nodes without waiting for an absent member,
-//! and get them back if that member was only cut off.
+//! Nodes free the records of ended leases and of lost nodes without waiting for a node that is
+//! down, and get them back if that node was only cut off.
 
 use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, Server, server, until};
@@ -261,7 +261,8 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     fleet.bootstrap_timeout = Some(Duration::from_secs(2));
     fleet.start("n3");
     fleet.database("n3", 4).refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
-    // A new process does not know what the absent members have, so the two records wait for them.
+    // A new process does not know what the nodes that are down have, so the two records wait for
+    // them.
     until("the grant and the term are freed", || status(&fleet["n3"]).records == 2);
     forget(&fleet["n3"], "n1 n2");
     // Reclaimed dots that no absent node may have are dropped after a minute.

@@ -258,7 +258,7 @@ fn no_table_is_created_while_the_memory_is_full() {
     let body = serde_json::json!({ "name": "new" });
     assert_eq!(web::post(server.http, "/api/v1/tables/create", body).0, 507);
     assert!(server.node.raw_table("new").is_none());
-    // Programs declare their tables at each start.
+    // Applications create their tables at each start.
     client.ask("tombolo create old", "+OK|");
 }
 
@@ -471,7 +471,7 @@ fn an_element_from_another_side_gets_the_expiry_of_a_collection_that_was_deleted
     crate::support::cut(&servers);
     one.ask("del h", ":1|");
     two.ask("hset h late 1", ":1|");
-    // Several rounds of upkeep pass until this key has been swept.
+    // Garbage collection needs several passes until this key is freed.
     one.ask("set clock x px 300", "+OK|");
     until("time has passed", || one.call("dbsize") == 1);
     crate::support::heal(&servers);

@@ -11,7 +11,7 @@ fn default_table(server: &Server) -> RawTable {
 }
 
 /// Starts a server, and waits until its writes run locally. Before the election they wait for a
-/// leader and travel to it as a pipeline, so they would not run as a batch.
+/// leader and are forwarded to it as a pipeline, so they would not run as a batch.
 fn leader() -> (Server, Client) {
     let (server, mut client) = server();
     client.ask("del nothing", ":0|");

@@ -1,4 +1,4 @@
-//! Rust programs and servers in one cluster.
+//! Rust applications and servers in one cluster.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_it
     let servers = pair();
     let own = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let runtime = own.handle().clone();
-    // The program's node must go on while this thread waits for replies.
+    // The application's node must keep running while this thread waits for replies.
     let (_running, ended) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || own.block_on(ended));
     let program = runtime.block_on(async {

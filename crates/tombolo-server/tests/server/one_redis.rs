@@ -1,4 +1,5 @@
-//! While the cluster is whole, a numbered database behaves as one Redis, whichever nodes are asked.
+//! While the cluster is healthy, a numbered database behaves like one Redis, whichever nodes get
+//! the commands.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

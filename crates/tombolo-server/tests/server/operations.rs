@@ -66,7 +66,7 @@ fn create(fleet: &Fleet, creator: &mut Client, options: &str) {
     creator.ask(&format!("tombolo create t {options}"), "+OK|");
 }
 
-/// Opens a table as a Rust program on this node would, with the resolver `union`.
+/// Opens a table as a Rust application on this node would, with the resolver `union`.
 fn open_with_resolver(server: &Server, table: &str) {
     let definition = Definition::<Table<String, String>>::new(table).plain();
     block_on(server.node.open(definition.resolve("union", RUST_UNION))).unwrap();

@@ -222,7 +222,7 @@ fn notifications_report_keys_on_whichever_node_they_change() {
     expect("__keyevent@0__:new", "n");
     expect("__keyspace@0__:n", "incrby");
     expect("__keyevent@0__:incrby", "n");
-    // A database that is created later is told of from its first key on.
+    // A database that is created later has notifications from its first key on.
     client.ask("select 3", "+OK|");
     client.ask("set k 1", "+OK|");
     expect("__keyspace@3__:k", "new");

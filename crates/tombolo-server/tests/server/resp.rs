@@ -243,7 +243,7 @@ fn pipelining_keeps_the_order() {
     sender.join().unwrap();
 }
 
-/// One of the two nodes leads. On the other one these commands travel together.
+/// One of the two nodes leads. The other one forwards these commands together.
 #[test]
 fn pipelined_atomic_operations_are_as_if_alone() {
     for server in &pair() {
@@ -503,8 +503,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
                    missing []; 3 nodes are required and only 1 is linked, counting this one; \
                    replication continues, \
                    so do not repeat the write\r\n";
-    // After its first write the node leads. Before, a pipeline would be one request, with one
-    // answer.
+    // After its first write the node leads. Before that, a pipeline would be one request with one
+    // reply.
     client.ask("set a 0", refusal);
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);

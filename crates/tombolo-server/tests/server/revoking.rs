@@ -1,4 +1,4 @@
-//! Revoked users and rights stay revoked, and the rules cannot be evaded.
+//! Revoked users and permissions stay revoked, and the rules cannot be evaded.
 
 use crate::support::{Client, Server, cut, heal, pair, until, web::request};
 use serde_json::json;
@@ -42,7 +42,7 @@ fn a_user_that_two_sides_created_is_turned_off_by_the_latest_change() {
     cut(&servers);
     one.ask("acl setuser app on >old", "+OK|");
     two.ask("acl setuser app on >old +get", "+OK|");
-    // Writes of one millisecond on two islands have no order.
+    // Writes within one millisecond on two sides of a partition have no defined order.
     tombolo_platform::task::sleep(std::time::Duration::from_millis(20));
     one.ask("acl setuser app off", "+OK|");
     heal(&servers);

@@ -1,4 +1,4 @@
-//! Each risk of a set-up is named by every node, until its remedy is applied.
+//! Every node lists each risk of a set-up, until its remedy is applied.
 
 use tombolo::Node;
 use tombolo::discovery::Static;
@@ -87,7 +87,7 @@ fn locks_and_queues_are_named_on_every_node_unless_their_table_is_strict() {
     client.ask("select 1\r\nset page text nx ex 60", "+OK|+OK|");
     named(fleet.servers(), &[]);
 
-    // The lock travels to the leader behind another write.
+    // The lock is forwarded to the leader behind another write.
     client.ask("set a 1\r\nset report worker-1 nx px 30000", "+OK|+OK|");
     assert!(named(fleet.servers(), &["locks_not_strict"]).contains("the table db1"));
     client.ask("lpop jobs", "$-1|");

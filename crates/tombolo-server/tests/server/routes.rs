@@ -1,4 +1,4 @@
-//! Every route of HTTP has the rights and the budget of the Redis port.
+//! Every HTTP route has the same permissions and memory budget as the Redis port.
 
 use std::io::Read;
 use std::time::Duration;
@@ -43,7 +43,7 @@ fn open(server: &Server, request: &str) -> Client {
     client
 }
 
-/// Returns the answer that `ada` gets. Of a stream, that is the present state.
+/// Returns the response that `ada` gets. For a stream, that is the current state.
 fn answer(server: &Server, request: &str) -> String {
     let mut client = open(server, request);
     let mut answer = String::new();
@@ -143,7 +143,7 @@ fn no_route_makes_a_response_that_exceeds_the_budget() {
             let answer = answer(&server, request);
             assert!(answer.len() < 1 << 20, "{request}");
             assert!(!request.contains("watch") || answer.contains("more memory"), "{answer}");
-            // An answer that is counted only once it is made costs its connection.
+            // A response that is charged only after it was built gets its connection closed.
             assert_eq!(server.node.memory().evicted_clients, 0, "{request}");
         }
     }

@@ -78,7 +78,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
     }
 }
 
-/// In tables that can have collections, the records of members begin with these bytes.
+/// In tables that can have collections, the record keys of elements begin with these bytes.
 #[test]
 fn an_application_may_begin_keys_with_any_bytes() {
     let server = Server::start(Settings::default());

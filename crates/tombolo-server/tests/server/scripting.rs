@@ -141,7 +141,7 @@ const SCRIPTS: &[&str] = &[
     "return {bit.band(12, 10), bit.bor(12, 10), bit.bxor(12, 10), bit.lshift(1, 31), bit.bnot(0)}",
     "return {bit.tohex(255), bit.tohex(255, -4), bit.rol(1, 33), bit.arshift(-8, 1)}",
     "math.randomseed(10); local n = math.random(); math.randomseed(10); return n == math.random()",
-    // Scripts of programs.
+    // Scripts from real applications.
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0",
     "local n = redis.call('incr', KEYS[1]); if n == 1 then redis.call('expire', KEYS[1], 9) end \
      return {n, redis.call('pttl', KEYS[1]) > 0}",

@@ -239,7 +239,8 @@ fn the_port_requires_a_login_and_reaches_no_data() {
         client.refused(command, &["unknown command", "Sentinel port"]);
     }
     data.ask("client pause 600000", "+OK|");
-    // A user without any right finds the master, but hears no channel of the data.
+    // A user without any permission can find the master, but receives no message of the Redis
+    // port's channels.
     client.ask("auth finder word", "+OK|");
     until("it is the master", || client.call("sentinel masters")[0][1] == "shop");
     data.ask("client unpause", "+OK|");

@@ -1,4 +1,4 @@
-//! Tables that a Redis client creates, and that a Rust program opens by their names.
+//! Tables that a Redis client creates, and that a Rust application opens by their names.
 
 use serde_json::json;
 use tombolo::{Bag, Database, Definition, Policy, Table};

@@ -1,4 +1,4 @@
-//! The figures that dashboards and operators read: INFO, SLOWLOG, LATENCY and CONFIG.
+//! The statistics that dashboards and operators read: INFO, SLOWLOG, LATENCY and CONFIG.
 
 use std::net::TcpListener;
 

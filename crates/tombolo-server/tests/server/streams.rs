@@ -1,4 +1,4 @@
-//! Streams on several nodes: readers that wait, notifications, and a split.
+//! Streams on several nodes: blocked readers, notifications, and a partition.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The order among clients of all nodes, and the moments at which they are told of changes.
+//! The order among the clients of all nodes, and the moments at which they are notified of changes.
 
 use std::{thread, time::Duration};
 
@@ -163,7 +163,7 @@ fn each_expiry_is_reported_once_and_before_the_next_write_of_its_key() {
             thread::sleep(Duration::from_millis(5));
         }
         client.call(&write.replace('K', &key));
-        // Meanwhile the upkeep frees what has expired, which is no event.
+        // Meanwhile garbage collection frees what has expired, which is no event.
         thread::sleep(Duration::from_secs(4));
         client.call(&format!("publish __keyspace@0__:{key} end"));
         for expected in format!("{told} {event} end").split_whitespace() {
@@ -187,7 +187,8 @@ fn a_server_that_is_behind_the_garbage_collection_reports_the_expiry_of_a_number
     client.ask("config set notify-keyspace-events Ex", "+OK|");
     let mut subscriber = server.connect();
     subscriber.call("subscribe __keyevent@0__:expired");
-    // The sweep and the upkeep of collections take turns, and either may come first.
+    // The expiry sweep and the garbage collection of collections take turns, and either may come
+    // first.
     let keys: Vec<_> = (0..10).map(|at| format!("count{at}")).collect();
     for (key, tenths) in keys.iter().zip(3..) {
         for line in ["multi", &format!("set {key} 1 px {tenths}00"), &format!("incr {key}"), "exec"]
@@ -232,7 +233,7 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
     client.ask("set source 1", "+OK|");
     let now: u64 = client.call("time")[0].as_str().unwrap().parse().unwrap();
     let deadline = format!("{}000", now + 5);
-    // Expiries of one millisecond are told in the order of their records.
+    // Expiries within one millisecond are reported in the order of their records.
     let crowd: String = (0..2000).map(|at| format!("a{at} 1 ")).collect();
     client.ask(&format!("msetex 2000 {crowd}pxat {deadline}"), ":1|");
     for (at, ((end, _), _)) in stories.iter().enumerate() {
@@ -319,7 +320,7 @@ fn every_hash_that_is_written_just_after_its_last_field_has_expired_is_deleted_f
     client.ask("config set notify-keyspace-events Eg", "+OK|");
     let mut subscriber = server.connect();
     subscriber.call("subscribe __keyevent@0__:del");
-    // Most of the writes come before the node has told of the expiry.
+    // Most of the writes come before the node has reported the expiry.
     for round in 0..10 {
         let keys = ["a", "b", "c"].map(|key| format!("{key}{round}"));
         for key in &keys {

@@ -1,4 +1,4 @@
-//! Hashes, sets, sorted sets and lists on two nodes that are apart for a while
+//! Hashes, sets, sorted sets and lists on two nodes that are partitioned for a while
 //! (`docs/reference/data-types.md`).
 
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ impl Split {
         Split { servers, clients }
     }
 
-    /// Sends commands to each side, lets the nodes meet, and waits until both answer `question`
-    /// with the same. Returns that.
+    /// Sends commands to each side, heals the partition, and waits until both nodes give the same
+    /// reply to `question`. Returns that reply.
     fn merge(mut self, sides: [&[&str]; 2], question: &str) -> Value {
         for (client, commands) in self.clients.iter_mut().zip(sides) {
             commands.iter().for_each(|command| accepted(client, command));

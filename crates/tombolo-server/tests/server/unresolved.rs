@@ -19,7 +19,7 @@ const BLIND: &str = "del delex mset psetex restore set setex unlink";
 /// Starts two daemons, on which the keys from 0 to `keys` have siblings.
 fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
     let (servers, mut clients) = declared(&format!("policy newest consistency {consistency}"));
-    // As a Rust program would, which has left since. A daemon refuses such a policy.
+    // As a Rust application would, which has left since. A server refuses such a policy.
     let change = |it| TableConfig { policy: Policy::Resolve("r".into()), ..it };
     block_on(servers[0].node.admin().alter_with("t", change)).unwrap();
     cut(&servers);

@@ -128,7 +128,7 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(next_id(&fleet, "n2"), 3);
     operator.ask("tombolo remove n3", ":1|");
     fleet.until_voters("n2", "n1 n2");
-    // It did not hear of its removal.
+    // It has not learned of its removal.
     fleet.start("n3");
     assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
 }

@@ -8,7 +8,7 @@ use crate::support::{Client, Server, pair};
 /// The transactions that a changed key must stop: one that writes, one that reads, an empty one.
 const BODIES: [&[&str]; 3] = [&["set out 1"], &["get out"], &[]];
 
-/// Sends a transaction. Returns false if EXEC answers nil.
+/// Sends a transaction. Returns false if EXEC replies nil.
 fn exec(client: &mut Client, body: &[&str]) -> bool {
     client.ask("multi", "+OK|");
     body.iter().for_each(|line| client.ask(line, "+QUEUED|"));
