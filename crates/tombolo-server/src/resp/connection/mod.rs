@@ -9,8 +9,8 @@
 //! 3. Wait once until the writes are acknowledged, and send all replies together.
 //!
 //! Invariant: commands take effect, and get their replies, in the order of the input. A waiting
-//! command stays at the front of the read buffer until it has ended, and no later command is
-//! dispatched before that.
+//! command stays at the front of the read buffer until it has ended, and later commands wait
+//! behind it, unless they are forwarded in the same call.
 //!
 //! Invariant: the connection charges its memory to the node's budget for clients before every wait.
 //!
