@@ -1,4 +1,4 @@
-//! Passwords, and their comparison.
+//! A wrapper that keeps configured passwords out of logs.
 
 use std::{fmt, ops::Deref};
 
@@ -9,12 +9,6 @@ pub struct Password(String);
 impl From<String> for Password {
     fn from(password: String) -> Password {
         Password(password)
-    }
-}
-
-impl From<&str> for Password {
-    fn from(password: &str) -> Password {
-        Password(password.to_owned())
     }
 }
 
@@ -29,6 +23,12 @@ impl Deref for Password {
 impl fmt::Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("withheld")
+    }
+}
+
+impl From<&str> for Password {
+    fn from(password: &str) -> Password {
+        Password(password.to_owned())
     }
 }
 

@@ -1,4 +1,6 @@
-//! A client's connection, with or without TLS.
+//! Accepts the connections of clients, with or without TLS. The Redis server and HTTP both use it.
+//!
+//! TLS and plain clients share one port, and [`Socket::open`] tells them apart by their first byte.
 
 use std::future::poll_fn;
 use std::io;
@@ -46,7 +48,6 @@ impl Socket {
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(TLS_HANDSHAKE_TIMEOUT, first).await?? };
-        // TLS and plain clients share one port, and only the first byte tells them apart.
         if first == Some(tombolo_tls::FIRST_BYTE) {
             let stream = timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
@@ -82,14 +83,6 @@ impl Socket {
             Socket::Plain(_) => Ok(()),
             Socket::Tls(stream) => at_once(|context| Pin::new(stream).poll_flush(context)),
         }
-    }
-}
-
-/// Polls once with a no-op waker. The caller waits for the socket by other means.
-fn at_once<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<io::Result<T>>) -> io::Result<T> {
-    match poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(result) => result,
-        Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
     }
 }
 
@@ -133,23 +126,33 @@ impl AsyncWrite for Socket {
     }
 }
 
-// MERGED: Accepting connections of clients: their backlog, and failures.
+/// Polls once with a no-op waker. The caller waits for the socket by other means.
+fn at_once<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<io::Result<T>>) -> io::Result<T> {
+    match poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result,
+        Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+    }
+}
 
-/// The connections that wait at a port. After a pause of the process there may be thousands, and
-/// the last is as old as the first.
+/// Estimates how long accepted connections have waited in the kernel's backlog.
+///
+/// After a pause of the process there may be thousands. The last one is accepted much later than
+/// the first, but its commands are just as old, and must be treated as delayed too.
 #[derive(Default)]
 pub(crate) struct AcceptBacklog {
-    /// The steady time since which the backlog has not been empty.
+    /// The monotonic time since which the backlog has not been empty.
     nonempty_since: Option<Duration>,
 }
 
 impl AcceptBacklog {
-    /// Waits for `accept`. Also returns the steady time at which the backlog was found.
+    /// Waits for `accept`. Also returns the monotonic time since which the backlog has not been
+    /// empty.
     pub(crate) async fn take<T>(&mut self, accept: impl Future<Output = T>) -> (T, Duration) {
         let mut accept = pin!(accept);
         poll_fn(|context| {
             let polled = accept.as_mut().poll(context);
-            // A task that has used up its turn is also told to wait.
+            // tokio also returns `Pending` to a task that has used up its budget. That says nothing
+            // about the backlog.
             if polled.is_pending() && has_budget_remaining() {
                 self.nonempty_since = None;
             }
@@ -175,10 +178,10 @@ impl AcceptFailures {
         AcceptFailures { protocol, logged: None }
     }
 
-    /// Logs the failure, unless another one was logged lately. Then waits until a new attempt makes
-    /// sense.
+    /// Logs the failure, unless another one was logged recently. Then waits until a new attempt
+    /// makes sense.
     pub(crate) async fn pause(&mut self, error: &io::Error) {
-        if self.is_worth_a_line(Instant::now()) {
+        if self.should_log(Instant::now()) {
             tracing::warn!(
                 "cannot accept connections of {} clients: {error}. If this continues, raise the \
                  limit of open files (ulimit -Hn)",
@@ -188,7 +191,7 @@ impl AcceptFailures {
         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 
-    fn is_worth_a_line(&mut self, now: Instant) -> bool {
+    fn should_log(&mut self, now: Instant) -> bool {
         let is_due =
             self.logged.is_none_or(|logged| now.duration_since(logged) >= ACCEPT_LOG_INTERVAL);
         if is_due {
@@ -206,7 +209,7 @@ mod tests {
     fn a_lasting_failure_is_logged_now_and_then() {
         let mut failures = AcceptFailures::new("HTTP");
         let start = Instant::now();
-        let mut logged = |after| failures.is_worth_a_line(start + after);
+        let mut logged = |after| failures.should_log(start + after);
         assert!(logged(Duration::ZERO));
         assert!(!logged(ACCEPT_RETRY_DELAY) && !logged(ACCEPT_LOG_INTERVAL - ACCEPT_RETRY_DELAY));
         assert!(logged(ACCEPT_LOG_INTERVAL));

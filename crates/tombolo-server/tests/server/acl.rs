@@ -1,4 +1,4 @@
-//! Users and their rights, on one node and across nodes.
+//! Users and their ACL permissions, on one node and across nodes.
 
 use std::{
     fs,
@@ -149,7 +149,7 @@ fn deleted_users_are_disconnected() {
     assert!(admin.call("client kill user default").as_i64().unwrap() >= 1);
     other.expect_end();
     admin.ask("acl deluser default", "-ERR The 'default' user cannot be removed|");
-    // A user that deletes itself gets the answer.
+    // A user that deletes itself still gets the reply.
     let mut itself = server.connect();
     admin.ask("acl setuser c on nopass +@all", "+OK|");
     itself.ask("auth c x", "+OK|");
@@ -175,7 +175,7 @@ fn databases_can_be_limited() {
     app.ask("flushall", refusal);
     app.ask("tombolo drop default", refusal);
     app.ask("tombolo conflicts", refusal);
-    // A user that can write the tables of Tombolo itself has the rights of all others.
+    // A user that can write the internal tables effectively has the permissions of all others.
     admin.ask("acl setuser app alldbs", "+OK|");
     app.ask("select tombolo:users", refusal);
     app.ask("select 0", "+OK|");
@@ -184,7 +184,7 @@ fn databases_can_be_limited() {
 }
 
 #[test]
-fn scripts_have_the_rights_of_their_caller_on_every_node() {
+fn scripts_have_the_permissions_of_their_caller_on_every_node() {
     let servers = pair();
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on nopass ~a +eval +evalsha +get", "+OK|");
@@ -216,7 +216,7 @@ fn three_nodes_have_the_same_users() {
     whole(&servers);
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on >secret ~* +get", "+OK|");
-    // The answer comes when the other nodes have the user.
+    // The reply comes when the other nodes have the user.
     let mut apps = servers.each_ref().map(|server| server.connect_as("app", "secret"));
     for app in &mut apps {
         app.ask("get a", "$-1|");
@@ -230,7 +230,7 @@ fn three_nodes_have_the_same_users() {
 }
 
 #[test]
-fn a_user_that_was_deleted_during_a_split_does_not_return() {
+fn a_user_that_was_deleted_during_a_partition_does_not_return() {
     let servers = pair();
     let mut one = servers[0].connect();
     let mut two = servers[1].connect();
@@ -451,7 +451,7 @@ fn refusals_over_http_are_in_the_log() {
 const TWO_USERS: &str = "user bob on >old ~* &* +@all\nuser eve on >pw ~* +@all\n";
 
 #[test]
-fn the_first_change_on_another_island_brings_back_no_user_of_the_file() {
+fn the_first_change_on_another_side_brings_back_no_user_of_the_file() {
     let file = File::new("islands", TWO_USERS);
     let one = Server::start(file.settings());
     let two = Server::named("n2", &[&one], file.settings(), true);
@@ -497,7 +497,7 @@ fn a_login_before_the_join_is_checked_again_after_it() {
 }
 
 #[test]
-fn a_right_that_has_not_arrived_before_the_join_is_not_denied() {
+fn a_permission_that_has_not_arrived_before_the_join_is_not_denied() {
     let file = File::new("granted", "user default on nopass +ping\nuser eve on >pw ~* &* +@all\n");
     let one = Server::start(file.settings());
     one.connect_as("eve", "pw").ask("acl setuser default ~* +select", "+OK|");

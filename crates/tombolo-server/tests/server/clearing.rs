@@ -1,12 +1,11 @@
-//! The delete of a large collection, which is one write (rule 15 of
-//! `docs/internals/replication.md`).
+//! Deleting a large collection, which is one write; see rule "Range tombstones".
 
 use crate::support::{Client, Server, cut, heal, pair, until, whole};
 use serde_json::json;
 use tombolo::raw::RawTable;
 use tombolo_world::{apply, simulated};
 
-/// Gives the key `k` 3,000 members, by a command in which `#` stands for a number.
+/// Gives the key `k` 3,000 elements, by a command in which `#` stands for a number.
 fn fill(client: &mut Client, command: &str, member: &str) {
     for thousand in [0, 1_000, 2_000] {
         let numbers = thousand..thousand + 1_000;
@@ -62,7 +61,7 @@ fn members_that_follow_the_delete_stay() {
 }
 
 #[apply(simulated)]
-fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
+fn the_delete_removes_what_it_saw_and_frees_it_during_a_partition() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
     fill(&mut clients[0], "hset", "f# old");
@@ -80,7 +79,7 @@ fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
 }
 
 #[apply(simulated)]
-fn subscribers_hear_of_the_delete_once() {
+fn subscribers_learn_of_the_delete_once() {
     let servers = pair();
     let [mut client, mut subscriber] = servers.each_ref().map(Server::connect);
     fill(&mut client, "sadd", "m#");

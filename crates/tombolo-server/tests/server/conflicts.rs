@@ -1,4 +1,4 @@
-//! Conflicts and joins over the Redis protocol, on two nodes with a network split.
+//! Conflicts and merges over the Redis protocol, on two nodes with a network partition.
 
 use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
@@ -125,7 +125,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
 }
 
 #[apply(simulated)]
-fn a_held_table_previews_its_merge_and_merges_on_approval() {
+fn a_blocked_table_previews_its_merge_and_merges_on_approval() {
     let (servers, mut clients) = declared("policy newest merge manual");
     clients[0].ask("set before 0", "+OK|");
     clients[0].refused("tombolo approve t", &["has no blocked merge"]);
@@ -149,7 +149,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
     assert_eq!(metric(&servers[0], "merge_blocked"), "1");
     let summary = clients[0].call("tombolo status")["summary"].clone();
     assert!(summary.as_str().unwrap().contains("is blocked"), "{summary}");
-    // Meanwhile each island serves its clients.
+    // Meanwhile each side serves its clients.
     let (code, ready) = web::get(servers[0].http, "/ready");
     assert_eq!((code, &ready["ready"]), (200, &json!(true)), "{ready}");
     clients[0].ask("get two", "_|");
@@ -162,7 +162,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
 }
 
 #[apply(simulated)]
-fn one_side_of_a_held_table_is_chosen() {
+fn one_side_of_a_blocked_table_is_chosen() {
     let (servers, mut clients) = declared("policy ignore");
     cut(&servers);
     clients[0].ask("set one 1", "+OK|");
@@ -182,7 +182,7 @@ fn one_side_of_a_held_table_is_chosen() {
 }
 
 #[apply(simulated)]
-fn bags_of_two_islands_are_united() {
+fn bags_of_two_sides_are_united() {
     let (servers, mut clients) = declared("kind bag policy newest");
     let bags = servers.each_ref().map(|server| server.node.raw_table("t").unwrap());
     bags[0].insert_object(b"k", b"common", None).unwrap();

@@ -107,7 +107,7 @@ fn nodes_with_different_configurations_agree_and_become_ready() {
     }
     let owners = NODES.map(|name| table_of(&fleet, name, 4));
     assert!(owners[0] != "db4" && owners.iter().all(|it| *it == owners[0]), "{owners:?}");
-    fleet.until_whole();
+    fleet.until_healthy();
     assert_eq!(declaration(&fleet, "n1", "rooms"), declaration(&fleet, "n2", "rooms"));
 }
 
@@ -183,7 +183,7 @@ fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
     clients[1].ask("tombolo create carts policy lua(union) index 4", "+OK|");
 }
 
-/// Restores a backup through the HTTP port, and returns the answer.
+/// Restores a backup through the HTTP port, and returns the response.
 fn restore_by_http(server: &Server, file: &[u8], query: &str) -> Value {
     let mut client = Client::connect(server.http);
     client.send(format!(

@@ -1,5 +1,5 @@
-//! Nodes free the records of ended leases and of lost nodes without waiting for an absent member,
-//! and get them back if that member was only cut off.
+//! Nodes free the records of ended leases and of lost nodes without waiting for a node that is
+//! down, and get them back if that node was only cut off.
 
 use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, Server, server, until};
@@ -78,7 +78,7 @@ fn restart_cut_off(fleet: &mut Fleet) {
 fn heal_while_renewing(fleet: &Fleet, client: &mut Client, id: &str) {
     fleet.servers().for_each(|server| server.node.admin().heal());
     renew(client, id, 30);
-    fleet.until_whole();
+    fleet.until_healthy();
 }
 
 #[apply(simulated)]
@@ -206,7 +206,7 @@ fn a_lease_that_lost_a_record_ends_everywhere() {
 }
 
 #[apply(simulated)]
-fn a_restart_frees_no_record_that_waits_for_a_forgotten_member() {
+fn a_restart_frees_no_record_that_waits_for_a_forgotten_node() {
     for forgets_first in [true, false] {
         let mut fleet = cluster("");
         let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
@@ -261,7 +261,8 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     fleet.bootstrap_timeout = Some(Duration::from_secs(2));
     fleet.start("n3");
     fleet.database("n3", 4).refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
-    // A new process does not know what the absent members have, so the two records wait for them.
+    // A new process does not know what the nodes that are down have, so the two records wait for
+    // them.
     until("the grant and the term are freed", || status(&fleet["n3"]).records == 2);
     forget(&fleet["n3"], "n1 n2");
     // Reclaimed dots that no absent node may have are dropped after a minute.
@@ -271,7 +272,7 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     until("the records are freed", || status(&fleet["n3"]).records == 0);
     fleet["n3"].node.set_max_memory(None);
     fleet.start("n1 n2");
-    fleet.until_whole();
+    fleet.until_healthy();
     all_reply(&fleet, "mget a b", json!(["1", "2"]));
 }
 
@@ -292,7 +293,7 @@ fn a_node_restarted_after_freeing_gets_the_lease_back() {
 }
 
 #[apply(simulated)]
-fn an_idle_node_causes_no_hold() {
+fn an_idle_node_blocks_no_merge() {
     let fleet = cluster("merge manual");
     let mut client = fleet.database("n1", 4);
     let id = grant_and(&mut client, "set a 1");

@@ -11,7 +11,7 @@ fn default_table(server: &Server) -> RawTable {
 }
 
 /// Starts a server, and waits until its writes run locally. Before the election they wait for a
-/// leader and travel to it as a pipeline, so they would not run as a batch.
+/// leader and are forwarded to it as a pipeline, so they would not run as a batch.
 fn leader() -> (Server, Client) {
     let (server, mut client) = server();
     client.ask("del nothing", ":0|");
@@ -138,7 +138,7 @@ fn monitors_and_the_slow_log_see_each_command_of_a_batch() {
 }
 
 #[test]
-fn invalidations_keep_their_places_among_the_replies_of_a_batch() {
+fn invalidations_keep_their_positions_among_the_replies_of_a_batch() {
     let invalidation = |key| json!(["invalidate", [key]]);
     let (server, mut client) = leader();
     one_by_one(&mut client, "hello 3;client tracking on;get a;");

@@ -1,4 +1,4 @@
-//! Each risk of a set-up is named by every node, until its remedy is applied.
+//! Every node lists each risk of a set-up, until its remedy is applied.
 
 use tombolo::Node;
 use tombolo::discovery::Static;
@@ -41,7 +41,7 @@ fn a_node_without_a_data_directory_or_without_expect_is_named() {
     named(fleet.servers().chain([&n4]), &["no_data_dir"]);
     drop(n4);
     fleet.start("n4");
-    fleet.until_whole();
+    fleet.until_healthy();
     named(fleet.servers(), &[]);
 }
 
@@ -50,7 +50,7 @@ fn two_voters_and_voters_in_one_zone_are_named_before_and_after_the_first_strict
     let mut fleet = Fleet::new("n1@a");
     named(fleet.servers(), &[]);
     fleet.start("n2@a");
-    fleet.until_whole();
+    fleet.until_healthy();
     let before = named(fleet.servers(), &["two_voters", "one_zone"]);
     assert!(before.contains("n1 and n2") && before.contains("zone a has 2 of the 2"), "{before}");
     fleet["n1"].connect().ask("tombolo create ids consistency strict index 7", "+OK|");
@@ -87,7 +87,7 @@ fn locks_and_queues_are_named_on_every_node_unless_their_table_is_strict() {
     client.ask("select 1\r\nset page text nx ex 60", "+OK|+OK|");
     named(fleet.servers(), &[]);
 
-    // The lock travels to the leader behind another write.
+    // The lock is forwarded to the leader behind another write.
     client.ask("set a 1\r\nset report worker-1 nx px 30000", "+OK|+OK|");
     assert!(named(fleet.servers(), &["locks_not_strict"]).contains("the table db1"));
     client.ask("lpop jobs", "$-1|");

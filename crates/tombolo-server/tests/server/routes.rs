@@ -1,4 +1,4 @@
-//! Every route of HTTP has the rights and the budget of the Redis port.
+//! Every HTTP route has the same permissions and memory budget as the Redis port.
 
 use std::io::Read;
 use std::time::Duration;
@@ -43,7 +43,7 @@ fn open(server: &Server, request: &str) -> Client {
     client
 }
 
-/// Returns the answer that `ada` gets. Of a stream, that is the present state.
+/// Returns the response that `ada` gets. For a stream, that is the current state.
 fn answer(server: &Server, request: &str) -> String {
     let mut client = open(server, request);
     let mut answer = String::new();
@@ -83,7 +83,7 @@ fn every_route_needs_its_command_its_table_and_its_key() {
 }
 
 #[test]
-fn no_route_shows_a_member_of_a_collection_that_the_user_may_not_read() {
+fn no_route_shows_an_element_of_a_collection_that_the_user_may_not_read() {
     let servers = pair();
     let [mut admin, mut other] = servers.each_ref().map(Server::connect);
     let server = &servers[0];
@@ -121,7 +121,7 @@ fn no_route_shows_a_member_of_a_collection_that_the_user_may_not_read() {
 }
 
 #[test]
-fn no_route_makes_an_answer_that_the_budget_has_no_room_for() {
+fn no_route_makes_a_response_that_exceeds_the_budget() {
     let (server, mut admin) = server();
     admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
     // Each of these bytes takes six in JSON. The budget is 8 MiB.
@@ -143,7 +143,7 @@ fn no_route_makes_an_answer_that_the_budget_has_no_room_for() {
             let answer = answer(&server, request);
             assert!(answer.len() < 1 << 20, "{request}");
             assert!(!request.contains("watch") || answer.contains("more memory"), "{answer}");
-            // An answer that is counted only once it is made costs its connection.
+            // A response that is charged only after it was built gets its connection closed.
             assert_eq!(server.node.memory().evicted_clients, 0, "{request}");
         }
     }

@@ -13,7 +13,7 @@ use tombolo_redis::acl::{User, has_spaces};
 /// Name of the user that clients act as before they authenticate.
 pub(crate) const DEFAULT_USER: &str = "default";
 
-/// Maximum number of users in a summary.
+/// Maximum number of users that a summary or a warning lists.
 pub(super) const MAX_LISTED_USERS: usize = 20;
 
 /// Users, by name.
@@ -27,25 +27,6 @@ pub struct AclFile {
     pub(crate) users: UserMap,
     /// Length of the shortest password that the file has in plain text.
     shortest_password: Option<usize>,
-}
-
-/// Error of an ACL file. No user was changed.
-#[derive(Debug, thiserror::Error)]
-pub enum AclFileError {
-    /// The file cannot be read.
-    #[error("Error loading ACLs, opening file '{}': {error}", .path.display())]
-    Read {
-        /// Path of the file.
-        path: PathBuf,
-        /// The I/O error.
-        error: io::Error,
-    },
-    /// The file has invalid lines.
-    #[error(
-        "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
-         performed"
-    )]
-    Lines(String),
 }
 
 impl fmt::Debug for AclFile {
@@ -78,8 +59,7 @@ impl AclFile {
         self.users.get(DEFAULT_USER).is_some_and(|user| !user.needs_no_password())
     }
 
-    /// Describes each user's rights, without passwords. Only the first `MAX_LISTED_USERS` users are
-    /// described.
+    /// Describes each user's permissions, without passwords. Only the first 20 users are listed.
     pub fn summary(&self) -> impl Iterator<Item = String> {
         let more = self.users.len().saturating_sub(MAX_LISTED_USERS);
         let rest = (more > 0).then(|| format!("and {more} more users"));
@@ -96,6 +76,25 @@ impl AclFile {
     pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
         disk::save(&self.path, &lines(users))
     }
+}
+
+/// The error of reading an ACL file. No user was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum AclFileError {
+    /// The file cannot be read.
+    #[error("Error loading ACLs, opening file '{}': {error}", .path.display())]
+    Read {
+        /// Path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        error: io::Error,
+    },
+    /// The file has invalid lines.
+    #[error(
+        "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
+         performed"
+    )]
+    Lines(String),
 }
 
 /// Formats a user as a line of the ACL file.

@@ -1,5 +1,12 @@
-//! The connections of a node as other connections see them: their list, their queues of
-//! invalidations and MONITOR lines, and the pauses that they impose on each other.
+//! The connections of a server, as other connections see them.
+//!
+//! A connection's `Session` is private to its task. But `CLIENT LIST`, `CLIENT KILL` and
+//! `CLIENT UNBLOCK` act on other connections, and a write must reach the clients that cache its
+//! key. So each connection also has a shared [`ClientInfo`], which [`ClientRegistry`] lists. The
+//! connection updates it once per batch, so single commands pay nothing for it.
+//!
+//! The submodules have the other ways in which clients affect each other: [`invalidations`] of
+//! caches, [`pauses`], and the [`scheduling`] of busy connections.
 
 pub(crate) mod invalidations;
 pub(crate) mod pauses;
@@ -13,8 +20,7 @@ use std::sync::atomic::Ordering::{self, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -105,31 +111,19 @@ impl Clients {
     }
 }
 
-// MERGED: The registry of connections, for CLIENT LIST and the limit of connections.
+// The registry of connections.
 
-/// All open connections. Locked when one opens, authenticates or closes, and by CLIENT LIST.
+/// All open connections. The lock is taken when one opens, authenticates or closes, and for lookups
+/// by other connections.
 #[derive(Default)]
 pub(crate) struct ClientRegistry {
     latest_id: AtomicU64,
     connections: Mutex<Connections>,
-    /// Each connection with subscriptions holds a clone, so that INFO need not visit them all.
+    /// Each connection with subscriptions has a clone, so that `INFO` can count them by the
+    /// reference count.
     pub(crate) subscribed: Arc<()>,
-    /// Each connection that watches keys holds a clone.
+    /// The same for connections that watch keys.
     pub(crate) watching: Arc<()>,
-}
-
-#[derive(Default)]
-struct Connections {
-    all: BTreeMap<u64, Arc<ClientInfo>>,
-    /// Ids of the connections that still have to authenticate.
-    unauthenticated: BTreeSet<u64>,
-}
-
-impl Connections {
-    fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
-        self.unauthenticated.remove(&id);
-        self.all.remove(&id)
-    }
 }
 
 impl ClientRegistry {
@@ -180,7 +174,7 @@ impl ClientRegistry {
         [&self.subscribed, &self.watching].map(|count| Arc::strong_count(count) - 1)
     }
 
-    /// Finds a connection that still serves its client.
+    /// Finds a connection by its id, unless it is about to close.
     pub(crate) fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
         let connections = lock(&self.connections);
         connections.all.get(&id).filter(|client| !client.has_ended.load(Ordering::Relaxed)).cloned()
@@ -192,7 +186,23 @@ impl ClientRegistry {
     }
 }
 
-/// Information on a connection for CLIENT LIST and CLIENT INFO.
+#[derive(Default)]
+struct Connections {
+    all: BTreeMap<u64, Arc<ClientInfo>>,
+    /// The ids of the connections that still have to authenticate.
+    ///
+    /// Invariant: each is a key of `all`.
+    unauthenticated: BTreeSet<u64>,
+}
+
+impl Connections {
+    fn remove(&mut self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.unauthenticated.remove(&id);
+        self.all.remove(&id)
+    }
+}
+
+/// The part of a connection that other connections can see and act on.
 pub(crate) struct ClientInfo {
     pub(crate) id: u64,
     pub(crate) address: SocketAddr,
@@ -201,11 +211,12 @@ pub(crate) struct ClientInfo {
     pub(crate) is_sentinel: bool,
     descriptor: i32,
     created: u64,
-    /// Start time of the latest batch and number of its last command. Updated once per batch, which
-    /// keeps the cost away from single commands.
+    /// The time of the latest batch, in milliseconds since the Unix epoch. `command` is the number
+    /// of that batch's last command.
     last_active: AtomicU64,
     command: AtomicU16,
-    /// The fields of [`ClientActivity`], which are updated at the same time.
+    /// This and the next two fields are copies from the latest [`ClientActivity`]. -1 means "not in
+    /// `MULTI`".
     queued: AtomicI64,
     watched: AtomicUsize,
     memory_bytes: AtomicUsize,
@@ -214,107 +225,10 @@ pub(crate) struct ClientInfo {
     details: Mutex<ClientDetails>,
     /// Invalidations that are waiting to be sent to the client.
     pub(crate) invalidations: InvalidationQueue,
-    /// Ends the wait of the client's blocking command, if there is one.
+    /// Ends the wait of the client's blocking command, for `CLIENT UNBLOCK`.
     unblock: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Task that serves the connection.
     pub(crate) task: ConnectionTask,
-}
-
-/// The state of a connection after a batch of commands.
-#[derive(Clone, Copy)]
-pub(crate) struct ClientActivity {
-    /// Number of the last command.
-    pub(crate) command: u16,
-    /// Number of commands since MULTI; `None` outside a transaction.
-    pub(crate) queued: Option<usize>,
-    /// Number of watched keys.
-    pub(crate) watched: usize,
-    /// Memory of the connection in bytes.
-    pub(crate) memory_bytes: usize,
-}
-
-/// The task of a connection, once it is spawned.
-#[derive(Clone, Default)]
-pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
-
-impl ConnectionTask {
-    pub(crate) fn set(&self, task: AbortHandle) {
-        let _ = self.0.set(task);
-    }
-
-    fn abort(&self) {
-        self.0.get().inspect(|task| task.abort());
-    }
-
-    /// Opens an account that ends the task if the budget of clients closes it.
-    fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
-        let task = self.clone();
-        node.account(move || {
-            tracing::warn!(
-                "closed the Redis connection of {address}: the clients of this node use too much \
-                 memory, and this client used the most"
-            );
-            task.abort();
-        })
-    }
-}
-
-/// End of a client's wait by CLIENT UNBLOCK.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Unblock {
-    /// The command ends as if it had timed out.
-    AsTimeout,
-    WithError,
-}
-
-/// Attributes that the client sets or selects.
-#[derive(Clone, Default)]
-pub(crate) struct ClientDetails {
-    pub(crate) name: String,
-    /// Name of the user that the client has authenticated as.
-    pub(crate) user: String,
-    /// The id of that user. `None` without a login that the cluster's users have confirmed.
-    pub(crate) user_id: Option<u64>,
-    pub(crate) library_name: String,
-    pub(crate) library_version: String,
-    pub(crate) protocol: Protocol,
-    pub(crate) table: String,
-    /// True if that table is strict.
-    pub(crate) is_strict: bool,
-    /// The database number by which the table was selected, unless that was by its name.
-    pub(crate) number: Option<u8>,
-    /// Numbers of subscriptions: to channels, patterns and shard channels.
-    pub(crate) subscriptions: [usize; 3],
-    /// Tracking settings, if the client has turned on CLIENT TRACKING.
-    pub(crate) cache: Option<TrackingMode>,
-}
-
-/// Destination and mode of a client's invalidation messages.
-#[derive(Clone, Copy)]
-pub(crate) struct TrackingMode {
-    /// Id of another connection that receives this connection's invalidations.
-    pub(crate) redirect: Option<u64>,
-    pub(crate) is_broadcast: bool,
-}
-
-impl ClientDetails {
-    pub(crate) fn is_subscribed(&self) -> bool {
-        self.subscriptions != [0; 3]
-    }
-
-    /// Redis's letters for the state of the connection.
-    fn flags(&self, is_in_multi: bool, is_blocked: bool) -> String {
-        let flags = [
-            (self.is_subscribed(), 'P'),
-            (is_in_multi, 'x'),
-            (is_blocked, 'b'),
-            (self.cache.is_some(), 't'),
-            (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
-        ];
-        let set: String =
-            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
-        if set.is_empty() { "N".to_owned() } else { set }
-    }
 }
 
 impl ClientInfo {
@@ -359,17 +273,19 @@ impl ClientInfo {
         self.task.abort();
     }
 
-    /// Opens an account for the connection, which is closed if the account is.
+    /// Opens an account in the memory budget for clients. If the budget closes the account, it
+    /// closes this connection.
     pub(crate) fn open_account(&self, node: &Node) -> Account {
         self.task.open_account(node, self.address)
     }
 
-    /// Marks the next reply as the connection's last.
+    /// Marks the connection as closing, so that [`ClientRegistry::find`] no longer returns it.
     pub(crate) fn ends(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// Prepares a wait that [`ClientInfo::unblock`] can end.
+    /// Marks the client as blocked, until the returned receiver is dropped. [`ClientInfo::unblock`]
+    /// sends to it.
     pub(crate) fn expect_unblock(&self) -> oneshot::Receiver<Unblock> {
         let (sender, receiver) = oneshot::channel();
         *lock(&self.unblock) = Some(sender);
@@ -403,8 +319,9 @@ impl ClientInfo {
         lock(&self.details)
     }
 
-    /// The line of CLIENT LIST. The fields on Redis's buffers are 0, and are there because clients
-    /// fail without them. `databases` has the names of the tables with a number.
+    /// Returns the connection's line of `CLIENT LIST`. `databases` has the table name of each
+    /// database number. The fields about the buffers of Redis are 0, and exist only because client
+    /// libraries fail without them.
     pub(crate) fn line(&self, databases: &[String], commands: &CommandTable) -> String {
         let ClientInfo { id, address, local_address, descriptor, .. } = self;
         let details = self.details().clone();
@@ -421,8 +338,8 @@ impl ClientInfo {
             line,
             " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
              ssub={shards} multi={queued} watch={watched} qbuf=0 qbuf-free=0 argv-mem=0 \
-             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={memory_bytes} events=r cmd={} user={} \
-             redir={redirect} resp={} lib-name={} lib-ver={} table={}",
+             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={memory_bytes} events=r \
+             cmd={} user={} redir={redirect} resp={} lib-name={} lib-ver={} table={}",
             details.name,
             self.age(),
             seconds_since(self.last_active.load(Ordering::Relaxed)),
@@ -438,15 +355,115 @@ impl ClientInfo {
     }
 }
 
+/// The state of a connection after a batch of commands.
+#[derive(Clone, Copy)]
+pub(crate) struct ClientActivity {
+    /// Number of the last command.
+    pub(crate) command: u16,
+    /// Number of commands since MULTI; `None` outside a transaction.
+    pub(crate) queued: Option<usize>,
+    /// Number of watched keys.
+    pub(crate) watched: usize,
+    /// Memory of the connection in bytes.
+    pub(crate) memory_bytes: usize,
+}
+
+/// A handle for aborting the task of a connection. It is empty until the task is spawned.
+#[derive(Clone, Default)]
+pub(crate) struct ConnectionTask(Arc<OnceLock<AbortHandle>>);
+
+impl ConnectionTask {
+    pub(crate) fn set(&self, task: AbortHandle) {
+        let _ = self.0.set(task);
+    }
+
+    fn abort(&self) {
+        self.0.get().inspect(|task| task.abort());
+    }
+
+    /// Opens an account in the memory budget for clients. If the budget closes the account, the
+    /// task is aborted.
+    fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
+        let task = self.clone();
+        node.account(move || {
+            tracing::warn!(
+                "closed the Redis connection of {address}: the clients of this node use too much \
+                 memory, and this client used the most"
+            );
+            task.abort();
+        })
+    }
+}
+
+/// How `CLIENT UNBLOCK` ends a client's wait.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unblock {
+    /// The command ends as if it had timed out.
+    AsTimeout,
+    WithError,
+}
+
+/// Attributes that the client sets or selects.
+#[derive(Clone, Default)]
+pub(crate) struct ClientDetails {
+    pub(crate) name: String,
+    /// Name of the user that the client has authenticated as.
+    pub(crate) user: String,
+    /// The id of that user. `None` unless the client has a login that was checked against the
+    /// cluster's users.
+    pub(crate) user_id: Option<u64>,
+    pub(crate) library_name: String,
+    pub(crate) library_version: String,
+    pub(crate) protocol: Protocol,
+    pub(crate) table: String,
+    /// True if that table is strict.
+    pub(crate) is_strict: bool,
+    /// The database number by which the table was selected, unless that was by its name.
+    pub(crate) number: Option<u8>,
+    /// Numbers of subscriptions: to channels, patterns and shard channels.
+    pub(crate) subscriptions: [usize; 3],
+    /// Tracking settings, if the client has turned on CLIENT TRACKING.
+    pub(crate) cache: Option<TrackingMode>,
+}
+
+impl ClientDetails {
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions != [0; 3]
+    }
+
+    /// Redis's letters for the state of the connection.
+    fn flags(&self, is_in_multi: bool, is_blocked: bool) -> String {
+        let flags = [
+            (self.is_subscribed(), 'P'),
+            (is_in_multi, 'x'),
+            (is_blocked, 'b'),
+            (self.cache.is_some(), 't'),
+            (self.cache.is_some_and(|cache| cache.is_broadcast), 'B'),
+        ];
+        let set: String =
+            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+        if set.is_empty() { "N".to_owned() } else { set }
+    }
+}
+
+/// Destination and mode of a client's invalidation messages.
+#[derive(Clone, Copy)]
+pub(crate) struct TrackingMode {
+    /// Id of another connection that receives this connection's invalidations.
+    pub(crate) redirect: Option<u64>,
+    pub(crate) is_broadcast: bool,
+}
+
 fn seconds_since(then: u64) -> u64 {
     unix_millis().saturating_sub(then) / 1000
 }
 
-// MERGED: MONITOR: a stream of the commands that this node receives, including those that scripts call.
+// `MONITOR`.
 
 type Line = Arc<str>;
 
-/// The clients that have sent MONITOR.
+/// The clients that have sent `MONITOR`. They see the commands that this node receives, including
+/// those that its clients' scripts call.
 #[derive(Default)]
 pub(crate) struct Monitors {
     clients: Mutex<Vec<mpsc::Sender<Line>>>,
@@ -468,12 +485,13 @@ impl Monitors {
         MonitorReceiver(lines)
     }
 
-    /// Number of commands that are shown of a script that begins now.
+    /// Returns how many of its commands a script that starts now should report: none without
+    /// monitors.
     pub(crate) fn shown_of_script(&self) -> usize {
         if self.count.load(Relaxed) > 0 { MAX_LINES_PER_SCRIPT } else { 0 }
     }
 
-    /// Shows a command that `client` has sent in a database.
+    /// Sends all monitors the line for a command that `client` has sent.
     pub(crate) fn show(
         &self,
         database: Option<u8>,
@@ -492,7 +510,8 @@ impl Monitors {
 pub(crate) struct MonitorReceiver(mpsc::Receiver<Line>);
 
 impl MonitorReceiver {
-    /// Resolves when a line has come, and writes it.
+    /// Resolves when a line has arrived, and writes it. Fails if the client has fallen too far
+    /// behind.
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
@@ -514,19 +533,19 @@ impl MonitorReceiver {
     }
 }
 
-/// The line for a command, in the form of Redis.
+/// Formats a command as Redis does for `MONITOR`.
 fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String {
     let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
     let database = database.map_or(-1, i32::from);
     let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
-    args.iter().for_each(|word| {
-        let _ = write!(line, " \"{}\"", word.escape_ascii());
+    args.iter().for_each(|arg| {
+        let _ = write!(line, " \"{}\"", arg.escape_ascii());
     });
     line
 }
 
-/// Number of connections that wait for peers or for the end of a pause.
+/// Counts the connections that are blocked: in a command such as `BLPOP` or `WAIT`, or by a pause.
 #[derive(Clone, Default)]
 pub(crate) struct BlockedClients(Arc<()>);
 
@@ -537,7 +556,7 @@ impl BlockedClients {
     }
 
     pub(crate) fn count(&self) -> usize {
-        // `ServerState` holds one reference, which does not belong to a connection.
+        // The server's own reference does not belong to a connection.
         Arc::strong_count(&self.0) - 1
     }
 }

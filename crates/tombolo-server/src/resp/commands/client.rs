@@ -1,4 +1,6 @@
-//! CLIENT: commands on connections, with their number, name and library.
+//! `CLIENT`: names, lists, closes and pauses connections, and turns client-side caching on.
+//!
+//! As in Redis, these commands act only on the connections of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -166,8 +168,8 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-/// NO-EVICT and NO-TOUCH: accepted without effect. The budget of clients spares nobody, and every
-/// read counts as a use of its key.
+/// Executes `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`, which have no effect: any client can be
+/// disconnected for its memory, and every read counts as a use of its key.
 fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
         return Err(Failure::Syntax);
@@ -198,7 +200,7 @@ fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResu
     Ok(())
 }
 
-// MERGED: CLIENT LIST and CLIENT KILL, which choose connections by the same filters.
+// `CLIENT LIST` and `CLIENT KILL`, which select connections by the same filters.
 
 /// A condition on a connection. Most are on a field of its [line](ClientInfo::line).
 #[derive(Debug, PartialEq, Eq)]
@@ -208,7 +210,7 @@ enum ClientCondition {
     AtLeast(&'static str, i64),
     Flags(String),
     Ip(Option<IpAddr>),
-    /// `None` is a type of connection that this server does not have.
+    /// The filter `TYPE`. `None` stands for a type that never matches here, such as `replica`.
     IsSubscribed(Option<bool>),
 }
 
@@ -268,21 +270,22 @@ impl ClientCondition {
 /// Conditions that must all hold.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ClientFilter {
-    /// The tests by their words. One whose word begins with `not-` must fail.
+    /// The conditions by their keywords. One whose keyword begins with `not-` is negated.
     conditions: BTreeMap<Vec<u8>, ClientCondition>,
     skips_self: Option<bool>,
 }
 
 impl ClientFilter {
-    /// As in Valkey, a word that comes again replaces its test, and further ids are added.
+    /// Parses the filters. As in Valkey, a repeated keyword replaces its condition, but repeated
+    /// ids add up.
     fn parse(args: Args<'_>) -> Result<ClientFilter, Failure> {
         let mut filter = ClientFilter::default();
-        let mut words = args.from(2).peekable();
-        while let Some(word) = words.next() {
-            let word = word.to_ascii_lowercase();
-            let name = word.strip_prefix(b"not-").unwrap_or(&word);
-            let value = words.next().ok_or(Failure::Syntax)?;
-            let condition = match &word[..] {
+        let mut rest = args.from(2).peekable();
+        while let Some(arg) = rest.next() {
+            let arg = arg.to_ascii_lowercase();
+            let name = arg.strip_prefix(b"not-").unwrap_or(&arg);
+            let value = rest.next().ok_or(Failure::Syntax)?;
+            let condition = match &arg[..] {
                 b"skipme" => {
                     let is = |expected: &[u8]| value.eq_ignore_ascii_case(expected);
                     let skips = (is(b"yes") || is(b"no")).then_some(is(b"yes"));
@@ -290,8 +293,8 @@ impl ClientFilter {
                     continue;
                 }
                 b"id" | b"not-id" => {
-                    let more = std::iter::from_fn(|| words.next_if(|it| parse_i64(it).is_some()));
-                    let mut ids = match filter.conditions.remove(&word) {
+                    let more = std::iter::from_fn(|| rest.next_if(|it| parse_i64(it).is_some()));
+                    let mut ids = match filter.conditions.remove(&arg) {
                         Some(ClientCondition::Ids(ids)) => ids,
                         _ => BTreeSet::new(),
                     };
@@ -302,12 +305,12 @@ impl ClientFilter {
                 }
                 _ => ClientCondition::parse(name, value)?,
             };
-            filter.conditions.insert(word, condition);
+            filter.conditions.insert(arg, condition);
         }
         Ok(filter)
     }
 
-    /// Returns the connections that pass, with their lines.
+    /// Returns the connections that match, each with its line of `CLIENT LIST`.
     fn apply(&self, session: &Session) -> Result<Vec<(Arc<ClientInfo>, String)>, Failure> {
         let server = session.server();
         for condition in self.conditions.values() {
@@ -323,7 +326,7 @@ impl ClientFilter {
             let is_skipped = self.skips_self == Some(true) && client.id == session.client().id;
             let mut conditions = self.conditions.iter();
             let passes =
-                conditions.all(|(word, it)| it.is_met(&client, &line) != word.starts_with(b"not-"));
+                conditions.all(|(arg, it)| it.is_met(&client, &line) != arg.starts_with(b"not-"));
             (passes && !is_skipped).then_some((client, line))
         });
         Ok(passing.collect())
@@ -351,7 +354,10 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
         },
         false => ClientFilter::parse(args)?,
     };
-    let is_wrong = |condition: &ClientCondition| matches!(condition, ClientCondition::Ids(ids) if ids.iter().any(|id| *id <= 0));
+    let is_wrong = |condition: &ClientCondition| match condition {
+        ClientCondition::Ids(ids) => ids.iter().any(|id| *id <= 0),
+        _ => false,
+    };
     if filter.conditions.values().any(is_wrong) {
         return Err(wrong_id());
     }
@@ -372,7 +378,7 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     Ok(())
 }
 
-// MERGED: Commands for the caches of clients: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
+// `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
 
 pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     if args.at(2).eq_ignore_ascii_case(b"off") {
@@ -385,7 +391,7 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         return Err(Failure::Syntax);
     }
     let mut options = TrackingOptions::parse(args)?;
-    let asks_for_all = options.broadcast && options.prefixes.is_empty();
+    let wants_all_keys = options.broadcast && options.prefixes.is_empty();
     if let Some(id) = options.redirect {
         let missing = || Failure::other("ERR The client ID you want redirect to does not exist");
         session
@@ -401,7 +407,7 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         // A client may call this several times, each time for more prefixes.
         options.join(&old.options)?;
     }
-    if asks_for_all && !options.prefixes.iter().any(Vec::is_empty) {
+    if wants_all_keys && !options.prefixes.iter().any(Vec::is_empty) {
         // The empty prefix matches every key.
         options.prefixes.push(Vec::new());
     }
@@ -427,9 +433,9 @@ pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
     };
     // CLIENT CACHING can only ask for the opposite of the mode's default.
     if chosen != tracking.options.opt_in {
-        let (word, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
+        let (arg, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
         return Err(Failure::Other(format!(
-            "ERR CLIENT CACHING {word} is only valid when tracking is enabled in {mode} mode."
+            "ERR CLIENT CACHING {arg} is only valid when tracking is enabled in {mode} mode."
         )));
     }
     tracking.caching = Some(chosen);
@@ -506,7 +512,7 @@ mod tests {
             ("not-name", ClientCondition::Equals("name", "b".to_owned())),
             ("maxage", ClientCondition::AtLeast("age", 60)),
         ];
-        let conditions = conditions.map(|(word, condition)| (word.into(), condition)).into();
+        let conditions = conditions.map(|(arg, condition)| (arg.into(), condition)).into();
         let found = parsed("client kill id 7 8 not-name a NOT-NAME b skipme no MAXAGE 60 id 9");
         assert_eq!(found.unwrap(), ClientFilter { conditions, skips_self: Some(false) });
         let cases = [

@@ -1,4 +1,4 @@
-//! Connection commands: PING, AUTH, HELLO, SELECT and the like.
+//! The commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING`, `RESET` and the like.
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{
@@ -40,7 +40,7 @@ pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
     pong(args, reply)
 }
 
-/// Replies as a master without replicas, because every node takes writes.
+/// Executes `ROLE`. Every node accepts writes, so each reports a master without replicas.
 fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     if let Some(sentinel) = session.sentinel() {
         reply.array(2);
@@ -106,16 +106,16 @@ struct HelloOptions<'a> {
 impl<'a> HelloOptions<'a> {
     fn parse(args: Args<'a>) -> Result<HelloOptions<'a>, Failure> {
         let mut options = HelloOptions::default();
-        let mut words = args.from(2);
-        while let Some(word) = words.next() {
+        let mut rest = args.from(2);
+        while let Some(arg) = rest.next() {
             // An option that lacks its values is reported like an unknown option.
-            if word.eq_ignore_ascii_case(b"auth") && words.len() >= 2 {
-                options.credentials = words.next().zip(words.next());
-            } else if word.eq_ignore_ascii_case(b"setname") && words.len() >= 1 {
-                options.name = words.next();
+            if arg.eq_ignore_ascii_case(b"auth") && rest.len() >= 2 {
+                options.credentials = rest.next().zip(rest.next());
+            } else if arg.eq_ignore_ascii_case(b"setname") && rest.len() >= 1 {
+                options.name = rest.next();
             } else {
-                let word = quoted(word, 128);
-                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{word}'")));
+                let arg = quoted(arg, 128);
+                return Err(Failure::other(format!("ERR Syntax error in HELLO option '{arg}'")));
             }
         }
         Ok(options)
@@ -194,7 +194,7 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
     session.select(SelectedTable { table, number });
     match session.queue() {
         None => reply.ok(),
-        // Inside MULTI, EXEC selects the table again and sends the real reply.
+        // Inside `MULTI`, `EXEC` selects the table again and writes the real reply.
         Some(_) => reply.simple("QUEUED"),
     }
     Ok(())
@@ -212,10 +212,10 @@ mod tests {
             let credentials = Some((b"u".as_slice(), b"p".as_slice()));
             assert_eq!(HelloOptions::parse(args).unwrap(), HelloOptions { credentials, name });
         });
-        for (line, word) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
+        for (line, arg) in [("hello 3 auth u", "auth"), ("hello 3 foo", "foo")] {
             let refusal =
                 with_args(line, |args| HelloOptions::parse(args).unwrap_err().to_string());
-            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{word}'"));
+            assert_eq!(refusal, format!("ERR Syntax error in HELLO option '{arg}'"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! SLOWLOG and LATENCY: commands that took long.
+//! `SLOWLOG`, `LATENCY` and `MONITOR`. They cover only the commands that this node has received.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -53,7 +53,7 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     for SlowLogEntry { number, at, micros, args, address, client } in entries {
         reply.array(6);
         [number, at, micros].into_iter().for_each(|value| reply.unsigned(value));
-        reply.each(args.0.iter(), |reply, word| reply.bulk(word));
+        reply.each(args.0.iter(), |reply, arg| reply.bulk(arg));
         reply.text(&address);
         reply.text(&client);
     }
@@ -132,11 +132,11 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResul
 
 fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_wanted = |name: &str| {
-        // The name of a command stands for its subcommands, too.
+        // The name of a command also selects its subcommands.
         let command = name.split('|').next().unwrap_or_default();
         args.len() == 2
-            || args.from(2).any(|word| {
-                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word))
+            || args.from(2).any(|arg| {
+                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(arg))
             })
     };
     let used = session.server().statistics().used();

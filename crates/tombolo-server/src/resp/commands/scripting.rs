@@ -1,4 +1,7 @@
-//! SCRIPT: the scripts that EVALSHA can name.
+//! `SCRIPT` and `FUNCTION`: manage the scripts of `EVALSHA`, and the libraries of `FCALL`.
+//!
+//! Both are stored in replicated tables, so a change on one node applies to all nodes. The commands
+//! that run Lua, such as `EVAL`, are data commands.
 
 use std::sync::Arc;
 
@@ -60,7 +63,7 @@ pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Com
 }
 
 fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    if args.len() > 3 || args.get(2).is_some_and(|word| !is_mode(word)) {
+    if args.len() > 3 || args.get(2).is_some_and(|arg| !is_mode(arg)) {
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
     if let Some((table, receipt)) = ScriptStore(session.server().node()).flush()? {
@@ -70,7 +73,7 @@ fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Com
     Ok(())
 }
 
-// MERGED: FUNCTION: the libraries whose functions FCALL can name.
+// `FUNCTION`.
 
 #[rustfmt::skip]
 pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
@@ -78,10 +81,10 @@ pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
     later(boxed!(function_load), Spec::server("function|load", -3, 0, Group::Scripting,
         "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING))
         .takes_mib(32),
-    later(boxed!(function_delete), Spec::server("function|delete", 3, 0, Group::Scripting, "library-name",
-        "Deletes a library.").listed_in(CHANGING)),
-    later(boxed!(function_flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
-        "Deletes all libraries.").listed_in(CHANGING)),
+    later(boxed!(function_delete), Spec::server("function|delete", 3, 0, Group::Scripting,
+        "library-name", "Deletes a library.").listed_in(CHANGING)),
+    later(boxed!(function_flush), Spec::server("function|flush", -2, 0, Group::Scripting,
+        "[ASYNC|SYNC]", "Deletes all libraries.").listed_in(CHANGING)),
     now(function_list, Spec::server("function|list", -2, 0, Group::Scripting,
         "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         "Returns the libraries and their functions.")),
@@ -100,7 +103,7 @@ pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
 /// Categories of the subcommands that change libraries.
 const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
 
-/// Change of the libraries on all nodes.
+/// A change of the libraries, which applies to all nodes.
 struct LibraryChange {
     /// The libraries to load.
     texts: Option<LibraryPayload>,
@@ -110,25 +113,25 @@ struct LibraryChange {
     replies_with_name: bool,
 }
 
-/// Libraries as a client sends them.
-enum LibraryPayload {
-    Source(Vec<u8>),
-    Dump(Vec<u8>),
-}
-
 impl LibraryChange {
     fn deleting(gone: Vec<String>) -> LibraryChange {
         LibraryChange { texts: None, gone, replaces: true, replies_with_name: false }
     }
 }
 
+/// Libraries as a client sends them.
+enum LibraryPayload {
+    Source(Vec<u8>),
+    Dump(Vec<u8>),
+}
+
 async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let options = args.len() - 3;
     let mut replaces = false;
-    for word in args.from(2).take(options) {
-        if replaces || !word.eq_ignore_ascii_case(b"replace") {
-            let word = quoted(word, 128);
-            return Err(Failure::Other(format!("ERR Unknown option given: {word}")));
+    for arg in args.from(2).take(options) {
+        if replaces || !arg.eq_ignore_ascii_case(b"replace") {
+            let arg = quoted(arg, 128);
+            return Err(Failure::Other(format!("ERR Unknown option given: {arg}")));
         }
         replaces = true;
     }
@@ -166,7 +169,7 @@ async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Rep
     }
     let text = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
     let policy = args.get(3).unwrap_or(b"append").to_ascii_lowercase();
-    // FLUSH deletes all libraries first, so none can be in the way.
+    // `FLUSH` deletes all libraries first, so no name can clash.
     let (replaces, flushes) = match &policy[..] {
         b"append" => (false, false),
         b"replace" => (true, false),
@@ -216,7 +219,8 @@ async fn apply(
     Ok(())
 }
 
-/// Runs the code of libraries, on a thread of its own. Refuses more than the nodes could keep.
+/// Runs the code of libraries on a blocking thread, to find their functions. Fails if they exceed
+/// the limits for libraries.
 async fn load_all(
     session: &mut Session,
     table: &RawTable,
@@ -254,17 +258,17 @@ async fn load_all(
 fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let mut pattern = None;
     let mut with_code = false;
-    let mut words = args.from(2);
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
+    let mut rest = args.from(2);
+    while let Some(arg) = rest.next() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"withcode" if !with_code => with_code = true,
             b"libraryname" if pattern.is_none() => {
                 let text = "ERR library name argument was not given";
-                pattern = Some(words.next().ok_or_else(|| Failure::other(text))?);
+                pattern = Some(rest.next().ok_or_else(|| Failure::other(text))?);
             }
             _ => {
-                let word = quoted(word, 128);
-                return Err(Failure::Other(format!("ERR Unknown argument {word}")));
+                let arg = quoted(arg, 128);
+                return Err(Failure::Other(format!("ERR Unknown argument {arg}")));
             }
         }
     }

@@ -1,14 +1,24 @@
-//! The way of a command on data to the table. Its row says which way it takes.
+//! Runs data commands on a table: on this node, or on the leader.
 //!
-//! - A read runs here, without the table's lock (`here`). In a strict table it passes a barrier
+//! The command table entry says where a command may run:
+//! - A read runs on this node, without the table's lock. In a strict table it passes a read barrier
 //!   first.
-//! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
-//!   together with the commands behind it (`calls`), where the same code runs it.
-//! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
-//!   call, on a thread of its own (`long`). One that only reads stays on this node.
-//! - A blocking command takes the way of a write again whenever one of its keys gains an element
-//!   (`pop`), or a pending entry that it may claim becomes idle (`claim`).
-//! - MOVE and COPY to another database are several such steps (`transfer`).
+//! - A write runs on this node too, if the node may write ([`LocalBatch`]). Otherwise it is
+//!   forwarded to the leader in a *call* ([`forward_call`]). A call is a header with the client's
+//!   context, followed by encoded commands. The leader executes it in [`procedure`], with the same
+//!   executor.
+//!
+//! Either way a command starts as a *short run*, with a small allowance of work, because it
+//! occupies a thread that serves other clients. For example, `SMEMBERS` of a million elements
+//! exceeds the allowance. It is then undone, and restarted as a *long run* on a thread of its own
+//! (`long`).
+//!
+//! Some effects of a command belong to the client's node, such as statistics, `ACL LOG` entries and
+//! the messages of a script. The executor returns them as `Notes`, and [`apply_notes`] applies
+//! them.
+//!
+//! Blocking commands (`blocking`), and `MOVE` and `COPY … DB` (`transfer`), repeat or combine these
+//! steps.
 
 mod blocking;
 mod long;
@@ -25,10 +35,10 @@ use tombolo::raw::{self, ForwardReason, KeyWatch, LocalOutcome, RawTable, Transa
 use tombolo::{Node, Refused, WriteError};
 use tombolo_data::{Allowance, Meter, Order, Transaction};
 use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
-use tombolo_redis::spec::{CommandResult, Spec};
+use tombolo_redis::spec::{Done, Spec};
 use tombolo_redis::{
-    NotificationMode, CallResponse, Call, CommandTable, CommandOutcome, Executed, Executor, CallHeader, ExecutorHost, SideEffects,
-    PROCEDURE, ScriptSource, WaitQueues, serve,
+    Announces, Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
+    PROCEDURE, Source, Waiters, serve,
 };
 
 use super::failure;
@@ -37,28 +47,20 @@ use super::session::Session;
 use super::settings::Settings;
 use super::statistics::RedactedArgs;
 
-/// Units of work after which a batch releases the table's lock before its next command. That is an
-/// eighth of [`Allowance::SHORT`], so that each command has almost the entire allowance.
+/// Units of work after which a batch releases the table's lock before its next command. It is an
+/// eighth of [`Allowance::SHORT`], so that each command still has most of that allowance.
 const MAX_WORK_UNDER_LOCK: u64 = {
     let (Allowance::Fixed(units) | Allowance::Proportional(units)) = Allowance::SHORT;
     units / 8
 };
 
-/// Number of copies of a call on its way to the leader: the call, its request, and their frame.
+/// Number of copies of a call on its way to the leader: the call, the request, and the frame.
 const CALL_COPIES: usize = 3;
 
-// MERGED: Short commands on this node's copy of the selected table.
-//
-// Everything that the commands of a batch have in common is set up once, by [`with_batch`]: the
-// executor with its header, and the table's [`TransactionBatch`], which keeps the lock from the
-// first write on. [`LocalBatch::execute`] then runs each command as a transaction of its own.
-//
-// Invariant: the commands under one hold of the lock do no more work together than
-// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
-// batch than for one command.
+// Short runs on this node.
 
-/// Reason why a transaction has written nothing. The errors are boxed, because the result of every
-/// command is moved through several layers.
+/// Why a transaction has written nothing: the table refused the write, or the command failed. The
+/// errors are boxed, because the result of every command is moved through several layers.
 enum TransactionFailure {
     Refused(Box<WriteError>),
     Failed(Box<Failure>),
@@ -78,44 +80,16 @@ impl From<Failure> for TransactionFailure {
     }
 }
 
-/// The state that consecutive commands of one connection share.
+/// What consecutive commands of one connection share: the executor with its header, and the table's
+/// lock, which is kept from the first write on. Each command is still its own transaction.
+///
+/// Invariant: the commands under one hold of the lock together do no more work than
+/// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
+/// batch than for one command.
 pub(crate) struct LocalBatch<'b> {
-    host: &'b ExecutorHost<'b>,
+    host: &'b Host<'b>,
     executor: Executor<'b>,
     transactions: MeteredTransactions<'b>,
-}
-
-/// The transactions of a batch, with the limit on the time for which they hold the lock.
-struct MeteredTransactions<'b> {
-    batch: TransactionBatch<'b>,
-    /// Units of work since the lock was taken. Meaningless while `batch` is not locked.
-    work_under_lock: u64,
-}
-
-/// Calls `run` with a batch for the selected table, and releases the table's lock afterwards.
-///
-/// `run` must not change the session's table, user or protocol.
-#[inline]
-pub(crate) fn with_batch<R>(
-    session: &mut Session,
-    protocol: Protocol,
-    run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
-) -> R {
-    let handles = Arc::clone(session.handles());
-    debug_assert_eq!(handles.table.name(), session.table().name());
-    let server = &*handles.server;
-    let text_of = &|reference: &[u8]| text_of(server.node(), reference);
-    let host = ExecutorHost { text_of, waiters: Some(server.waiters()), ..ExecutorHost::new(server.commands()) };
-    let header = CallHeader { manners: session.manners(), ..header(session, protocol) };
-    let mut batch = LocalBatch {
-        host: &host,
-        executor: Executor::new(&host, &header),
-        transactions: MeteredTransactions {
-            batch: handles.table.transactions(),
-            work_under_lock: 0,
-        },
-    };
-    run(session, &mut batch)
 }
 
 impl LocalBatch<'_> {
@@ -132,7 +106,7 @@ impl LocalBatch<'_> {
     /// # Errors
     ///
     /// The error of the command. [`Failure::Long`] or [`Failure::Elsewhere`] if the command has to
-    /// run again as a long one.
+    /// be restarted as a long run.
     #[inline]
     pub(crate) fn execute(
         &mut self,
@@ -150,7 +124,7 @@ impl LocalBatch<'_> {
     pub(crate) fn execute_with_header(
         &mut self,
         session: &mut Session,
-        header: &CallHeader<'_>,
+        header: &Header<'_>,
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
@@ -161,8 +135,135 @@ impl LocalBatch<'_> {
     }
 }
 
-/// A command with all that its transaction needs. The transaction may run more than once, for
-/// example if another thread has changed its keys.
+/// The transactions of a batch, with the limit on the time for which they hold the lock.
+struct MeteredTransactions<'b> {
+    batch: TransactionBatch<'b>,
+    /// Units of work since the lock was taken. Meaningless while `batch` is not locked.
+    work_under_lock: u64,
+}
+
+impl MeteredTransactions<'_> {
+    // Out of line, so that the instruction cache needs only one copy of this path of every command.
+    #[inline(never)]
+    fn execute(
+        &mut self,
+        session: &mut Session,
+        executor: &mut Executor<'_>,
+        spec: &Spec,
+        order: Option<Order>,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Option<Executed>, Failure> {
+        let earlier_work = if self.batch.is_locked() { self.work_under_lock } else { 0 };
+        let mut command = MeteredCommand {
+            reply_start: reply.len(),
+            earlier_work,
+            work: 0,
+            session,
+            executor,
+            spec,
+            args,
+            reply,
+        };
+        let outcome = match order {
+            None => {
+                self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
+            }
+            Some(order) => self.batch.write(order, |at| {
+                // The runs of a write may share one hold of the lock, so their work adds up. A read
+                // takes no lock.
+                command.earlier_work = earlier_work + command.work;
+                command.run(at)
+            }),
+        };
+        let reply_start = command.reply_start;
+        self.work_under_lock = earlier_work + command.work;
+        self.unlock_if_due();
+        match outcome {
+            Ok(LocalOutcome::Committed(receipt, executed)) => {
+                if let Some(receipt) = receipt {
+                    session.record_local_write(receipt);
+                }
+                match executor.has_rare_state() {
+                    true => self.apply_notes(session, executor),
+                    false => session.meter_mut().looked_up(executor.notes()),
+                }
+                Ok(Some(executed))
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
+                reply.truncate(reply_start);
+                Ok(None)
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::Paused)) => Err(Failure::Paused),
+            Err(stop) => Err(self.fail(session, executor, stop)),
+        }
+    }
+
+    /// Converts the failure of a transaction into the command's error. Applies the command's notes,
+    /// unless the command will run again.
+    #[cold]
+    fn fail(
+        &mut self,
+        session: &mut Session,
+        executor: &mut Executor<'_>,
+        stop: TransactionFailure,
+    ) -> Failure {
+        match stop {
+            TransactionFailure::Refused(error) => failure::of_write(*error),
+            TransactionFailure::Failed(failure) => {
+                let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
+                if !runs_again {
+                    self.apply_notes(session, executor);
+                }
+                *failure
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
+        if needs_other_locks(session, executor.notes()) {
+            self.batch.unlock();
+        }
+        apply_notes(session, executor.notes());
+    }
+
+    #[inline]
+    fn unlock_if_due(&mut self) {
+        if self.work_under_lock > MAX_WORK_UNDER_LOCK {
+            self.batch.unlock();
+        }
+    }
+}
+
+/// Calls `run` with a batch for the selected table, and releases the table's lock afterwards.
+///
+/// `run` must not change the session's table, user or protocol.
+#[inline]
+pub(crate) fn with_batch<R>(
+    session: &mut Session,
+    protocol: Protocol,
+    run: impl FnOnce(&mut Session, &mut LocalBatch<'_>) -> R,
+) -> R {
+    let handles = Arc::clone(session.handles());
+    debug_assert_eq!(handles.table.name(), session.table().name());
+    let server = &*handles.server;
+    let text_of = &|reference: &[u8]| text_of(server.node(), reference);
+    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
+    let header = Header { manners: session.manners(), ..header(session, protocol) };
+    let mut batch = LocalBatch {
+        host: &host,
+        executor: Executor::new(&host, &header),
+        transactions: MeteredTransactions {
+            batch: handles.table.transactions(),
+            work_under_lock: 0,
+        },
+    };
+    run(session, &mut batch)
+}
+
+/// A command with everything that its transaction needs. The transaction may run more than once,
+/// for example if another thread has changed its keys.
 struct MeteredCommand<'c, 'e> {
     session: &'c mut Session,
     executor: &'c mut Executor<'e>,
@@ -191,131 +292,45 @@ impl MeteredCommand<'_, '_> {
     }
 }
 
-impl MeteredTransactions<'_> {
-    // Out of line, so that the instruction cache has one copy of the way of every command.
-    #[inline(never)]
-    fn execute(
-        &mut self,
-        session: &mut Session,
-        executor: &mut Executor<'_>,
-        spec: &Spec,
-        order: Option<Order>,
-        args: Args<'_>,
-        reply: &mut Reply,
-    ) -> Result<Option<Executed>, Failure> {
-        let earlier_work = if self.batch.is_locked() { self.work_under_lock } else { 0 };
-        let mut command = MeteredCommand {
-            reply_start: reply.len(),
-            earlier_work,
-            work: 0,
-            session,
-            executor,
-            spec,
-            args,
-            reply,
-        };
-        let outcome = match order {
-            None => {
-                self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
-            }
-            Some(order) => self.batch.write(order, |at| {
-                // The runs of a write may share a hold of the lock. Those of a read never do.
-                command.earlier_work = earlier_work + command.work;
-                command.run(at)
-            }),
-        };
-        let reply_start = command.reply_start;
-        self.work_under_lock = earlier_work + command.work;
-        self.unlock_if_due();
-        match outcome {
-            Ok(LocalOutcome::Committed(receipt, executed)) => {
-                if let Some(receipt) = receipt {
-                    session.record_local_write(receipt);
-                }
-                match executor.has_rare_state() {
-                    true => self.apply_notes(session, executor),
-                    false => session.meter_mut().looked_up(executor.notes()),
-                }
-                Ok(Some(executed))
-            }
-            Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
-                reply.truncate(reply_start);
-                Ok(None)
-            }
-            Ok(LocalOutcome::Forward(ForwardReason::Paused)) => Err(Failure::Paused),
-            Err(stop) => Err(self.fail(session, executor, stop)),
-        }
-    }
+// Calls: commands that run on the leader, or on a thread of their own.
 
-    /// Returns the error of a command whose transaction has stopped.
-    #[cold]
-    fn fail(
-        &mut self,
-        session: &mut Session,
-        executor: &mut Executor<'_>,
-        stop: TransactionFailure,
-    ) -> Failure {
-        match stop {
-            TransactionFailure::Refused(error) => failure::of_write(*error),
-            TransactionFailure::Failed(failure) => {
-                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::Behind);
-                if !runs_again {
-                    self.apply_notes(session, executor);
-                }
-                *failure
-            }
-        }
-    }
-
-    #[inline(never)]
-    fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
-        if needs_other_locks(session, executor.notes()) {
-            self.batch.unlock();
-        }
-        apply_notes(session, executor.notes());
-    }
-
-    #[inline]
-    fn unlock_if_due(&mut self) {
-        if self.work_under_lock > MAX_WORK_UNDER_LOCK {
-            self.batch.unlock();
-        }
-    }
-}
-
-// MERGED: Calls: commands that run together as one transaction, on the leader or on a thread of this node.
-
-/// The time that a call may take.
+/// How long a call may run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RunLength {
-    /// Some milliseconds, on a thread that serves others too. Beyond that the call is undone.
+    /// A few milliseconds, on a thread that serves others too. A call that needs more is undone.
     Short,
-    /// As long as its data take, on a thread of its own.
+    /// As long as its data requires, on a thread of its own.
     Long,
 }
 
-/// Returns the header for commands in the selected table whose rights this node has checked.
+/// Returns the header for commands in the selected table. It carries no permissions, so this node
+/// must have checked the commands.
 #[inline]
-pub(crate) fn header(session: &Session, protocol: Protocol) -> CallHeader<'static> {
-    CallHeader {
+pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
+    Header {
         protocol,
         here: session.number(),
         selected: session.number(),
         max_reply: session.server().settings().max_reply,
-        ..CallHeader::default()
+        ..Header::default()
     }
 }
 
-/// Returns the header for commands that may be scripts. `rights` are those of the client.
+/// Returns the header for commands that may be scripts. It carries the user's encoded
+/// permissions, because the commands that a script calls can only be checked where it runs.
 pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
-    rights: &'a [u8],
-    sources: impl Iterator<Item = ScriptSource<'a>>,
-) -> CallHeader<'a> {
-    CallHeader {
-        rights,
-        user: if rights.is_empty() { String::new() } else { session.login().name().to_owned() },
+    permissions: &'a [u8],
+    sources: impl Iterator<Item = Source<'a>>,
+) -> Header<'a> {
+    Header {
+        rights: permissions,
+        user: if permissions.is_empty() {
+            String::new()
+        } else {
+            session.login().name().to_owned()
+        },
         notes_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
         shown: session.server().clients().monitors().shown_of_script(),
         time_limit: Some(session.server().script_time()),
@@ -324,11 +339,12 @@ pub(crate) fn script_header<'a>(
     }
 }
 
-/// The procedure by which a leader executes calls. Only a long call comes with a meter.
+/// Executes a call on the leader, and returns the encoded replies. This is the other end of
+/// [`forward_call`]. The transaction comes with a meter only if the call is long.
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
-    waiters: &WaitQueues,
+    waiters: &Waiters,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -342,11 +358,13 @@ pub(crate) fn procedure(
     let kill = KillSignal::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &ExecutorHost { commands, is_killed, text_of, waiters: Some(waiters) }, call)
+    serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
-/// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
-/// and the nodes that the server's settings ask for.
+/// Forwards a call to the leader of `table`, and returns the encoded replies.
+///
+/// Returns only once this node has the call's writes, and so do the nodes that the setting `ack`
+/// requires. The leader refuses the call if a key in `unless_changed` has changed.
 pub(crate) async fn forward_call(
     session: &mut Session,
     table: &RawTable,
@@ -382,8 +400,8 @@ async fn call_leader(
     Ok(result)
 }
 
-/// Executes a call that only reads, on this node's copy of `table`. It passes the barrier of a
-/// strict table first.
+/// Executes a read-only call on this node's copy of `table`, after a read barrier if the table is
+/// strict.
 pub(crate) async fn read(
     session: &mut Session,
     table: &RawTable,
@@ -399,7 +417,7 @@ pub(crate) async fn read(
         let allowance = session.server().clients().scheduler().allowance();
         session.meter_mut().allow(at, allowance);
         let text_of = &|reference: &[u8]| text_of(session.server().node(), reference);
-        let host = ExecutorHost { text_of, ..ExecutorHost::new(session.server().commands()) };
+        let host = Host { text_of, ..Host::new(session.server().commands()) };
         let result = serve(at, &host, call.bytes());
         session.meter_mut().count_work(at);
         result
@@ -407,7 +425,8 @@ pub(crate) async fn read(
     Ok(result.into())
 }
 
-/// Runs a long read on a thread, or on the leader if writers keep disturbing it here.
+/// Runs a long read on a thread of its own. If concurrent writes keep invalidating it, forwards it
+/// to the leader, which can make the writers wait.
 async fn read_long(
     session: &mut Session,
     table: &RawTable,
@@ -426,8 +445,9 @@ async fn read_long(
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
             let is_killed = &|| kill.poll_killed(server.node());
             let result =
-                serve(at, &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) }, call.bytes());
-            // A run that has hit a limit is not repeated, whatever it has read.
+                serve(at, &Host { is_killed, ..Host::new(server.commands()) }, call.bytes());
+            // Do not repeat a run that has hit a limit or was killed, even if its reads were
+            // invalidated.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
             if has_halted || is_late && has_failed(&result) {
@@ -447,34 +467,36 @@ async fn read_long(
 }
 
 fn has_failed(result: &[u8]) -> bool {
-    let is_error = |ended| matches!(ended, CommandOutcome::Replied([b'-', ..]));
-    CallResponse::parse(result).map_or(true, |mut result| result.replies.any(is_error))
+    let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
+    Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
-/// Parses an answer, and does what its commands have left to the client's node.
+/// Parses the encoded result of a call, and applies its notes.
 pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
-) -> Result<CallResponse<'a>, Failure> {
-    // The replies are about to be copied.
+) -> Result<Answer<'a>, Failure> {
+    // Charge the result twice, because its replies are about to be copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
-    let mut result = CallResponse::parse(bytes)?;
+    let mut result = Answer::parse(bytes)?;
     apply_notes(session, &mut result.notes);
     Ok(result)
 }
 
-/// Counts and logs what commands have noted, and takes their messages.
+/// Applies the effects that executed commands have left to the client's node: statistics, refusals
+/// for `ACL LOG`, lines for `MONITOR`, and messages to publish.
 #[inline]
-fn apply_notes(session: &mut Session, notes: &mut SideEffects) {
+fn apply_notes(session: &mut Session, notes: &mut Notes) {
     session.record_lookups_and_rank(notes);
     if notes.has_more() {
         apply_rare_notes(session, notes);
     }
 }
 
-/// Returns true if [`apply_notes`] may take a lock, so that the caller must not hold a table's. It
-/// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
-fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
+/// Returns true if [`apply_notes`] may take a lock, so that the caller must release the table's
+/// lock first. That happens to log a refusal, to show the commands of a script, and to report a job
+/// queue.
+fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
     let commands = session.server().commands();
     let uses = session.server().uses();
     let is_news = |name: &str| {
@@ -488,18 +510,18 @@ fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
 }
 
 #[inline(never)]
-fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
+fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
     let server = session.server();
     for refusal in &notes.refused {
         session.was_refused(refusal);
     }
     for called in &notes.called {
-        let words = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
-        server.clients().monitors().show(called.database, &"lua", &words);
+        let args = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
+        server.clients().monitors().show(called.database, &"lua", &args);
     }
     let mut found = None;
     for (name, calls) in &notes.ran {
-        // A leader of another version may know more commands.
+        // A leader of a newer release may name commands that this node does not know.
         if let Some(spec) = server.commands().named(name.as_bytes()) {
             server.statistics().ran_in_script(spec.number, *calls);
             found = found.or(server.uses().detect_in_script(spec));
@@ -511,7 +533,7 @@ fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
     session.queue_script_messages(notes);
 }
 
-/// Writes the reply that a command got in a call, and counts it if it is an error.
+/// Copies the encoded reply of a command in a call to the client, and counts it if it is an error.
 pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
     if let Some(error) = replied.strip_prefix(b"-") {
         let statistics = session.server().statistics();
@@ -520,44 +542,46 @@ pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply:
     reply.raw(replied);
 }
 
-/// Waits until this node has all writes that the leader of `table` has made, and lets that leader
-/// check watched keys. Returns false if one has changed. Costs a round trip.
+/// Waits until this node has all writes that the leader of `table` has made so far, by sending an
+/// empty call. Returns false if the leader finds that a key in `unless_changed` has changed.
 pub(crate) async fn catch_up(
     session: &mut Session,
     table: &RawTable,
     unless_changed: &[&KeyWatch],
 ) -> Result<bool, Failure> {
-    let nothing = Call::new(&CallHeader::default());
+    let nothing = Call::new(&Header::default());
     match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
         Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
-        // The usual texts would say that the client's command was executed, or may have been.
+        // The usual error texts would claim that the client's command was executed, or may have
+        // been.
         Err(_) => Err(Failure::other(
             "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
         )),
     }
 }
 
-/// Lets the leader of any table execute one command, which may take long. It waits for no other
-/// client.
+/// Lets the leader of `table` execute one internal command, as a long run that does not queue
+/// behind blocked clients. The outer error is that of the request, and the inner one that of the
+/// command.
 pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
-    words: &[&[u8]],
-    announces: NotificationMode,
+    args: &[&[u8]],
+    announces: Announces,
     unless_changed: &[&KeyWatch],
-) -> Result<CommandResult, WriteError> {
-    // The caller has the words, and they are copied twice here.
+) -> Result<Done, WriteError> {
+    // The arguments exist three times: at the caller, in the command, and in the call.
     session
-        .charge_memory(3 * words.iter().map(|word| word.len()).sum::<usize>())
+        .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
-        Call::new(&CallHeader { manners: session.announcing(announces), ..CallHeader::default() });
-    call.push(words.iter().copied().collect::<Command>().args());
+        Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
+    call.push(args.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
-    Ok(CallResponse::parse(&result).and_then(|mut result| match result.replies.next() {
-        Some(CommandOutcome::Replied([b'-', error @ ..])) => {
+    Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
+        Some(Ended::Replied([b'-', error @ ..])) => {
             Err(Failure::other(String::from_utf8_lossy(error).trim_end()))
         }
         _ => Ok(()),
