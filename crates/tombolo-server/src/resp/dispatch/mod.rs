@@ -39,10 +39,10 @@ use tombolo::raw::RawTable;
 use tombolo_data::Order;
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, Requests, quoted};
 use tombolo_redis::spec::{
-    self, ADMIN, AT_ONCE, Done, FAST, FLUSHES, Group, LISTENING, NO_AUTH, READ, READS_TIME, Route,
+    self, ADMIN, NOT_QUEUED, CommandResult, FAST, FLUSHES, Group, WHILE_SUBSCRIBED, NO_AUTH, READ, READS_TIME, Route,
     Run, ScriptKind, Spec, WRITE,
 };
-use tombolo_redis::{Executed, Header, Manners};
+use tombolo_redis::{Executed, CallHeader, ClientContext};
 
 use super::commands::entry::{AsyncHandler, Handler, boxed};
 use super::commands::{check_on_sentinel, entry_of, handler_of, select};
@@ -96,7 +96,7 @@ impl From<Executed> for Step {
     fn from(executed: Executed) -> Step {
         match executed {
             Executed::Replied => Step::Done,
-            Executed::Nothing => Step::NoElement,
+            Executed::WouldBlock => Step::NoElement,
         }
     }
 }
@@ -317,7 +317,7 @@ fn first_attempt(
     if let Ok(spec) = checked {
         observe(session, spec, args);
     }
-    if session.queue().is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
+    if session.queue().is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(NOT_QUEUED)) {
         return queue_command(session, checked, args, reply);
     }
     let spec = checked?;
@@ -427,9 +427,9 @@ fn execute_with_own_header(
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
     let has_manners = order.is_some() || session.server().notifier().publisher.classes().has(b'm');
-    let manners = if has_manners { session.manners() } else { Manners::default() };
+    let manners = if has_manners { session.manners() } else { ClientContext::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
-        let header = Header { manners, ..header(session, reply.protocol) };
+        let header = CallHeader { manners, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
     let stored = StoredScript::named_by(session.server(), spec, args);
@@ -441,7 +441,7 @@ fn execute_with_own_header(
         &permissions,
         stored.iter().map(StoredScript::reference),
     );
-    batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
+    batch.execute_with_header(session, &CallHeader { manners, ..header }, spec, order, args, reply)
 }
 
 /// Returns the step in which a failed command tries again, or the failure if it is final.
@@ -452,7 +452,7 @@ fn step_after_failure(
     failure: Failure,
 ) -> Result<Step, Failure> {
     match failure {
-        _ if failure.asks_for_long_run() => Ok(Step::Long),
+        _ if failure.needs_long_run() => Ok(Step::Long),
         // The table was paused after the checks.
         Failure::Paused => {
             batch.unlock();
@@ -505,7 +505,7 @@ fn alternative(name: &[u8]) -> &'static str {
 /// Checks that this connection may send the command now: the port, the arity, the permissions, the
 /// size, the subscription mode, and the state of the selected table.
 #[inline]
-fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> Done {
+fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> CommandResult {
     if session.client().is_sentinel {
         check_on_sentinel(spec)?;
     }
@@ -523,7 +523,7 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
             "ERR the arguments of '{name}' can have at most {limit} bytes; send less at a time"
         )));
     }
-    if !spec.has(LISTENING) && session.subscriptions().restricts(protocol) {
+    if !spec.has(WHILE_SUBSCRIBED) && session.subscriptions().restricts(protocol) {
         return Err(Failure::Listening(spec.name));
     }
     if spec.has(READ | WRITE) {
@@ -541,7 +541,7 @@ fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: P
 #[inline]
 fn is_client_paused(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let never_waits = || {
-        session.client().is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(AT_ONCE)
+        session.client().is_sentinel || spec.has(ADMIN) || spec.has(NO_AUTH) && spec.has(NOT_QUEUED)
     };
     session.server().clients().pause().blocks(|| counts_as_write(session, spec, args))
         && !never_waits()
@@ -574,7 +574,7 @@ fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<boo
 }
 
 /// Returns true if a command, or a transaction that contains it, skips the short run. Any other
-/// command starts short, and is restarted as a long run if [`Failure::asks_for_long_run`].
+/// command starts short, and is restarted as a long run if [`Failure::needs_long_run`].
 #[inline]
 fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let is_large = |queue: &MultiQueue| {
@@ -677,7 +677,7 @@ fn queue_command(
     Ok(Step::Done)
 }
 
-async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     select(session, args, reply).await.inspect_err(|_| mark_failed(session))
 }
 
@@ -687,7 +687,7 @@ fn mark_failed(session: &mut Session) {
     }
 }
 
-fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
+fn add_to_queue(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> CommandResult {
     let is_transfer = spec.has(WRITE) && matches!(spec.route(args), Route::Transfer(_));
     let is_server_command = !matches!(handler_of(spec), Handler::Data);
     let spans_tables = is_transfer || is_server_command && spec.name == "flushall";
@@ -778,7 +778,7 @@ fn finish_unusual_attempt(
 
 /// Replaces the reply from `start` on with an error, if the command has failed or its reply is too
 /// large.
-fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
+fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply: &mut Reply) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
         Ok(()) => Failure::ReplyTooLarge(reply.limit()),

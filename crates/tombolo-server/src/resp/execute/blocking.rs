@@ -28,7 +28,7 @@ use tombolo_data::Transaction;
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::{ClaimWait, Wait};
-use tombolo_redis::{Errand, Manners, Ticket};
+use tombolo_redis::{WaitQueueUpdate, ClientContext, WaitTicket};
 
 use crate::resp::clients::Unblock;
 use crate::resp::failure::{dropped, of_call};
@@ -116,8 +116,8 @@ impl BlockedCommand {
     }
 
     /// Takes over the ticket of an attempt that has found no element, if the leader has queued it.
-    pub(crate) fn keep_ticket(&mut self, ticket: Option<Ticket>) {
-        if let Some(ticket @ Ticket { rank: Some(rank), .. }) = ticket {
+    pub(crate) fn keep_ticket(&mut self, ticket: Option<WaitTicket>) {
+        if let Some(ticket @ WaitTicket { rank: Some(rank), .. }) = ticket {
             self.watch.set_rank(rank);
             self.ticket_guard = Some(TicketGuard::new(self.table.clone(), ticket));
         }
@@ -208,12 +208,12 @@ async fn sleep_until_some(deadline: Option<Instant>) {
 pub(super) struct TicketGuard {
     table: RawTable,
     /// `None` once the ticket has been passed on to another attempt.
-    ticket: Option<Ticket>,
+    ticket: Option<WaitTicket>,
 }
 
 impl TicketGuard {
     /// Takes over the ticket of an attempt that has found no element.
-    pub(super) fn new(table: RawTable, ticket: Ticket) -> TicketGuard {
+    pub(super) fn new(table: RawTable, ticket: WaitTicket) -> TicketGuard {
         TicketGuard { table, ticket: Some(ticket) }
     }
 
@@ -221,7 +221,7 @@ impl TicketGuard {
     /// `None` if another move has locked it.
     pub(super) async fn lock_key(
         table: RawTable,
-        ticket: Ticket,
+        ticket: WaitTicket,
         key: &[u8],
     ) -> Result<Option<TicketGuard>, WriteError> {
         let ticket_guard = TicketGuard::new(table, ticket);
@@ -231,7 +231,7 @@ impl TicketGuard {
     /// Renews the lock on `key`, however long the move takes. Never returns.
     pub(super) async fn keep_key_locked(&self, key: &[u8]) -> Infallible {
         loop {
-            tokio::time::sleep(Errand::HOLD / 4).await;
+            tokio::time::sleep(WaitQueueUpdate::KEY_LOCK_TTL / 4).await;
             // Losing the lock is harmless for the data: the move deletes the key only if it is
             // unchanged.
             let _ = self.request_key_lock(key).await;
@@ -240,18 +240,18 @@ impl TicketGuard {
 
     async fn request_key_lock(&self, key: &[u8]) -> Result<bool, WriteError> {
         let Some(ticket) = self.ticket else { return Ok(false) };
-        let table = Manners::number_of(self.table.name());
-        send_ticket_request(&self.table, &Errand::Hold { table, ticket, key: key.to_vec() }).await
+        let table = ClientContext::number_of(self.table.name());
+        send_ticket_request(&self.table, &WaitQueueUpdate::LockKey { table, ticket, key: key.to_vec() }).await
     }
 
     /// Renews the ticket in the wait queue `line` of each of the `keys`. Never returns.
     async fn keep(&self, keys: impl Fn() -> Vec<Vec<u8>>, line: &[u8]) -> Infallible {
-        let table = Manners::number_of(self.table.name());
+        let table = ClientContext::number_of(self.table.name());
         loop {
-            tokio::time::sleep(Errand::RENEWAL).await;
+            tokio::time::sleep(WaitQueueUpdate::RENEWAL_INTERVAL).await;
             if let Some(ticket) = self.ticket {
                 // If there is no leader, the client keeps waiting. At worst it loses its position.
-                let errand = Errand::Renew { table, ticket, keys: keys(), line: line.to_vec() };
+                let errand = WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
             }
@@ -266,20 +266,20 @@ impl TicketGuard {
 
 impl Drop for TicketGuard {
     fn drop(&mut self) {
-        if let Some(Ticket { id, .. }) = self.ticket {
+        if let Some(WaitTicket { id, .. }) = self.ticket {
             let table = self.table.clone();
             // If this fails, the leader drops the ticket once it has waited for its client in vain.
-            task::spawn(async move { _ = send_ticket_request(&table, &Errand::Leave(id)).await });
+            task::spawn(async move { _ = send_ticket_request(&table, &WaitQueueUpdate::Leave(id)).await });
         }
     }
 }
 
 /// Sends a request about a ticket to the leader. Returns false if the leader replies that the key
 /// is locked.
-async fn send_ticket_request(table: &RawTable, errand: &Errand) -> Result<bool, WriteError> {
+async fn send_ticket_request(table: &RawTable, errand: &WaitQueueUpdate) -> Result<bool, WriteError> {
     let argument = &errand.encode();
-    let call = Call { procedure: Errand::PROCEDURE, argument, ..Call::default() };
-    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *Errand::BUSY)
+    let call = Call { procedure: WaitQueueUpdate::PROCEDURE, argument, ..Call::default() };
+    Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *WaitQueueUpdate::BUSY)
 }
 
 /// Wakes a consumer in `XREADGROUP … BLOCK … CLAIM` when a pending entry has become idle.

@@ -14,7 +14,7 @@
 //! (`long`).
 //!
 //! Some effects of a command belong to the client's node, such as statistics, `ACL LOG` entries and
-//! the messages of a script. The executor returns them as `Notes`, and [`apply_notes`] applies
+//! the messages of a script. The executor returns them as `SideEffects`, and [`apply_notes`] applies
 //! them.
 //!
 //! Blocking commands (`blocking`), and `MOVE` and `COPY … DB` (`transfer`), repeat or combine these
@@ -35,10 +35,10 @@ use tombolo::raw::{self, ForwardReason, KeyWatch, LocalOutcome, RawTable, Transa
 use tombolo::{Node, Refused, WriteError};
 use tombolo_data::{Allowance, Meter, Order, Transaction};
 use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
-use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::spec::{CommandResult, Spec};
 use tombolo_redis::{
-    Announces, Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
-    PROCEDURE, Source, Waiters, serve,
+    NotificationMode, CallResponse, Call, CommandTable, CommandOutcome, Executed, Executor, CallHeader, ExecutorHost, SideEffects,
+    PROCEDURE, ScriptSource, WaitQueues, serve,
 };
 
 use super::failure;
@@ -87,7 +87,7 @@ impl From<Failure> for TransactionFailure {
 /// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
 /// batch than for one command.
 pub(crate) struct LocalBatch<'b> {
-    host: &'b Host<'b>,
+    host: &'b ExecutorHost<'b>,
     executor: Executor<'b>,
     transactions: MeteredTransactions<'b>,
 }
@@ -124,7 +124,7 @@ impl LocalBatch<'_> {
     pub(crate) fn execute_with_header(
         &mut self,
         session: &mut Session,
-        header: &Header<'_>,
+        header: &CallHeader<'_>,
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
@@ -211,7 +211,7 @@ impl MeteredTransactions<'_> {
         match stop {
             TransactionFailure::Refused(error) => failure::of_write(*error),
             TransactionFailure::Failed(failure) => {
-                let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
+                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::Behind);
                 if !runs_again {
                     self.apply_notes(session, executor);
                 }
@@ -249,8 +249,8 @@ pub(crate) fn with_batch<R>(
     debug_assert_eq!(handles.table.name(), session.table().name());
     let server = &*handles.server;
     let text_of = &|reference: &[u8]| text_of(server.node(), reference);
-    let host = Host { text_of, waiters: Some(server.waiters()), ..Host::new(server.commands()) };
-    let header = Header { manners: session.manners(), ..header(session, protocol) };
+    let host = ExecutorHost { text_of, waiters: Some(server.waiters()), ..ExecutorHost::new(server.commands()) };
+    let header = CallHeader { manners: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
         executor: Executor::new(&host, &header),
@@ -306,13 +306,13 @@ pub(crate) enum RunLength {
 /// Returns the header for commands in the selected table. It carries no permissions, so this node
 /// must have checked the commands.
 #[inline]
-pub(crate) fn header(session: &Session, protocol: Protocol) -> Header<'static> {
-    Header {
+pub(crate) fn header(session: &Session, protocol: Protocol) -> CallHeader<'static> {
+    CallHeader {
         protocol,
         here: session.number(),
         selected: session.number(),
         max_reply: session.server().settings().max_reply,
-        ..Header::default()
+        ..CallHeader::default()
     }
 }
 
@@ -322,9 +322,9 @@ pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
     permissions: &'a [u8],
-    sources: impl Iterator<Item = Source<'a>>,
-) -> Header<'a> {
-    Header {
+    sources: impl Iterator<Item = ScriptSource<'a>>,
+) -> CallHeader<'a> {
+    CallHeader {
         rights: permissions,
         user: if permissions.is_empty() {
             String::new()
@@ -344,7 +344,7 @@ pub(crate) fn script_header<'a>(
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
-    waiters: &Waiters,
+    waiters: &WaitQueues,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -358,7 +358,7 @@ pub(crate) fn procedure(
     let kill = KillSignal::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
+    serve(transaction, &ExecutorHost { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
 /// Forwards a call to the leader of `table`, and returns the encoded replies.
@@ -417,7 +417,7 @@ pub(crate) async fn read(
         let allowance = session.server().clients().scheduler().allowance();
         session.meter_mut().allow(at, allowance);
         let text_of = &|reference: &[u8]| text_of(session.server().node(), reference);
-        let host = Host { text_of, ..Host::new(session.server().commands()) };
+        let host = ExecutorHost { text_of, ..ExecutorHost::new(session.server().commands()) };
         let result = serve(at, &host, call.bytes());
         session.meter_mut().count_work(at);
         result
@@ -445,7 +445,7 @@ async fn read_long(
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
             let is_killed = &|| kill.poll_killed(server.node());
             let result =
-                serve(at, &Host { is_killed, ..Host::new(server.commands()) }, call.bytes());
+                serve(at, &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) }, call.bytes());
             // Do not repeat a run that has hit a limit or was killed, even if its reads were
             // invalidated.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
@@ -467,18 +467,18 @@ async fn read_long(
 }
 
 fn has_failed(result: &[u8]) -> bool {
-    let is_error = |ended| matches!(ended, Ended::Replied([b'-', ..]));
-    Answer::parse(result).map_or(true, |mut result| result.replies.any(is_error))
+    let is_error = |ended| matches!(ended, CommandOutcome::Replied([b'-', ..]));
+    CallResponse::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
 /// Parses the encoded result of a call, and applies its notes.
 pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
-) -> Result<Answer<'a>, Failure> {
+) -> Result<CallResponse<'a>, Failure> {
     // Charge the result twice, because its replies are about to be copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
-    let mut result = Answer::parse(bytes)?;
+    let mut result = CallResponse::parse(bytes)?;
     apply_notes(session, &mut result.notes);
     Ok(result)
 }
@@ -486,7 +486,7 @@ pub(crate) fn parse_call_result<'a>(
 /// Applies the effects that executed commands have left to the client's node: statistics, refusals
 /// for `ACL LOG`, lines for `MONITOR`, and messages to publish.
 #[inline]
-fn apply_notes(session: &mut Session, notes: &mut Notes) {
+fn apply_notes(session: &mut Session, notes: &mut SideEffects) {
     session.record_lookups_and_rank(notes);
     if notes.has_more() {
         apply_rare_notes(session, notes);
@@ -496,7 +496,7 @@ fn apply_notes(session: &mut Session, notes: &mut Notes) {
 /// Returns true if [`apply_notes`] may take a lock, so that the caller must release the table's
 /// lock first. That happens to log a refusal, to show the commands of a script, and to report a job
 /// queue.
-fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
+fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
     let commands = session.server().commands();
     let uses = session.server().uses();
     let is_news = |name: &str| {
@@ -510,7 +510,7 @@ fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
 }
 
 #[inline(never)]
-fn apply_rare_notes(session: &mut Session, notes: &mut Notes) {
+fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
     let server = session.server();
     for refusal in &notes.refused {
         session.was_refused(refusal);
@@ -549,7 +549,7 @@ pub(crate) async fn catch_up(
     table: &RawTable,
     unless_changed: &[&KeyWatch],
 ) -> Result<bool, Failure> {
-    let nothing = Call::new(&Header::default());
+    let nothing = Call::new(&CallHeader::default());
     match forward_call(session, table, &nothing, RunLength::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
@@ -569,19 +569,19 @@ pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
     args: &[&[u8]],
-    announces: Announces,
+    announces: NotificationMode,
     unless_changed: &[&KeyWatch],
-) -> Result<Done, WriteError> {
+) -> Result<CommandResult, WriteError> {
     // The arguments exist three times: at the caller, in the command, and in the call.
     session
         .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
-        Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
+        Call::new(&CallHeader { manners: session.announcing(announces), ..CallHeader::default() });
     call.push(args.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
-    Ok(Answer::parse(&result).and_then(|mut result| match result.replies.next() {
-        Some(Ended::Replied([b'-', error @ ..])) => {
+    Ok(CallResponse::parse(&result).and_then(|mut result| match result.replies.next() {
+        Some(CommandOutcome::Replied([b'-', error @ ..])) => {
             Err(Failure::other(String::from_utf8_lossy(error).trim_end()))
         }
         _ => Ok(()),

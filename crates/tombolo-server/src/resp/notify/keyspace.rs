@@ -18,7 +18,7 @@ use tombolo::raw::RawTable;
 use tombolo::{Kind, Node, WatchEvent};
 use tombolo_data::CollectionType::{self, Counter};
 use tombolo_data::{Announcement, Aspect, Stream, StreamPart, Subject};
-use tombolo_redis::{Manners, notification};
+use tombolo_redis::{ClientContext, notification};
 
 use crate::collections::collection_at;
 /// Classes that the letter `A` stands for.
@@ -56,13 +56,13 @@ impl EventClasses {
         self.has(b'K') || self.has(b'E')
     }
 
-    /// Returns the classes that commands need not announce, as a bit set for [`Manners::unwanted`].
+    /// Returns the classes that commands need not announce, as a bit set for [`ClientContext::unwanted`].
     pub(crate) fn unwanted(self) -> u64 {
         // `del` events need `new` too: a `new` reveals that the key was deleted by the expiry of
         // its last field.
         let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
-        let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * Manners::bit_of(*class);
+        let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * ClientContext::bit_of(*class);
         !LETTERS.iter().enumerate().map(bit).fold(0, |all, bit| all | bit)
     }
 
@@ -127,7 +127,7 @@ pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> boo
     else {
         return false;
     };
-    matches!(subject.aspect, Aspect::Increments(..) | Aspect::Cleared) && subject.is_removal(value)
+    matches!(subject.aspect, Aspect::Increments(..) | Aspect::RangeTombstone) && subject.is_removal(value)
 }
 
 /// Returns true if the event only compacts counter shards, which changes no value.
@@ -136,8 +136,8 @@ pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &Watc
     let is_left =
         || collection_at(table, subject.key).is_some_and(|remaining| remaining.get(name).is_some());
     match event {
-        WatchEvent::Update { value, .. } => subject.is_fold(value),
-        WatchEvent::Delete { value, .. } => subject.is_fold(value) && is_left(),
+        WatchEvent::Update { value, .. } => subject.is_compaction(value),
+        WatchEvent::Delete { value, .. } => subject.is_compaction(value) && is_left(),
         _ => false,
     }
 }
@@ -155,20 +155,20 @@ fn names_of_element_change(
     let aspect = match subject.aspect {
         // An element may consist of counter shards alone, so removing them can delete it. If the
         // element remains, it was overwritten, and that write has its own event.
-        Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Member(of, name),
+        Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Element(of, name),
         aspect => aspect,
     };
     match (aspect, is_gone) {
-        (Aspect::Member(CollectionType::Hash, _), _) => names_of_field(table, event, is_gone),
-        (Aspect::Member(CollectionType::SortedSet, _), false) => &[(b'z', "zadd")],
-        (Aspect::Member(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
-        (Aspect::Member(CollectionType::Set, _), false) => &[(b's', "sadd")],
-        (Aspect::Member(CollectionType::Set, _), true) => &[(b's', "srem")],
-        (Aspect::Member(CollectionType::List, _), false) => names_of_list_element(subject, event),
-        (Aspect::Member(CollectionType::List, position), true) => {
+        (Aspect::Element(CollectionType::Hash, _), _) => names_of_field(table, event, is_gone),
+        (Aspect::Element(CollectionType::SortedSet, _), false) => &[(b'z', "zadd")],
+        (Aspect::Element(CollectionType::SortedSet, _), true) => &[(b'z', "zrem")],
+        (Aspect::Element(CollectionType::Set, _), false) => &[(b's', "sadd")],
+        (Aspect::Element(CollectionType::Set, _), true) => &[(b's', "srem")],
+        (Aspect::Element(CollectionType::List, _), false) => names_of_list_element(subject, event),
+        (Aspect::Element(CollectionType::List, position), true) => {
             names_of_removal(table, subject, position)
         }
-        (Aspect::Member(CollectionType::Stream, _), _) => names_in_stream(table, subject, event),
+        (Aspect::Element(CollectionType::Stream, _), _) => names_in_stream(table, subject, event),
         (Aspect::Increments(CollectionType::Hash, _), false) => &[(b'h', "hincrby")],
         (Aspect::Increments(CollectionType::SortedSet, _), false) => &[(b'z', "zincr")],
         _ => &[],
@@ -310,7 +310,7 @@ impl KeyEndTracker {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [EventName] {
-        if subject.aspect == Aspect::Lifetime {
+        if subject.aspect == Aspect::Ttl {
             return self.names_of_ttl_record(table, key, subject, event);
         }
         if table.kind() == Kind::Bag {
@@ -323,7 +323,7 @@ impl KeyEndTracker {
                 return &[];
             }
             // A string that was incremented has counter shards, which are removed after it.
-            if is_over && table.look(|at| at.has_remains(key)) {
+            if is_over && table.look(|at| at.has_garbage(key)) {
                 self.expired.insert(Arc::clone(key));
             } else if is_over {
                 self.freed.insert(Arc::clone(key));
@@ -439,7 +439,7 @@ impl KeyEndTracker {
     pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
         self.refilled.remove(key);
         // The key's own TTL may pass later, which must not give a second event.
-        if table.look(|at| at.has_lifetime(key)) {
+        if table.look(|at| at.has_ttl_record(key)) {
             self.expired.insert(Arc::clone(key));
         }
     }
@@ -462,7 +462,7 @@ impl KeyEndTracker {
 mod tests {
     use super::{EventClasses, *};
     use tombolo::{Consistency, Node, TableConfig};
-    use tombolo_data::encoding::Lifetime;
+    use tombolo_data::encoding::TtlRecord;
     use tombolo_data::time::millis_at;
 
     #[test]
@@ -489,9 +489,9 @@ mod tests {
         let config = TableConfig::database(Consistency::Eventual);
         let table = node.raw_table_with("database", config).await.unwrap();
         let now = millis_at(table.look(|at| at.now()));
-        let subject = Subject { key: b"k", aspect: Aspect::Lifetime };
+        let subject = Subject { key: b"k", aspect: Aspect::Ttl };
         for (deadline, names) in [(now, &[][..]), (now.plus(3_600_000), &[(b'g', "expire")])] {
-            let value = Lifetime { deadline, ..Lifetime::default() }.to_bytes()[..].into();
+            let value = TtlRecord { deadline, ..TtlRecord::default() }.to_bytes()[..].into();
             let event = WatchEvent::Insert { key: Arc::default(), value, expires: None };
             let invalidated =
                 KeyEndTracker::default().names(&table, &subject.key.into(), subject, &event);

@@ -47,9 +47,9 @@ use tombolo_platform::task;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
-    self, ADMIN, Done, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
+    self, ADMIN, CommandResult, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
 };
-use tombolo_redis::{Announces, DATABASES, Manners, Notes, Refusal, Ticket, Yields, check_publish};
+use tombolo_redis::{NotificationMode, DATABASES, ClientContext, SideEffects, AclDenial, WaitTicket, YieldPolicy, check_publish};
 
 use super::acl::{DEFAULT_USER, log, user_number};
 use super::clients::invalidations::CommandKeys;
@@ -132,7 +132,7 @@ impl Session {
             server,
             client,
             login,
-            current: CurrentCommand { spec: None, ticket: None, yields: Yields::ToAll },
+            current: CurrentCommand { spec: None, ticket: None, yields: YieldPolicy::ToAll },
             closes: false,
             queue: None,
             watches: WatchedKeys::default(),
@@ -379,33 +379,33 @@ impl Session {
     /// Returns the client context that the executor needs for the current command: the user, the
     /// command's ticket in the wait queues, and the keyspace events that are wanted.
     #[inline]
-    pub(crate) fn manners(&self) -> Manners {
+    pub(crate) fn manners(&self) -> ClientContext {
         let CurrentCommand { ticket, yields, .. } = self.current;
         let table = self.selection.table_number;
         let Login { number: user, is_unrestricted, .. } = self.login;
-        let announcing = self.announcing(Announces::Commands);
-        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
+        let announcing = self.announcing(NotificationMode::Commands);
+        ClientContext { yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
     /// Returns a client context that only asks for keyspace events, and only if notifications are
     /// on.
     #[inline]
-    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
+    pub(crate) fn announcing(&self, announces: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();
         match classes.any() {
-            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
-            false => Manners::default(),
+            true => ClientContext { announces, unwanted: classes.unwanted(), ..ClientContext::default() },
+            false => ClientContext::default(),
         }
     }
 
     /// Returns the ticket of the current command in the leader's wait queues, if it has one.
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
+    pub(crate) fn ticket(&self) -> Option<WaitTicket> {
         self.current.ticket
     }
 
     /// Returns a new ticket for the leader's wait queues. The leader assigns its rank.
-    pub(crate) fn new_ticket(&self) -> Ticket {
-        Ticket {
+    pub(crate) fn new_ticket(&self) -> WaitTicket {
+        WaitTicket {
             rank: None,
             node: self.server.run_info().node_number(),
             id: tombolo_platform::random(),
@@ -421,7 +421,7 @@ impl Session {
     /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
     /// leader has given the command's ticket.
     #[inline]
-    pub(crate) fn record_lookups_and_rank(&mut self, notes: &Notes) {
+    pub(crate) fn record_lookups_and_rank(&mut self, notes: &SideEffects) {
         self.meter.looked_up(notes);
         if let Some(rank) = notes.rank
             && let Some(ticket) = &mut self.current.ticket
@@ -432,13 +432,13 @@ impl Session {
 
     /// Lets the current command overtake blocked clients. It still waits for a running `MOVE`.
     pub(crate) fn overtake_waiters(&mut self) {
-        self.current.yields = Yields::ToMoves;
+        self.current.yields = YieldPolicy::ToMoves;
     }
 
     /// Clears the state that the current command has acquired while it waited.
     pub(crate) fn end_wait(&mut self) {
         self.current.ticket = None;
-        self.current.yields = Yields::ToAll;
+        self.current.yields = YieldPolicy::ToAll;
     }
 
     // The selected table.
@@ -465,7 +465,7 @@ impl Session {
     /// Fails unless the selected table can serve commands. If the table was dropped and created
     /// again, selects the new table of that name.
     #[inline]
-    pub(crate) fn check_open(&mut self) -> Done {
+    pub(crate) fn check_open(&mut self) -> CommandResult {
         if self.selection.table.is_writable() {
             return Ok(());
         }
@@ -496,7 +496,7 @@ impl Session {
 
     /// Fails if the selected table is typed, because its bytes mean nothing to Redis clients.
     #[inline]
-    pub(crate) fn check_not_typed(&self) -> Done {
+    pub(crate) fn check_not_typed(&self) -> CommandResult {
         if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
     }
 
@@ -524,7 +524,7 @@ impl Session {
 
     /// Waits until the current command may read this node's copy of `table`. Only a strict table
     /// needs such a read barrier.
-    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> Done {
+    pub(crate) async fn pass_barrier(&mut self, table: &RawTable) -> CommandResult {
         let passed = self.barrier.pass(table, self.server.settings().ack_timeout).await;
         passed.map_err(|error| self.server.failure_of(error))
     }
@@ -590,7 +590,7 @@ impl Session {
 
     /// Selects the provisional number again, which may give another table now. If the connection
     /// has state in the old table, it cannot move, and is marked for closing.
-    pub(crate) async fn follow_number(&mut self) -> Done {
+    pub(crate) async fn follow_number(&mut self) -> CommandResult {
         let Some(number) = self.provisional_number() else { return Ok(()) };
         let old = self.selection.table.clone();
         let server = &self.server;
@@ -744,7 +744,7 @@ impl Session {
         // `SUBSCRIBE` has checked the old permissions, so check the existing subscriptions again.
         let may_stay_subscribed = self.client.is_sentinel
             || kinds.iter().all(|(kind, is_pattern)| {
-                self.subscriptions.names(*kind).iter().all(|name| user.may_hear(name, *is_pattern))
+                self.subscriptions.names(*kind).iter().all(|name| user.may_subscribe(name, *is_pattern))
             });
         // After a refusal, keep the old generation, so that every further call refuses too.
         if may_stay_subscribed {
@@ -836,7 +836,7 @@ impl Session {
     }
 
     /// Adds to `ACL LOG` a command that the executor has refused inside a script or a transaction.
-    pub(crate) fn was_refused(&self, Refusal { reason, object, is_of_script }: &Refusal) {
+    pub(crate) fn was_refused(&self, AclDenial { reason, object, is_of_script }: &AclDenial) {
         let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
         let reasons = ["key", "channel", "database"];
         let known = reasons.into_iter().find(|known| known == reason);
@@ -868,7 +868,7 @@ impl Session {
     /// client's scripts and transactions.
     pub(crate) fn encoded_permissions(&self) -> Vec<u8> {
         let database = |number| self.server.table_name(number);
-        self.login.user.rights_in(self.selection.table.name(), &database)
+        self.login.user.permissions_in(self.selection.table.name(), &database)
     }
 
     // `MULTI` and `WATCH`.
@@ -893,7 +893,7 @@ impl Session {
     }
 
     /// Watches keys of the selected table. Fails if the connection would watch too many.
-    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Done {
+    pub(crate) fn watch<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> CommandResult {
         debug_assert!(self.queue.is_none(), "WATCH is refused inside MULTI");
         self.watches.add(&self.selection.table, keys)?;
         self.watches.counted = Some(Arc::clone(&self.server.clients().registry().watching));
@@ -913,7 +913,7 @@ impl Session {
     }
 
     /// Queues the messages that the current script has published, until its write is acknowledged.
-    pub(crate) fn queue_script_messages(&mut self, notes: &mut Notes) {
+    pub(crate) fn queue_script_messages(&mut self, notes: &mut SideEffects) {
         self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
     }
 
@@ -1070,7 +1070,7 @@ impl Session {
     ///
     /// If the clients together exceed their memory budget, and this one uses the most. The
     /// connection closes then.
-    pub(crate) fn charge_memory(&mut self, bytes: usize) -> Done {
+    pub(crate) fn charge_memory(&mut self, bytes: usize) -> CommandResult {
         self.memory.command_bytes = self.memory.command_bytes.max(bytes);
         self.charge_buffers(self.memory.buffer_bytes)
     }
@@ -1078,7 +1078,7 @@ impl Session {
     /// Charges the connection's total memory, given the size of its buffers. Fails as
     /// [`Session::charge_memory`] does.
     #[inline]
-    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> Done {
+    pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> CommandResult {
         // A vector may have twice the capacity that it uses.
         let queue = self.queue.as_ref().map_or(0, |queue| 2 * queue.bytes);
         let tracking = self.tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
@@ -1249,7 +1249,7 @@ struct Selection {
     /// The database number by which `table` was selected. `None` if it was selected by name.
     number: Option<u8>,
     handles: Arc<BatchHandles>,
-    /// A hash of the table's name, which identifies the table in [`Manners`].
+    /// A hash of the table's name, which identifies the table in [`ClientContext`].
     table_number: u64,
     /// For each [`RiskyUse`], the second in which it was last reported for `table`, or 0.
     reported: [u64; 2],
@@ -1265,7 +1265,7 @@ impl Selection {
     fn new(server: &Arc<ServerState>, table: RawTable) -> Selection {
         Selection {
             handles: Arc::new(BatchHandles { server: Arc::clone(server), table: table.clone() }),
-            table_number: Manners::number_of(table.name()),
+            table_number: ClientContext::number_of(table.name()),
             table,
             number: Some(0),
             reported: [0; 2],
@@ -1309,9 +1309,9 @@ struct CurrentCommand {
     /// The command table entry. It stays set after the command, for `CLIENT LIST`.
     spec: Option<&'static Spec>,
     /// The position of a blocking command in the leader's wait queues.
-    ticket: Option<Ticket>,
+    ticket: Option<WaitTicket>,
     /// Which waiting clients the command must not overtake.
-    yields: Yields,
+    yields: YieldPolicy,
 }
 
 /// What a connection has charged to the node's memory budget for clients.
@@ -1343,7 +1343,7 @@ impl MemoryCharge {
 
     /// Reports a new total to the account. `state_bytes` is the memory of the session's parts.
     #[inline]
-    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> Done {
+    fn report(&mut self, buffer_bytes: usize, state_bytes: usize) -> CommandResult {
         self.buffer_bytes = buffer_bytes;
         let used = buffer_bytes + self.command_bytes + state_bytes;
         self.reported_bytes = (used / IDLE_CONNECTION_BYTES + 1) * IDLE_CONNECTION_BYTES;

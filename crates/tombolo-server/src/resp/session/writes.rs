@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::Receipt;
 use tombolo::raw::RawTable;
-use tombolo_redis::Message;
+use tombolo_redis::PendingMessage;
 use tombolo_redis::protocol::Reply;
 
 use crate::resp::failure;
@@ -277,7 +277,7 @@ struct PendingWrite {
 pub(crate) struct ScriptOutbox {
     /// Each message with the index of its script's write among the pending writes, if the script
     /// wrote.
-    messages: VecDeque<(Message, Option<usize>)>,
+    messages: VecDeque<(PendingMessage, Option<usize>)>,
     bytes: usize,
 }
 
@@ -287,7 +287,7 @@ impl ScriptOutbox {
         self.bytes
     }
 
-    pub(crate) fn extend(&mut self, messages: impl Iterator<Item = Message>, write: Option<usize>) {
+    pub(crate) fn extend(&mut self, messages: impl Iterator<Item = PendingMessage>, write: Option<usize>) {
         self.messages
             .extend(messages.inspect(|message| self.bytes += size(message)).map(|it| (it, write)));
     }
@@ -300,7 +300,7 @@ impl ScriptOutbox {
     }
 
     /// Removes the oldest message.
-    pub(super) fn take(&mut self) -> Option<Message> {
+    pub(super) fn take(&mut self) -> Option<PendingMessage> {
         let Some((message, _)) = self.messages.pop_front() else {
             debug_assert_eq!(self.bytes, 0, "an empty outbox takes no memory");
             *self = ScriptOutbox::default();
@@ -311,6 +311,6 @@ impl ScriptOutbox {
     }
 }
 
-fn size(message: &Message) -> usize {
-    2 * size_of::<Message>() + message.channel.len() + message.payload.len()
+fn size(message: &PendingMessage) -> usize {
+    2 * size_of::<PendingMessage>() + message.channel.len() + message.payload.len()
 }
