@@ -476,6 +476,7 @@ impl ConflictLog {
             self.remove(oldest);
             self.dropped += 1;
         }
+        debug_assert!(self.bytes <= self.limit, "the conflict log keeps to its limit");
     }
 
     /// Removes the event `dot` from its ledger entry, because a writer turned out to have seen the

@@ -317,6 +317,7 @@ impl MembershipList {
             self.former.add(node);
             return true;
         }
+        debug_assert_ne!(node.id.name, self.me.node.id.name, "this node is not among the others");
         self.others.insert(node.id.name.clone(), NodeEntry::new(node.clone()));
         true
     }

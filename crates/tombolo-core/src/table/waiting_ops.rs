@@ -143,6 +143,7 @@ impl WaitingOps {
         self.frames = frames.into_iter().flatten().collect();
         self.senders = self.frames.iter().map(|frame| frame.from).collect();
         self.bytes -= taken.iter().map(|frame| frame.bytes).sum::<usize>();
+        debug_assert_eq!(self.bytes, self.frames.iter().map(|frame| frame.bytes).sum::<usize>());
         self.unacknowledged.extend(taken.iter().map(|frame| frame.from));
         taken
     }

@@ -195,6 +195,10 @@ impl Election {
                 requester.awaited = None;
             }
         }
+        debug_assert!(
+            best.as_ref().is_none_or(|route| route.path.last() == Some(&input.me.incarnation())),
+            "this node's route ends here"
+        );
         self.mine = Following { route: best, serial: self.mine.serial + 1, lease: false };
         self.informed.clear();
         true

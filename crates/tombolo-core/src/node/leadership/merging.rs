@@ -262,6 +262,7 @@ impl PeerMerges {
     /// Turns `peer` into a merged peer, because both nodes have caught up.
     fn end_merge<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) {
         let ended = self.merging.remove(&peer).expect("the peer is merging");
+        debug_assert!(!self.merged.contains(&peer), "no peer is both merging and merged");
         self.merged.insert(peer);
         self.has_joined_side |= ended.role == MergeRole::OpenedLater;
         if !ended.role.was_closed() && node.election.is_ready(peer) {

@@ -275,6 +275,10 @@ impl Requests {
         });
         self.admit(now, out);
         self.probe(now, out);
+        debug_assert_eq!(
+            self.open_bytes,
+            self.open.values().map(|it| it.request.call.len()).sum::<usize>()
+        );
     }
 
     /// Drops a request without an answer.
