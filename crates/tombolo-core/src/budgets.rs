@@ -1,19 +1,25 @@
-//! The budgets that bound what a table remembers for other nodes, and the losses beyond them.
+//! Limits on the state that a table keeps for absent nodes.
+//!
+//! Suppose that node C is down while node A deletes a million keys. A keeps a tombstone for each,
+//! so that an old write of C cannot bring a key back. That memory must be bounded, so each kind of
+//! such state has a [`Budget`]. Beyond it, A drops items that C may still need. [`Overruns`] counts
+//! those items, so that operators learn that the next merge may be inexact.
 
-/// A kind of state that a table keeps for an absent node, as far as it fits a budget.
+/// A kind of state that a table keeps for an absent node, up to a limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Budget {
-    /// The garbage of expired and deleted keys that an absent member may have, and the records of
-    /// timed-out leases that it lacks.
+    /// The garbage of expired and deleted keys that an absent node may still have, and the records
+    /// of timed-out leases that the node lacks.
     Garbage,
-    /// The dots of expired members and leases that a forgotten node may have renewed (rule 18),
-    /// and of the hidden records that it owns.
+    /// The dots of freed records that a forgotten node may still need: expired elements and leases
+    /// that it may have extended (rule "Expired collections"), and its own hidden records.
     Reclaimed,
-    /// The tombstones of a table whose last writer wins (rule 7).
+    /// The tombstones of a `last_writer_wins` table (rule "Last writer wins").
     Tombstones,
-    /// The deletes that renewals are checked against (rule 9).
+    /// The recent deletes that are remembered so that a concurrent TTL update cannot undo them
+    /// (rule "Expiry and clocks").
     Deletes,
-    /// The clear markers of large collections (rule 15).
+    /// The range tombstones of large collections (rule "Range tombstones").
     RangeTombstones,
     /// The gaps in a stream that a consumer group has yet to go back to.
     Gaps,
@@ -42,7 +48,7 @@ impl Budget {
         }
     }
 
-    /// The fault that a merge may have once the budget is exceeded.
+    /// Describes, for operators, what can go wrong in a merge once this budget is exceeded.
     pub fn risk(self) -> &'static str {
         match self {
             Budget::Garbage => {
@@ -63,17 +69,17 @@ impl Budget {
     }
 }
 
-/// For each budget, the number of items that were given up while another node could need them.
+/// For each budget, the number of items that were dropped although another node could need them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Overruns([u64; Budget::ALL.len()]);
 
 impl Overruns {
-    /// The number of items that `budget` has given up.
+    /// Returns the number of items that were dropped for `budget`.
     pub fn of(self, budget: Budget) -> u64 {
         self.0[budget as usize]
     }
 
-    /// Counts `items` more for `budget`.
+    /// Adds `items` to the count of `budget`.
     pub fn add(&mut self, budget: Budget, items: u64) {
         self.0[budget as usize] += items;
     }

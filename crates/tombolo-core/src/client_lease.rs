@@ -1,15 +1,17 @@
-//! Client leases: owners of records that last as long as somebody renews them.
+//! Client leases: owners of records that last as long as a client renews them.
 //!
-//! A chat server takes a lease, and writes `ada` with it. If the server dies, the renewals stop,
-//! and every node hides `ada` by itself when the term is over. No node writes anything for that.
+//! For example, a chat server takes a lease and writes `ada` with it. If the server dies, the
+//! renewals stop, and every node hides `ada` by itself when the term is over. No node writes
+//! anything for that.
 //!
-//! A lease is two records of its table. The *grant* is written once, and its delete revokes the
-//! lease for good. The *term* is written at each renewal. Both belong to an owner that is never
-//! up, the lease's *keeper*, so that no reader sees them. The records that a client writes with the
-//! lease name the lease as their owner.
+//! A lease is stored as two records of its table. The *grant* is written once, and deleting it
+//! revokes the lease for good. The *term* has the time at which the lease ends, and is rewritten at
+//! each renewal. Readers must not see these two records, so their owner is a pseudo-process that is
+//! never up, the lease's *keeper*. The records that a client writes with the lease have the lease
+//! itself as their owner.
 //!
-//! This file has the formats. `replica/leases` has the index of a table's leases, and the rules by
-//! which their records are hidden and freed.
+//! This file defines the formats. `replica/leases` has the index of a table's leases, and the rules
+//! by which their records are hidden and freed.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::EntryRef;
@@ -18,7 +20,8 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// Number of the random bits of an id. The other bits of an owner tell it from a process.
+/// The number of random bits in a lease id. In an [`Incarnation`], the remaining bits are a tag
+/// that distinguishes a lease or a keeper from a process.
 const BITS: u32 = 40;
 
 const OWNER: u64 = 0x1e_a5_e0;
@@ -30,7 +33,7 @@ const KEEPER: u64 = 0x1e_a5_e1;
 pub struct LeaseId(u64);
 
 impl LeaseId {
-    /// The beginning of the keys of all grants and terms.
+    /// The prefix of the keys of all grants and terms.
     pub const RECORDS: [u8; 4] = [0xff, 0x54, 0xff, 0xfe];
 
     /// The lowest id.
@@ -39,7 +42,7 @@ impl LeaseId {
     /// The highest id.
     pub(crate) const LAST: LeaseId = LeaseId((1 << BITS) - 1);
 
-    /// Returns the id that a random number stands for.
+    /// Builds an id from the low 40 bits of `random`.
     pub fn new(random: u64) -> LeaseId {
         LeaseId(random % (1 << BITS))
     }
@@ -51,13 +54,13 @@ impl LeaseId {
         u64::from_str_radix(text, 16).ok().map(LeaseId)
     }
 
-    /// Returns the lease that is this owner of records. `None` for a process or a keeper.
+    /// Returns the lease that `owner` stands for. `None` for a process or a keeper.
     #[inline]
     pub fn of_owner(owner: Incarnation) -> Option<LeaseId> {
         (owner.0 >> BITS == OWNER).then(|| LeaseId::new(owner.0))
     }
 
-    /// Returns the lease whose grant and term belong to this owner.
+    /// Returns the lease whose keeper is `owner`. The keeper owns the lease's grant and term.
     #[inline]
     pub fn of_keeper(owner: Incarnation) -> Option<LeaseId> {
         (owner.0 >> BITS == KEEPER).then(|| LeaseId::new(owner.0))
@@ -81,7 +84,7 @@ impl LeaseId {
         Incarnation(OWNER << BITS | self.0)
     }
 
-    /// The owner of the grant and the term.
+    /// The owner of the lease's two internal records, the grant and the term.
     pub fn keeper(self) -> Incarnation {
         Incarnation(KEEPER << BITS | self.0)
     }
@@ -103,17 +106,17 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// Passes all entries of a key to a function, hidden ones too.
+/// A lookup function: calls its second argument for every version of a key, hidden ones included.
 pub type EntryLookup<'e> = &'e dyn Fn(&[u8], &mut dyn FnMut(EntryRef<'_>));
 
-/// A lease that has its grant.
+/// The content of a lease whose grant is stored on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientLease {
-    /// Milliseconds that it lasts after each renewal.
+    /// The milliseconds for which the lease lasts after each renewal.
     pub duration: u64,
-    /// A number for the user that has taken it.
+    /// The id of the user that took the lease.
     pub user: u64,
-    /// The end of the latest term. Of concurrent renewals the longest counts.
+    /// The end of the current term. After concurrent renewals, the latest end counts.
     pub until: Millis,
 }
 
@@ -141,12 +144,12 @@ impl ClientLease {
         latest
     }
 
-    /// The value of the grant.
+    /// Encodes the value of the grant record.
     pub fn grant(&self) -> [[u8; 8]; 2] {
         [self.duration, self.user].map(u64::to_be_bytes)
     }
 
-    /// The value of the term.
+    /// Encodes the value of the term record.
     pub fn term(&self) -> [u8; 8] {
         self.until.0.to_be_bytes()
     }
@@ -157,29 +160,28 @@ impl ClientLease {
     }
 }
 
-// MERGED: The part of reclaiming client leases that cannot be derived from a table's records, and that
-// snapshots and sync responses therefore carry. `replica/leases/losses.rs` explains its use.
-
-/// The state of reclaiming leases that snapshots and sync responses carry.
+/// The state of freeing leases that cannot be derived from a table's records. Snapshots and sync
+/// responses therefore carry it. `replica/leases/reclaiming.rs` explains its use.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseNotes {
-    /// The reclaimed records that may exist on no node, each with its lease. A dot whose origin is
-    /// the lease itself stands for any record of that lease.
+    /// The *loss notes*: records of leases that were freed although no other node may have them. A
+    /// dot whose origin is the lease itself stands for any record of that lease.
     pub losses: Vec<(LeaseId, Dot)>,
-    /// The forgotten members. A new process has had no contact with them, and could not tell which
-    /// leases they know, or for how long records have waited for them.
+    /// The forgotten nodes. A new process has never had contact with them, so it could not tell by
+    /// itself which leases they know, or how long records have waited for them.
     pub forgotten: Vec<ForgottenNode>,
 }
 
-/// A process that is no longer a member, but may be running on another side of a partition.
+/// A process that was removed from the membership, but may be running on another side of a
+/// partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForgottenNode {
     /// The process that was forgotten.
     pub process: Incarnation,
-    /// The process knows no lease that was granted after this time.
+    /// The time of the last contact. The process knows no lease that was granted later.
     pub since: Millis,
     /// The writes that the process is known to have.
     pub confirmed: VersionVector,
-    /// True while the records that the process lacks are kept for it.
+    /// True while records that the process lacks are still kept for it.
     pub is_awaited: bool,
 }

@@ -1,25 +1,29 @@
 //! Cluster time: the time that all nodes follow, even if the clock of one machine is wrong.
 //!
-//! A node's time is its steady clock plus an offset. Only a wall clock can be set or jump, so each
-//! node measures the wall clocks of its peers beside its own, and chooses the offset by these
-//! rules:
+//! Suppose that the wall clock of node C jumps ahead by a day. If C trusted that clock, it would
+//! expire keys early, and its writes would win every conflict. So each node measures the wall
+//! clocks of its peers, and follows the majority.
 //!
-//! 1. Clocks agree if they lie within `max_drift` of each other. If more than half of the known
-//!    clocks agree, they are right: a node whose own clock is among them follows its own clock, any
-//!    other node follows their median.
-//! 2. If that majority differs from the time in use, somebody set the clocks, or a fault moved
-//!    them. The time in use continues for [`CLOCK_MAJORITY_DELAY`] while the clock of any linked node still
-//!    agrees with it, and is given up at once if none does. So two machines that jump together do
-//!    not move the others, and a cluster whose machines are all set follows within a second.
-//! 3. Without such a majority (two nodes, one of which jumped) the time in use continues.
+//! A node's cluster time is its monotonic clock plus an offset, which it chooses like this:
+//!
+//! 1. Clocks *agree* if they are within `max_drift` of each other. If more than half of the known
+//!    clocks agree, they are right. A node whose own clock is among them follows its own clock, and
+//!    any other node follows their median.
+//! 2. If that majority differs from the time in use, somebody has set the clocks, or a fault has
+//!    moved them. While this node's or a linked node's clock still agrees with the time in use,
+//!    that time continues for [`CLOCK_MAJORITY_DELAY`]. Otherwise the node switches at once. So two
+//!    machines that jump together do not move the third, but if all machines are set, the cluster
+//!    follows within a second.
+//! 3. Without a majority, the time in use continues. That is the case for two nodes of which one
+//!    has jumped.
 //! 4. A node that has joined and has no link also counts the times of the processes that refuse to
 //!    link because their time differs. So a node that started alone with a wrong clock corrects its
 //!    time as soon as two others agree, and does not keep them from joining.
 //!
-//! After a peer's link is gone, the last measurement of its clock still counts, until the member is
-//! forgotten: a node that is cut off keeps the right time although its own clock jumps. If the
-//! peer's clock was wrong, and no majority has left the cluster time, that time counts instead. A
-//! node that never met another one has only its own clock to follow.
+//! After a link is gone, the last measurement of the peer's clock still counts, until the peer is
+//! forgotten. So a node that is cut off keeps the right time even if its own clock jumps. If that
+//! measurement showed a wrong clock, and no majority disagrees with the cluster time, it is
+//! replaced by the cluster time. A node that has never met another one follows its own clock.
 
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -32,7 +36,7 @@ use alloc::vec::Vec;
 /// The wall clock of a peer.
 #[derive(Clone, Copy, Debug)]
 struct PeerClock {
-    /// Offset of the peer's wall clock from this node's steady clock, in milliseconds.
+    /// Offset of the peer's wall clock from this node's monotonic clock, in milliseconds.
     ahead: i64,
     linked: bool,
 }
@@ -42,12 +46,12 @@ struct PeerClock {
 pub struct ClusterClock {
     /// Tolerated difference between two correct clocks, in milliseconds.
     max_drift: u64,
-    /// Offset of the cluster time from the steady clock, in milliseconds.
+    /// Offset of the cluster time from the monotonic clock, in milliseconds.
     ahead: i64,
-    /// Offset of this node's wall clock from the steady clock, in milliseconds.
+    /// Offset of this node's wall clock from the monotonic clock, in milliseconds.
     own: i64,
     peers: BTreeMap<Incarnation, PeerClock>,
-    /// The times of the processes that refused to link, by address: the offset from the steady
+    /// The times of the processes that refused to link, by address: the offset from the monotonic
     /// clock, and the time of the refusal.
     refusals: BTreeMap<String, (i64, Millis)>,
     /// The time since which a majority of the clocks has disagreed with the cluster time.
@@ -56,7 +60,7 @@ pub struct ClusterClock {
 
 impl ClusterClock {
     /// Creates the clock of a node that knows no other node. Wall clock and cluster time both start
-    /// equal to the steady clock.
+    /// equal to the monotonic clock.
     pub fn new(max_drift: u64) -> ClusterClock {
         ClusterClock {
             max_drift,
@@ -68,7 +72,7 @@ impl ClusterClock {
         }
     }
 
-    /// The cluster time, when the steady clock shows `monotonic`.
+    /// Returns the cluster time that corresponds to the reading `monotonic` of the monotonic clock.
     pub fn time(&self, monotonic: Millis) -> Millis {
         shifted(monotonic, self.ahead)
     }
@@ -78,7 +82,7 @@ impl ClusterClock {
         shifted(monotonic, self.own)
     }
 
-    /// Offset of the cluster time from the steady clock, in milliseconds.
+    /// Offset of the cluster time from the monotonic clock, in milliseconds.
     pub fn ahead(&self) -> i64 {
         self.ahead
     }
@@ -95,8 +99,8 @@ impl ClusterClock {
     }
 
     /// Records a measurement of the clock of `peer`: the request left at `sent_at`, the peer's wall
-    /// clock showed `wall`, and the reply arrived at `monotonic`. The error may be half of the round
-    /// trip, so a slow measurement is dropped.
+    /// clock showed `wall`, and the reply arrived at `monotonic`. The error may be half of the
+    /// round trip, so a slow measurement is dropped.
     pub fn measured(
         &mut self,
         peer: Incarnation,
@@ -114,17 +118,17 @@ impl ClusterClock {
         }
     }
 
-    /// Notes that another node refused to link, because its time is `ahead` milliseconds ahead of
-    /// this node's.
+    /// Handles a node that refused to link because its time is `ahead` milliseconds ahead of this
+    /// node's.
     ///
     /// If this node has no link, and its wall clock agrees with the other node, the cluster time
-    /// here is wrong. That happens after a machine was suspended: its steady clock stood still, so
-    /// all earlier measurements are off by that span. Returns true if the time was corrected.
+    /// here is wrong. That happens after a machine was suspended: its monotonic clock stood still,
+    /// so all earlier measurements are off by that span. Returns true if the time was corrected.
     pub fn refused(&mut self, ahead: i64) -> bool {
         let is_wrong = !self.is_linked() && self.own_error().abs_diff(ahead) <= self.max_drift;
         if is_wrong {
-            // The readings are relative to a steady clock that stood still, and would outvote this
-            // node's wall clock.
+            // The readings are relative to a monotonic clock that stood still, and would outvote
+            // this node's wall clock.
             self.peers.clear();
             self.refusals.clear();
             self.ahead = self.own;
@@ -136,8 +140,8 @@ impl ClusterClock {
     /// `ahead` milliseconds ahead of this node's.
     pub fn count_refusal(&mut self, by: &str, ahead: i64, monotonic: Millis) {
         self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
-        // The refusal compares with the time in use. All clocks are kept relative to the steady
-        // clock.
+        // `ahead` is relative to the cluster time, but all clocks are stored relative to the
+        // monotonic clock.
         self.refusals.insert(by.to_owned(), (self.ahead.saturating_add(ahead), monotonic));
         self.choose(monotonic);
     }
@@ -158,8 +162,10 @@ impl ClusterClock {
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
-            // Nobody would see a wrong clock being set right. It could form a majority with
-            // another that jumps much later. A clock of the present majority may be right.
+            // Without a link, this node would not notice when a wrong clock is corrected. The stale
+            // reading could form a majority with a clock that jumps much later, so replace it. Keep
+            // it if a majority disagrees with the cluster time, because the clock may then be
+            // right.
             if self.outvoted_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift
             {
                 reading.ahead = self.ahead;
@@ -189,7 +195,8 @@ impl ClusterClock {
     }
 
     fn choose(&mut self, monotonic: Millis) {
-        // Two nodes that never met, and refuse each other, would otherwise keep two wrong times.
+        // A node without measured peers follows its own clock. Otherwise two nodes that have never
+        // met, and refuse each other, would keep two wrong times after their clocks were corrected.
         let Some(middle) = self.majority(monotonic).or(self.peers.is_empty().then_some(self.own))
         else {
             // The wait of `CLOCK_MAJORITY_DELAY` restarts whenever there is no majority.
@@ -200,7 +207,7 @@ impl ClusterClock {
         // This node's clock is read exactly, a peer's clock only to within half of a round trip.
         let chosen = if own { self.own } else { middle };
         let off = chosen.abs_diff(self.ahead);
-        // Rule 2 above: delay a large step while a linked clock still shows the old time.
+        // Step 2 of the overview: delay a large jump while a linked clock still shows the old time.
         if off > 2 * self.max_drift && self.has_clock_on_cluster_time() {
             let since = *self.outvoted_since.get_or_insert(monotonic);
             if monotonic.since(since) < CLOCK_MAJORITY_DELAY {
@@ -266,7 +273,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const DRIFT: u64 = 1_000;
 
-    /// Clocks that are set at will, as one node measures them.
+    /// Clocks that the test can set, as one node measures them.
     struct TestClocks {
         clock: ClusterClock,
         monotonic: Millis,
@@ -284,7 +291,7 @@ mod tests {
             bench
         }
 
-        /// Every second each clock is read.
+        /// Lets `span` milliseconds pass, and measures each clock once a second.
         fn pass(&mut self, span: u64) {
             for _ in 0..span.div_ceil(1_000) {
                 self.monotonic = self.monotonic.plus(1_000);
@@ -365,7 +372,7 @@ mod tests {
         let later = bench.monotonic.plus(HOUR);
         bench.clock.tick(later, later.plus(HOUR));
         assert_eq!(bench.ahead(), 0);
-        // Once the others are forgotten there is nothing but the own clock.
+        // Once the other nodes are forgotten, only the node's own clock is left.
         bench.clock.retain_nodes(&BTreeSet::new());
         bench.clock.tick(later, later.plus(HOUR));
         assert_eq!(bench.ahead(), HOUR as i64);
@@ -375,7 +382,7 @@ mod tests {
     fn a_machine_that_was_suspended_finds_back() {
         let mut bench = TestClocks::new(2);
         bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
-        // Its steady clock stood still for an hour, so that all other clocks moved on.
+        // Its monotonic clock stood still for an hour, so that all other clocks moved on.
         let resumed = bench.monotonic.plus(HOUR);
         bench.clock.tick(bench.monotonic, resumed);
         assert_eq!(bench.ahead(), 0);

@@ -1,4 +1,12 @@
-//! Events: the values and tombstones that a key holds.
+//! Versions: the values and tombstones that are stored for a record, and their order.
+//!
+//! A record usually has one version. If nodes A and B write `x` concurrently, `x` has two versions
+//! after the merge, until the conflict policy decides. Each version has the [`Dot`] of its write,
+//! an HLC timestamp, an optional expiry, and a [`WriteMeta`].
+//!
+//! A *TTL update*, such as `EXPIRE x 60`, is a new version with the old value. It must not beat a
+//! concurrent `SET x`, although its timestamp may be later. So it names the [`OriginalWrite`] that
+//! created the value, and is ordered by that write (see [`Recency`]).
 
 use crate::causality::Dot;
 use crate::id::{Incarnation, mix};
@@ -9,52 +17,55 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Largest size of a record's key and value together, in bytes.
 pub const MAX_RECORD: usize = 64 << 20;
 
-/// Properties of a write that travel with it.
+/// The metadata of a write, which is stored and replicated with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WriteMeta {
-    /// The epoch of the table's declaration at the time of the write. The rules of that epoch apply
-    /// to the event on every node, whenever the event arrives there. A renewal keeps the epoch of
-    /// its value.
+    /// The table's config version at the time of the write. Every node applies the conflict policy
+    /// of that config to the write, whenever the write arrives. A TTL update keeps the config
+    /// version of its value.
     pub config_version: u8,
-    /// True if the write is the outcome of a conflict. Siblings that are all outcomes are not
-    /// resolved again (rule 8).
+    /// True if the write resolves a conflict. Siblings that are all resolutions are not resolved
+    /// again (rule "Siblings").
     pub is_resolution: bool,
-    /// The process that the record belongs to (rule 10), if that is not the origin of its dot: the
-    /// leader writes for the process that asked.
+    /// The owner of the record (rule "Hidden owners"), or `None` if that is the origin of the dot.
+    /// For example, a leader that executes a request of node B writes a record that B owns.
     pub owner: Option<Incarnation>,
-    /// In a renewal, the write that created the value (rule 9). In a table without tombstones, a
-    /// delete also names the write that created the deleted value.
+    /// In a TTL update, the write that created the value (rule "Expiry and clocks"). In a table
+    /// without tombstones, a delete also names the write that created the deleted value.
     pub original: Option<OriginalWrite>,
 }
 
-/// The write that created a value. The stamp alone is not unique, because another process may have
-/// issued the same one.
+/// Identifies the write that created a value. It includes the origin, because two processes can
+/// issue the same timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OriginalWrite {
-    /// The stamp of the write.
+    /// The timestamp of the write.
     pub timestamp: Timestamp,
     /// The process that made the write.
     pub origin: Incarnation,
 }
 
-/// One event of a key, borrowed: a value, or a delete that must be remembered (rule 7).
+/// A borrowed version of a record: a value, or a tombstone (rule "Last writer wins").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryRef<'a> {
     /// Id of the write.
     pub dot: Dot,
-    /// Hybrid logical clock stamp, which orders concurrent writes.
+    /// The HLC timestamp, which orders concurrent writes.
     pub timestamp: Timestamp,
-    /// Properties of the write: epoch, owner, original, and the outcome flag.
+    /// The config version, owner and other metadata of the write.
     pub meta: WriteMeta,
-    /// Expiry time of the value, in cluster time (rule 9). An op without a value that has one
-    /// reclaims what it replaces (rule 18).
+    /// The expiry time of the value, in cluster time (rule "Expiry and clocks").
+    ///
+    /// An op with an expiry but no value is a *reclaim*: it frees the expired versions that it
+    /// replaces, without deleting them on nodes that have extended their TTL
+    /// (rule "Expired collections").
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
     pub value: Option<&'a [u8]>,
 }
 
 impl EntryRef<'_> {
-    /// The process that the record belongs to (rule 10).
+    /// The process that the record belongs to (rule "Hidden owners").
     #[inline]
     pub fn owner(&self) -> Incarnation {
         self.meta.owner.unwrap_or(self.dot.origin)
@@ -66,14 +77,15 @@ impl EntryRef<'_> {
         self.value.is_some() && self.expires.is_none_or(|at| now < at)
     }
 
-    /// Returns true if this event ranks above `other` (rule 7). The higher stamp wins, and the
-    /// origin breaks ties. An event of a later epoch always ranks higher, so that the order agrees
-    /// with the rules of the epochs on every node.
+    /// Returns true if this version ranks above `other` (rule "Last writer wins"). The higher
+    /// timestamp wins, and the origin breaks ties. A version of a later config version always ranks
+    /// higher, so that the order agrees with the rules of the config versions on every node.
     pub fn wins_over(&self, other: &EntryRef<'_>) -> bool {
         self.rank() > other.rank()
     }
 
-    /// The write that created the value: this event itself, unless the event is a renewal.
+    /// Returns the write that created the value. That is this version itself, unless it is a TTL
+    /// update.
     #[inline]
     pub fn original(&self) -> OriginalWrite {
         self.meta
@@ -81,12 +93,13 @@ impl EntryRef<'_> {
             .unwrap_or(OriginalWrite { timestamp: self.timestamp, origin: self.dot.origin })
     }
 
-    /// The rank of the event among those of its key, where one removes the others (rule 7).
+    /// Returns the sort key that decides which version survives under `last_writer_wins`
+    /// (rule "Last writer wins").
     pub fn rank(&self) -> Rank {
         Rank(self.meta.config_version, self.recency())
     }
 
-    /// The place of the event among those that stay side by side (rule 8).
+    /// Returns the sort key that orders siblings from the oldest to the newest (rule "Siblings").
     pub fn recency(&self) -> Recency {
         Recency(self.original(), self.timestamp, self.dot)
     }
@@ -103,8 +116,8 @@ impl EntryRef<'_> {
     }
 }
 
-/// Returns the share of an entry in the fingerprint of its table: a hash of its dot, key, value and
-/// expiry, the same on every node. `None` for a tombstone.
+/// Returns the hash that a version adds to its table's fingerprint. It covers the dot, key, value
+/// and expiry, and is the same on every node. `None` for a tombstone.
 #[inline]
 pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     let value = entry.value?;
@@ -115,23 +128,26 @@ pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     Some(xxh3_64_with_seed(value, xxh3_64_with_seed(key, dot ^ expires)))
 }
 
-/// Rank of an event among those of its key: by epoch, then by recency.
+/// The order of versions under `last_writer_wins`: by config version, then by [`Recency`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Rank(pub u8, pub Recency);
 
-/// Order of events in time: by the write that made the value. Stamp and dot decide between renewals
-/// of one value. An expiry covers members in this order, so the newest sibling is the last to go.
+/// The order of versions in time: first by the write that created the value. The timestamp and the
+/// dot only decide between TTL updates of one value.
+///
+/// A collection's expiry covers its elements in the same order, so the newest sibling is the last
+/// to expire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Recency(pub OriginalWrite, pub Timestamp, pub Dot);
 
-/// One event of a key, owned. See [`EntryRef`].
+/// One version of a key, owned. See [`EntryRef`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// Id of the write.
     pub dot: Dot,
-    /// Hybrid logical clock stamp, which orders concurrent writes.
+    /// The HLC timestamp, which orders concurrent writes.
     pub timestamp: Timestamp,
-    /// Properties of the write: epoch, owner, original, and the outcome flag.
+    /// The config version, owner and other metadata of the write.
     pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
@@ -164,36 +180,41 @@ pub enum Change<'a> {
         /// The owner of the record; `None` means this process.
         owner: Option<Incarnation>,
     },
-    /// The key keeps its value with another expiry. A renewal ranks below every write
-    /// that replaced the value, and does not bring it back after a delete (rule 9).
+    /// Gives the key's value another expiry. The update ranks below every write that replaced the
+    /// value, and does not bring the value back after a concurrent delete
+    /// (rule "Expiry and clocks").
     UpdateTtl {
-        /// The value that the key shows. Only a clean-up after a node gives another one, or a
-        /// commit after the deadline of a collection.
+        /// The current value of the key. Only two callers pass another value: the clean-up after a
+        /// node went down, and a commit that finishes after its collection has expired.
         value: &'a [u8],
         /// The new expiry time of the value.
         expires: Option<Millis>,
         /// The process that the record belongs to.
         owner: Incarnation,
-        /// The write that made the value. `None` stands for the newest one of the key.
+        /// The write that created the value. `None` stands for that of the key's newest version.
         original: Option<OriginalWrite>,
     },
     /// Deletes the key.
     Delete,
-    /// Deletes only the values of the key that belong to `owner`. In a bag, the copies that other
-    /// owners have of the object stay. Peers get an ordinary delete that names fewer dots.
+    /// Deletes only the key's values that belong to `owner`. For example, if two leases have added
+    /// `ada` to a bag, the copy of the other lease stays. Peers get an ordinary delete that names
+    /// fewer dots.
     DeleteOwned {
         /// The owner whose values are deleted.
         owner: Incarnation,
     },
-    /// Deletes the key, and ranks like a renewal: below every write that replaced the value, also
-    /// one that has not arrived yet (rule 7).
+    /// Deletes the key, but loses against every write that replaced the value, even an earlier one
+    /// that has not arrived yet. It ranks like a TTL update (rule "Last writer wins").
     WeakDelete,
-    /// Frees a record of a collection that has expired. A node that has kept the collection alive
-    /// keeps the record, and gives it back (rule 18). Of concurrent lifetimes it deletes those that
-    /// have lost, and leaves the winner for a later reclaim.
+    /// Frees a record of an expired collection, without deleting it for good. A node that has
+    /// concurrently extended the collection's TTL keeps the record, and a sync restores it
+    /// (rule "Expired collections").
     ///
-    /// The renewal of a string carries its value. So a string is simply deleted, but without
-    /// overtaking a concurrent renewal.
+    /// If the record is a TTL record with siblings, this deletes the losing siblings, and leaves
+    /// the winner for a later reclaim.
+    ///
+    /// A string is simply deleted, because a concurrent TTL update carries the value with it.
+    /// Unlike [`Change::Delete`], the reclaim does not cancel such an update.
     Reclaim {
         /// The time at which the collection expired.
         deadline: Millis,

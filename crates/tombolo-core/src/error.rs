@@ -42,13 +42,13 @@ impl TableConfigMismatch {
     }
 }
 
-/// Error of declaring a table. Nothing was changed.
+/// An error from creating or restoring a table. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CreateTableError {
-    /// The declaration is invalid.
+    /// The config is invalid.
     #[error(transparent)]
     Invalid(#[from] TableConfigError),
-    /// The table is declared differently.
+    /// The table exists with another config.
     #[error(transparent)]
     Mismatch(Box<TableConfigMismatch>),
     /// The table was dropped after the snapshot from which it is being restored.

@@ -30,7 +30,7 @@ impl<'p> Matcher<'p> {
         Matcher { pattern, work_left: MAX_COMPARISONS }
     }
 
-    /// True if the work limit was reached. No further text matches after that.
+    /// Returns true if the work limit was reached. No further text matches after that.
     pub fn gave_up(&self) -> bool {
         self.work_left == 0
     }

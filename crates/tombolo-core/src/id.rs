@@ -1,4 +1,14 @@
-//! Names of nodes, incarnations and tables.
+//! The ids of nodes, processes and tables.
+//!
+//! A node keeps its name across restarts, but each of its processes is a new *incarnation*. Dots
+//! name the incarnation, so a restarted node never reuses the sequence numbers of writes that it
+//! has lost.
+//!
+//! Tables have the same problem. A table that is dropped and created again must not receive the
+//! records of the old one (rule "Dropped tables"). So each name has a *generation*: the number of
+//! times that it was dropped. Nodes exchange the *full name*, which includes the generation, and a
+//! [`TableId`] is its hash. For example, the first table `carts` has the full name `carts`. After
+//! one drop, the next table of that name has the full name `carts\u{2}1`.
 
 use alloc::format;
 use alloc::string::String;
@@ -8,8 +18,8 @@ use core::fmt;
 /// characters, so they cannot collide with the full name of another table.
 const GENERATION_SEPARATOR: char = '\u{2}';
 
-/// Lowest generation of a table that the log of the strict tables creates. The generations of all
-/// other tables are lower, so the two kinds never share an id (rule 17).
+/// The lowest generation of a strict table. All other tables have lower generations, so a strict
+/// table never shares its id with another table of the same name (rule "Strict tables").
 pub const FIRST_STRICT_GENERATION: u32 = 1 << 31;
 
 /// Longest name of a table, in bytes.
@@ -41,10 +51,10 @@ impl NodeId {
 }
 
 impl Incarnation {
-    /// An id that no process has. This id stands in for the asker when a snapshot is recorded.
+    /// An id that no process has. It stands for the peer when a snapshot is replayed like a sync.
     pub const NOBODY: Incarnation = Incarnation(0);
 
-    /// The origin of all writes of strict tables: their log.
+    /// The origin of all writes to strict tables, which come from the Raft log.
     pub const LOG: Incarnation = Incarnation(1 << 63);
 }
 
@@ -86,15 +96,6 @@ pub(crate) fn mix(x: u64) -> u64 {
     let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
 }
-
-// MERGED: The names by which nodes identify tables to each other.
-//
-// A table that is dropped and created again is a new table, and must not receive the records of
-// the old one (rule 14). So each name has a *generation*: the number of times that it was dropped.
-// Nodes exchange the *full name*, which includes the generation, and a [`TableId`] is its hash.
-//
-// For example, the first table `carts` has the full name `carts`. After one drop, the next table
-// of that name has the full name `carts\u{2}1`.
 
 /// Returns true if `name` is a valid table name for users.
 pub fn is_table_name(name: &str) -> bool {

@@ -1,16 +1,42 @@
-//! The replication rules of Tombolo as pure state machines.
+//! The replication rules of Tombolo, as pure state machines.
 //!
-//! The crate has two state machines. A [`Table`] is one replicated table: local writes, ops of
-//! peers, anti-entropy, acknowledgements, stability. Its steps are short and never fail. In
-//! production, the thread that has the data runs them under the table's lock. A [`Node`] is
-//! everything slower: members, links, declarations, which sync to start and when; one driver owns
-//! it.
+//! Every node stores every record. A node applies a write at once, and sends it to its peers as an
+//! *op*. If ops are lost, for example in a network partition, an anti-entropy exchange called a
+//! *sync* delivers the missing writes. This crate decides what is sent, applied and removed. It has
+//! no sockets, threads, clocks or randomness, so a simulator can run the code that ships.
 //!
-//! This crate knows nothing of wall time, wire bytes, sockets, threads, tasks and randomness. Time
-//! comes in as [`Millis`], choices come in as events, and what must happen outside goes out as
-//! [`Effect`]s. So a simulator can drive the same code that ships.
+//! # The two state machines
 //!
-//! The rules that the code cites by number ("rule 4") are those of `docs/internals/replication.md`.
+//! - A [`Table`] is one replicated table. It handles local writes, ops, acknowledgements and the
+//!   steps of syncs. Each step is short, and runs under the table's lock on the thread that has the
+//!   data.
+//! - A [`Node`] handles everything that is slower: membership, links, table configs, elections, and
+//!   the decision when to sync. It takes [`Event`]s and returns [`Effect`]s.
+//!
+//! The code that calls both and performs the I/O is the *driver*. It passes the time in as
+//! [`Millis`].
+//!
+//! # Terms
+//!
+//! - A *record* is the unit of replication: a string key, or one element of a collection.
+//! - A *version* ([`Entry`]) is one stored write of a record. Concurrent versions of one record are
+//!   *siblings*.
+//! - A [`Dot`] is the id of a write: its *origin* (the process that wrote) and a sequence number.
+//!   In examples, A.7 is the seventh write of node A.
+//! - `seen` is the [`VersionVector`] of the writes that a table has applied without a gap.
+//! - A dot is *live* while its version is stored. A dot that `seen` covers and that is not live is
+//!   *dead*: its version was overwritten or deleted, and never returns.
+//! - To *reclaim* a record is to free it locally after it has expired, without deleting it for
+//!   other nodes. A reclaimed dot is neither live nor dead, and a sync can restore it.
+//! - A write is *stable* once every node is known to have it.
+//! - A node's copy of a table is *open* once its initial sync is over and it accepts writes.
+//!
+//! # Where to begin
+//!
+//! A local write starts in `table/mod.rs`, and changes the store in `replica/write.rs`. Ops of
+//! peers arrive in `table/replication.rs`. `sync/mod.rs` explains anti-entropy, and
+//! `node/leadership/` the choice of a leader. Comments cite the rules of `docs/internals` by their
+//! titles, such as rule "Syncs".
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 #![no_std]
 

@@ -1,21 +1,26 @@
-//! All messages between nodes.
+//! The messages between nodes. The crate `tombolo-wire` encodes them.
 //!
-//! A link between two nodes has two lanes, with no order between the lanes. The *data* lane carries
-//! [`Message::Dropped`], [`Message::Declare`], [`Message::Join`], [`Message::Attach`], ops,
-//! [`Message::Ack`], [`Message::Sync`], [`Message::MergeBlocked`], [`Message::Atomic`] and
-//! [`Message::Released`]; the *control* lane carries what must not wait behind them:
-//! [`Message::Membership`], [`Message::Report`], [`SyncBody::Offer`], [`Message::ClockRequest`] and
-//! [`Message::ClockReply`].
+//! # A typical exchange
 //!
-//! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
-//! after the earlier writes of its sender, and a reply after the op. The chunks and the end of
-//! a sync follow the earlier ops of their table, and later ops and messages may overtake them. All
-//! other messages keep their order, and overtake ops that wait. Tables have no order among them.
+//! When nodes A and B link, each sends a [`Message::Declare`] for each of its tables. If the
+//! configs match, A *attaches* B: it sends [`Message::Attach`] with the sequence number at which
+//! its ops start, and from then on sends B every op. B acknowledges each batch with one
+//! [`Message::Ack`]. To get the earlier writes, B requests a sync. A's response is a `Begin`, any
+//! number of `Chunk`s, and an `End` (see [`SyncBody`]). B and A do the same in the other direction.
 //!
-//! When two nodes link, each declares its tables. A node that receives a matching declaration
-//! attaches the table: it announces where its new ops start, sends those ops on the link, and
-//! requests a sync. A response is `SyncBegin`, any number of `Chunk`s, `Done`. Each batch of ops is
-//! acknowledged by one cumulative sequence number.
+//! # Order
+//!
+//! The core uses two connections of a link, with no order between them. The *control* connection
+//! carries what must not wait behind data: [`Message::Membership`], [`Message::Report`],
+//! [`SyncBody::Offer`], [`Message::ClockRequest`] and [`Message::ClockReply`]. The *data*
+//! connection carries the ops and all other messages, in this order:
+//!
+//! - Requests and replies ([`AtomicMessage`]) keep their position among the ops. So a request
+//!   arrives after the earlier writes of its sender, and a reply after its op.
+//! - The chunks and the end of a sync follow the earlier ops of their table, but later ops and
+//!   messages may overtake them.
+//! - All other messages keep their order among each other, and overtake queued ops.
+//! - There is no order between tables.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::client_lease::LeaseNotes;
@@ -34,49 +39,53 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// One op, borrowed from the buffer that it was read from (rule 2). Ops come from their origin.
-/// Only those of a leader are passed on, to the nodes that have no link to it (rule 12).
+/// An op: one write as it is sent to the peers (rule "Local writes"), borrowed from the buffer that
+/// it was read from.
+///
+/// Ops normally come directly from their origin. A leader's ops are also forwarded to nodes that
+/// have no link to the leader (rule "Requests to the leader").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpRef<'a> {
     /// The key that was written.
     pub key: &'a [u8],
-    /// The event.
+    /// The new version. It has no value if the write is a delete.
     pub entry: EntryRef<'a>,
-    /// The dots that the writer saw under the key and supersedes.
+    /// The dots of the versions that the writer saw under the key, and that this write replaces.
     pub replaces: &'a [Dot],
-    /// Writes of other origins that this op and the later ones of its origin follow: of each
-    /// origin, those up to the dot. Only a leader names any (rule 16).
+    /// The dependencies on other origins: this op, and all later ops of its origin, must be applied
+    /// after the writes up to these dots. Only a leader names any (rule "Catching up").
     pub after: &'a [Dot],
-    /// The request that the op executes, if it executes one (rule 12).
+    /// The request that the op executes, if it executes one (rule "Requests to the leader").
     pub request: Option<RequestRef<'a>>,
 }
 
-/// The generations of a table that were dropped (rule 14).
+/// Says how often a table name was dropped (rule "Dropped tables").
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dropped {
     /// The name of the table.
     pub name: String,
-    /// The number of generations: all below this number are dropped.
+    /// The number of drops. All generations below this number are dropped.
     pub generations: u32,
 }
 
 /// A message between nodes that is not an op.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Message {
-    /// Announces a table that the sender has, with its declaration.
+    /// Announces a table that the sender has, with its config.
     Declare {
         /// The table's name.
         name: String,
-        /// The declaration of the table at the sender.
+        /// The config of the table at the sender.
         config: TableConfig,
-        /// The earlier declarations of the table.
+        /// The earlier configs of the table.
         history: ConfigHistory,
     },
-    /// Announces dropped tables (rule 14). Sent on a new link before the tables are declared, and
-    /// at every drop.
+    /// Announces dropped tables (rule "Dropped tables"). Sent on a new link before the tables are
+    /// declared, and at every drop.
     Dropped(Vec<Dropped>),
-    /// The sender's ops of the table that follow on this lane start after `seq`. Sent again after
-    /// ops were dropped from a full queue (rule 13).
+    /// Says that the sender's next op of the table has the sequence number `seq + 1`. Sent when
+    /// replication begins on a link, and again after ops were dropped from a full queue
+    /// (rule "Slow peers").
     Attach {
         /// The table.
         table: TableId,
@@ -84,80 +93,83 @@ pub enum Message {
         seq: u64,
     },
     /// The sender has applied the receiver's ops of the table up to `seq`, as far as they were sent
-    /// on this link (rule 6).
+    /// on this link (rule "Stability").
     Ack {
         /// The table.
         table: TableId,
         /// The sequence number of the last op that is acknowledged.
         seq: u64,
     },
-    /// A step of anti-entropy (rule 4).
+    /// A step of anti-entropy (rule "Syncs").
     Sync {
         /// The table.
         table: TableId,
-        /// The asker's session number for this sync. Messages of older sessions are ignored.
+        /// The requester's session number for this sync. Messages of older sessions are ignored.
         session: u64,
         /// The request, or a part of the response.
         body: SyncBody,
     },
-    /// The changes of the `seen` of `about` since the last report about it on this link (rule 6).
+    /// Reports which writes the node `about` has applied (rule "Stability"). It has only the
+    /// changes since the last report about that node on this link.
     Report {
         /// The table.
         table: TableId,
-        /// The process that has the reported `seen`: the sender, or a member whose report the
-        /// sender passes on.
+        /// The process that has the reported `seen`: the sender, or a node whose report the sender
+        /// passes on.
         about: Incarnation,
         /// The components of `seen` that changed.
         seen: VersionVector,
         /// The table's fingerprint at the reported `seen`.
         fingerprint: u64,
     },
-    /// The sender holds its table apart from the receiver's, or takes no sync from it, because both
-    /// were written independently. The message also describes the sender's island, for the policy
-    /// `larger_side_wins`.
+    /// Says that the sender blocks the merge of the table with the receiver, or accepts no sync
+    /// from it, because both copies were written independently. It also describes the sender's
+    /// side, for the policy `larger_side_wins`.
     MergeBlocked {
         /// The table.
         table: TableId,
-        /// Number of nodes in the sender's island.
+        /// Number of nodes in the sender's side.
         nodes: u32,
-        /// The lowest node name in the sender's island.
+        /// The lowest node name in the sender's side.
         lowest: String,
-        /// True if the receiver must hold its table too, even if it replicates with the sender: in
-        /// a rehearsal, or because the two have taken the sides of different islands.
+        /// True if the receiver must block the merge too, even if it already replicates with the
+        /// sender. That is necessary in a rehearsal, and if the two nodes have adopted the writes
+        /// of different sides.
         must_block: bool,
     },
-    /// A message about the atomic operations on the table (rule 12).
+    /// A message about the atomic operations on the table (rule "Requests to the leader").
     Atomic {
         /// The table.
         table: TableId,
         /// The lease message, request or reply.
         body: AtomicMessage,
     },
-    /// The sender's progress in joining its cluster (rule 1). Sent on a new link after all tables
-    /// are declared, and at every change.
+    /// The sender's progress in joining its cluster (rule "Joining a cluster"). Sent on a new link
+    /// after all tables are declared, and at every change.
     Join(JoinState),
-    /// The answer to a goodbye: the sender's requests do not depend on the receiver any more
-    /// (rule 12).
+    /// The reply to a node that leaves: the sender's requests no longer depend on the receiver, so
+    /// the receiver may stop (rule "Requests to the leader").
     Released,
-    /// The members that the sender knows (rule 1).
+    /// Gossip: entries of the sender's membership list (rule "Joining a cluster").
     Membership(Vec<NodeInfo>),
     /// A request for the receiver's wall clock time.
     ClockRequest {
-        /// The sender's steady clock, to be sent back.
+        /// The sender's monotonic clock. The reply echoes it, which gives the round trip.
         sent_at: Millis,
     },
-    /// The answer to [`Message::ClockRequest`].
+    /// The reply to [`Message::ClockRequest`].
     ClockReply {
-        /// The sender's steady clock from the request, echoed back.
+        /// The `sent_at` of the request.
         sent_at: Millis,
-        /// The wall clock of the node that answers.
+        /// The wall clock of the node that replies.
         wall: Millis,
     },
 }
 
 impl Message {
-    /// Returns true if the message is queued in order with the ops of the data lane. Like ops, such
-    /// a message is dropped when the queue overflows. Nothing is lost, because the asker retries.
+    /// Returns true if the message is queued in order with the ops of the data connection. Like
+    /// ops, such a message is dropped when the queue overflows. Nothing is lost, because the
+    /// requester retries.
     pub fn goes_with_ops(&self) -> bool {
         matches!(self, Message::Atomic { body, .. } if body.is_request_or_reply())
     }
@@ -180,56 +192,60 @@ pub enum JoinState {
     /// The node is linked with no node that has joined.
     #[default]
     Searching,
-    /// The node is linked with a node that has joined, and its tables are being filled.
+    /// The node is linked with a node that has joined, and is in the initial sync of its tables.
     Joining,
-    /// The node has every table of the cluster, or has begun the cluster. It stays in this state
-    /// during a split.
+    /// The node has every table of the cluster, or has bootstrapped the cluster. It stays in this
+    /// state during a partition.
     Joined,
 }
 
-/// The steps of one sync.
+/// The messages of one sync (rule "Syncs"). `sync/mod.rs` explains the protocol.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SyncBody {
-    /// Rule 4a: the request for the entries that the asker lacks.
+    /// Requests the versions that the requester lacks.
     Request(SyncRequest),
-    /// The digest differs for some origins that the request omitted. The asker must ask again, and
-    /// name all origins of these digest parts.
+    /// Says that the origin digest of the request differs from the responder's. The requester must
+    /// repeat its request, and list all origins of these digest parts.
     NeedOrigins {
-        /// The parts of the digest that must be named in full.
+        /// The digest parts whose origins must be listed.
         parts: Vec<u8>,
     },
-    /// Rule 4b: the start of the response, with the responder's `seen` at the capture.
+    /// Starts the response, with the responder's `seen` at that moment.
     Begin(SyncBegin),
-    /// Rule 4c: one chunk of the entries that the asker lacks.
+    /// Carries some of the versions that the requester lacks.
     Chunk(Chunk),
-    /// Rule 4d: the end of the response.
+    /// Ends the response, and says which dots were live, so that the requester can remove the dead
+    /// ones.
     End(SyncEnd),
-    /// Rule 18: the sender holds records that another node has reclaimed. The receiver should
-    /// ask for a sync.
+    /// Says that the sender has records which another node has reclaimed as expired. The receiver
+    /// should request a sync (rule "Expired collections").
     Offer,
-    /// Rule 4f: the requester gets the same writes from another peer. The responder stops sending
-    /// the response of this session.
+    /// Stops the response of this session, because the requester gets the same writes from another
+    /// peer.
     Cancel,
-    /// Rule 19: the sender cannot merge the receiver's table, and holds its own apart from it. The
-    /// receiver must do the same, until the sender attaches again.
+    /// Says that the sender lacks the memory to merge the receiver's table, and blocks the merge.
+    /// The receiver must block it too, until the sender attaches again (rule "Memory for a sync").
     OutOfMemory {
-        /// Bytes by which the sender's memory limit is too low, at least. With 0 it has room again,
-        /// and the table's declaration decides about the hold.
+        /// The bytes by which the sender's memory limit is too low, at least. 0 means that the
+        /// sender has enough memory again, so that only the table's config decides whether the
+        /// merge stays blocked.
         missing: u64,
     },
 }
 
-/// The last message of a sync response: the responder's dots at the capture.
+/// The last message of a sync response: the responder's dots at the start of the response.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SyncEnd {
-    /// The live dots of the origins whose `seen` or checksum differed, or of which the asker has
-    /// reclaimed dots.
+    /// The live dots of the origins whose `seen` or checksum differs from the requester's, or of
+    /// which the requester has reclaimed dots.
     pub live: Vec<LiveSet>,
-    /// The dots that were removed ahead, which may be reclaimed ones.
+    /// The responder's pending removals: dots above its `seen` that it has removed. Some of them
+    /// may be reclaimed rather than dead.
     pub pending_removals: Dots,
-    /// The reclaimed dots (rule 18).
+    /// The dots that the responder has freed as expired, and that are therefore not dead
+    /// (rule "Expired collections").
     pub reclaimed: Dots,
-    /// The reclaimed records of leases that may be lost, and the forgotten members (rule 20).
+    /// The state of freeing client leases (rule "Client leases").
     pub leases: LeaseNotes,
 }
 
@@ -244,8 +260,8 @@ impl SyncEnd {
         self.is_gone(dot, seen) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Returns true if `dot` is known to have been dead or reclaimed at the capture of the
-    /// responder, which has `seen`.
+    /// Returns true if `dot` is known to have been dead or reclaimed at the start of the response
+    /// of the responder, which has `seen`.
     pub(crate) fn is_gone(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
         seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
@@ -253,81 +269,84 @@ impl SyncEnd {
     }
 }
 
-/// A message between nodes about atomic operations (rule 12).
+/// A message between nodes about atomic operations (rule "Requests to the leader").
 #[derive(Clone, PartialEq, Debug)]
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// Says whether the sender waits for its merge with the receiver. If so, the receiver need not
-    /// wait, and may count the sender for its majority.
+    /// Says whether the sender's side stops serving until its merge with the receiver has ended. If
+    /// so, the receiver need not wait, and may count the sender for its majority.
     Defer {
         /// True if the sender's side executes no request until the merge has ended.
         defers: bool,
     },
-    /// The sender and the other nodes of its side have the writes that the receiver had when the
-    /// two met. Two nodes choose a common leader once each has sent this message.
+    /// Says that the sender's side has the writes that the receiver had when the two linked. Two
+    /// nodes elect a common leader once each has sent this message.
     CaughtUp {
         /// True if the receiver is to repeat its own `CaughtUp`, in case it has sent one before.
         wants_reply: bool,
     },
     /// The sender's route to its leader, and its lease.
     Following(Following),
-    /// A question to the leader: does it execute requests?
+    /// Asks the leader whether it currently executes requests.
     Probe {
-        /// The number of the asker's route.
+        /// The [`Following::serial`] of the requester's route.
         serial: u64,
     },
-    /// The answer to [`AtomicMessage::Probe`].
+    /// The reply to [`AtomicMessage::Probe`].
     ProbeReply {
-        /// The number that the probe had.
+        /// The `serial` of the probe.
         serial: u64,
         /// True if the sender executes requests.
         serves: bool,
     },
-    /// A probe, echo, request or reply between nodes that have no link, which peers pass on.
+    /// A probe, request or reply between two nodes without a link. The nodes on `path` forward it.
     Relayed {
-        /// The nodes on the way, from the first sender to the last receiver.
+        /// The nodes from the first sender to the final receiver.
         path: Vec<Incarnation>,
-        /// The number of the asker's route; 0 on the way back.
+        /// The [`Following::serial`] of the requester's route, or 0 on the way back.
         serial: u64,
         /// The message for the last receiver.
         body: Box<AtomicMessage>,
     },
     /// An atomic request for the receiver to execute as leader.
     Request(Request),
-    /// The answer to a request of the receiver.
+    /// The reply to a request of the receiver.
     Reply {
         /// The id of the request.
         id: RequestId,
-        /// The number of the attempt that is answered.
+        /// The number of the attempt that the reply is for.
         attempt: u32,
         /// The leader's reply.
         reply: Reply,
     },
 }
 
-/// The request of a sync: the causal context of the asker.
+/// The request of a sync. It describes what the requester has, so that the responder can send the
+/// rest.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SyncRequest {
-    /// The asker's `seen`.
+    /// The requester's `seen`.
     pub seen: VersionVector,
-    /// The digest of the origins that `seen` and `checksums` omit; `None` if no origin is omitted.
+    /// The digest of the origins that `seen` and `checksums` omit. `None` if no origin is omitted.
     pub rest: Option<OriginDigest>,
-    /// The asker's live dots that its `seen` does not cover.
+    /// The requester's live dots that its `seen` does not cover.
     pub live_beyond: Dots,
-    /// The checksums of the asker's live values, by origin; an absent origin has checksum 0.
+    /// The checksums of the requester's live values, by origin; an absent origin has checksum 0.
     pub checksums: BTreeMap<Incarnation, u64>,
-    /// The asker's reclaimed dots, which it wants back if they were kept alive (rule 18).
+    /// The dots that the requester has freed as expired. The responder sends those that are still
+    /// alive on its side (rule "Expired collections").
     pub reclaimed: Dots,
     /// The purpose of the response.
     pub purpose: SyncPurpose,
 }
 
 /// Checksums over the origins that a sync request omits because they are gone for good. A table
-/// keeps thousands of such origins (rule 5), and two nodes nearly always agree about them.
+/// keeps thousands of such origins (rule "Origins are never forgotten"), and two nodes nearly
+/// always agree about them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OriginDigest {
-    /// The parts of the digest whose origins are all named in the request.
+    /// The digest parts whose origins are all listed in the request.
     pub named_parts: Vec<u8>,
     /// One checksum for each of the 256 parts of the digest.
     pub checksums: Vec<u64>,
@@ -336,35 +355,36 @@ pub struct OriginDigest {
 /// The first message of a sync response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SyncBegin {
-    /// The responder's `seen` at the capture (S of rule 4b), as the components that differ from the
+    /// The responder's `seen` at the start of the response, as the components that differ from the
     /// `seen` of the request. A component may also be lower than in the request.
     pub seen: BTreeMap<Incarnation, u64>,
     /// The responder's hybrid logical clock. `seen` may cover a delete whose tombstone is gone, so
-    /// that no entry carries its stamp. The asker's next write must still be newer than that
-    /// delete.
+    /// that no entry carries its timestamp. The requester's next write must still be newer than
+    /// that delete.
     pub clock: Timestamp,
-    /// The responder's fingerprint at the capture. Together with `seen` it serves as a report.
+    /// The responder's fingerprint at the start of the response. Together with `seen` it serves as
+    /// a report.
     pub fingerprint: u64,
-    /// Number of entries that the asker lacks, for showing the progress of the sync.
+    /// Number of entries that the requester lacks, for showing the progress of the sync.
     pub lacking: u64,
 }
 
-/// The purpose of a response.
+/// What the requester will do with a sync response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SyncPurpose {
-    /// Merges the responder's table into the asker's. From an asker that held its table apart, the
-    /// request also ends the hold.
+    /// Merges the responder's table into the requester's. If the requester had blocked the merge,
+    /// the request also says that it no longer does.
     #[default]
     Merge,
-    /// Fills an empty table from several peers at once. This peer sends the part `index` of `of`,
-    /// by [`part_of`]. The asker's `seen` does not advance at the end.
+    /// Copies an empty table from several peers at once. This peer sends the keys for which
+    /// [`part_of`] returns `index`. The requester's `seen` does not advance at the end.
     InitialSync {
         /// Number of the part, from 0.
         index: u32,
         /// Total number of parts.
         of: u32,
     },
-    /// Previews a join, without merging anything.
+    /// Only inspects the response, for example to preview a merge or to estimate its size.
     Preview,
 }
 
@@ -374,7 +394,7 @@ pub fn part_of(key: &[u8], of: u32) -> u32 {
     (hash % u64::from(of.max(1))) as u32
 }
 
-/// The live dots of one origin at a capture.
+/// The dots of one origin that were live at the start of a response.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LiveSet {
     /// The process that wrote the dots.
@@ -383,38 +403,40 @@ pub struct LiveSet {
     pub live: DotSet,
 }
 
-/// One chunk of a sync response: keys with entries that the asker lacks.
+/// One chunk of a sync response: keys with entries that the requester lacks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Chunk {
-    /// The components of the responder's `seen` that advanced between the capture and the reading
-    /// of this chunk.
+    /// The components of the responder's `seen` that advanced between the start of the response and
+    /// the reading of this chunk.
     pub seen_since: VersionVector,
-    /// Further writes that the response may reflect, up to this chunk: the responder is catching
-    /// up, or its table has changed during the walk (rule 16).
+    /// Further writes that the response may reflect in part, because the responder is catching up
+    /// or its table has changed during the response. The requester adds them to its high-water mark
+    /// (rule "Catching up").
     pub ahead: VersionVector,
-    /// The dots that the responder has reclaimed, and that no earlier chunk has named. They are not
-    /// dead, although no key lists them (rule 18).
+    /// The responder's reclaimed dots that no earlier chunk has named. No key lists them as live,
+    /// but the requester must not treat them as dead (rule "Expired collections").
     pub reclaimed: Dots,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
     /// Pages of collections, of which the requester lacks every record. They follow `keys`.
     pub pages: Vec<ChunkPage>,
-    /// Requests that the responder knows to be executed. They are sent before their writes, in
-    /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
+    /// Requests that the responder knows to be executed. They come in chunks of their own before
+    /// their writes, so that an interrupted sync leaves no write whose request is unknown.
     pub requests: Vec<ExecutedRequest>,
 }
 
-/// The content of a key at the responder.
+/// The versions of one record on the responder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkKey {
     /// The key.
     pub key: Box<[u8]>,
-    /// Other live dots of the key. The asker has their entries.
+    /// The other live dots of the record. The requester already has their versions.
     pub others: Vec<Dot>,
-    /// The entries that the asker lacks.
+    /// The entries that the requester lacks.
     pub entries: Vec<Entry>,
-    /// `Some` if the responder has read a small key of clients at once, and this is the last of its
-    /// records in the chunk. The list has the live dots of the key's records that are not sent.
+    /// `Some` if this is the chunk's last record of a small client key, such as a hash with a few
+    /// fields. The list has the live dots of that key's records that are not sent. The requester
+    /// can then update the entire key in one step.
     pub rest_of_key: Option<Vec<Dot>>,
 }
 
@@ -430,7 +452,7 @@ impl Chunk {
         self.keys.iter().map(ChunkKey::size).chain(self.pages.iter().map(ChunkPage::size)).sum()
     }
 
-    /// Returns a chunk with the same meaning, in which keys take the place of the pages.
+    /// Returns an equivalent chunk in which each page is unpacked into single records.
     ///
     /// # Errors
     ///
@@ -479,16 +501,15 @@ impl ChunkKey {
     }
 }
 
-// MERGED: Routes to the leader of a table, as nodes announce them to their peers (rule 12).
-
-/// The fitness of a node to lead. The lowest standing leads, and among equals the lowest id.
+/// A node's priority in the election of a leader. The first variant wins, and the lowest node id
+/// breaks ties.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaderPriority {
-    /// The node serves clients whose requests not every node can execute.
+    /// The node serves clients whose requests not every node can execute, such as Redis clients.
     Preferred,
-    /// The standing of a node that has announced nothing else.
+    /// The default priority.
     Ordinary,
-    /// The node has said goodbye, is stalled, or its work is overdue. It leads only while no other
+    /// The node is leaving, has stalled, or has overdue work. It leads only while no other node
     /// can.
     Leaving,
 }
@@ -498,14 +519,14 @@ pub enum LeaderPriority {
 pub struct Route {
     /// The leader.
     pub leader: NodeId,
-    /// The leader's standing.
+    /// The leader's priority.
     pub priority: LeaderPriority,
-    /// The leader's [`Following::serial`] when it began to lead. A lease for an earlier term is
-    /// void.
+    /// The leader's [`Following::serial`] when it began to lead. A lease that was granted for an
+    /// earlier term is void.
     pub term: u64,
     /// The nodes of the chain: the leader first, and last the node that has this route.
     pub path: Vec<Incarnation>,
-    /// The number of links, in which a link that keeps breaking counts as many.
+    /// The number of links, where a flapping link counts as very many.
     pub cost: u32,
 }
 
@@ -521,19 +542,19 @@ impl Route {
     }
 }
 
-/// A node's choice of a leader for one table. Each announcement replaces the one before.
+/// A node's choice of a leader for one table, as it announces it to its peers
+/// (rule "Requests to the leader"). Each announcement replaces the previous one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Following {
     /// The route to the leader; `None` if the node knows no open copy of the table.
     pub route: Option<Route>,
     /// The number of times that the route has changed.
     pub serial: u64,
-    /// True if the node grants its lease to the next node of the route. The leader's own lease
-    /// means that it executes requests.
+    /// True if the node grants its lease to the next node on the route: it promises that no other
+    /// leader is active behind it. In the leader's own announcement, it means that the leader
+    /// executes requests.
     pub lease: bool,
 }
-
-// MERGED: Messages in one line of text, for traces of the protocol.
 
 impl Message {
     /// The table that the message is about; none if it is about the nodes.

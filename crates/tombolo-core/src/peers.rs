@@ -1,4 +1,16 @@
-//! Replication progress of each linked peer (rules 3 and 6).
+//! The replication progress of a table's linked peers, in both directions.
+//!
+//! **Outgoing.** A peer is *attached* once this node sends it the table's ops. The peer
+//! acknowledges them with one cumulative sequence number, and writers wait for that
+//! (rule "Stability").
+//!
+//! **Incoming.** The ops of one link arrive in order, but may begin after a gap. Suppose that node
+//! B has seen A.1 to A.5, and a new link delivers A.9 to A.12. B remembers the range 9 to 12, and
+//! requests a sync. When the sync has brought A.6 to A.8, B's `seen` jumps to A.12
+//! (rule "Applying ops").
+//!
+//! Invariant: if ops are dropped on a link, no later op is acknowledged until a sync has closed the
+//! gap.
 
 use crate::causality::{Dot, VersionVector};
 use crate::id::Incarnation;
@@ -6,29 +18,30 @@ use crate::replica::Replica;
 use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// Number of origins for which a link remembers the ops that were passed on.
+/// The number of origins for which one link tracks forwarded ops.
 const MAX_RELAYED_ORIGINS: usize = 64;
 
 /// The linked peers of one table.
 #[derive(Default, Debug)]
 pub struct PeerSet {
-    /// The peers that our ops go to.
+    /// The peers that this node sends its ops to.
     attached: BTreeMap<Incarnation, PeerProgress>,
-    /// Peers that have attached to this node before this node attached to them.
+    /// The peers that already send their ops to this node, while this node does not send to them
+    /// yet.
     not_yet_attached: BTreeMap<Incarnation, PeerProgress>,
-    /// Peers that no writer waits for, because they are silent or their links keep breaking.
+    /// The peers that writers do not wait for, because they are unresponsive or flapping.
     skipped: BTreeSet<Incarnation>,
-    /// Peers in other sites, if the table is zonal (rule 21).
+    /// Peers in other sites, if the table is zonal (rule "Sites").
     remote: BTreeSet<Incarnation>,
     /// True while a linked peer may have another leader, because their merge has not ended.
     has_merging_peers: bool,
-    /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
-    /// once all peers have reported it.
+    /// This node's `seen` when it last began to send ops to a peer, or resumed after dropping some.
+    /// That peer may get these writes only by a sync. Empty once all peers have reported them.
     gap: VersionVector,
 }
 
 impl PeerSet {
-    /// Sends our ops after `base` to `peer` from now on.
+    /// Attaches `peer`, which gets this node's ops after the sequence number `base`.
     pub fn attach(&mut self, peer: Incarnation, base: u64) {
         // The peer may have attached first. Keep its start number, or its first op would look like
         // a gap.
@@ -43,23 +56,22 @@ impl PeerSet {
         assert!(attached.is_none() || not_yet_attached.is_none(), "a peer has one progress");
     }
 
-    /// The progress of `peer`, if our ops go there.
+    /// Returns the progress of `peer`, if it is attached.
     pub fn get(&self, peer: Incarnation) -> Option<&PeerProgress> {
         self.attached.get(&peer)
     }
 
-    /// Mutable access to the progress of `peer`.
     pub fn get_mut(&mut self, peer: Incarnation) -> Option<&mut PeerProgress> {
         self.attached.get_mut(&peer)
     }
 
-    /// The peers that our ops go to, with their progress.
+    /// The attached peers, with their progress.
     pub fn iter(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.attached.iter().map(|(peer, progress)| (*peer, progress))
     }
 
-    /// Notes the arrival of the op `dot` from `peer`, which is its origin or passes it on. Returns
-    /// true if the op is new, and `None` if the peer is not attached.
+    /// Records the arrival of the op `dot` from `peer`, which wrote or forwarded it. Returns
+    /// whether the op is new, or `None` if the peer is not attached.
     pub fn on_op<S: Store>(
         &mut self,
         peer: Incarnation,
@@ -108,10 +120,10 @@ impl PeerSet {
         seen_seq
     }
 
-    /// Advances `seen` by the ops that came in on all links.
+    /// Advances `seen` over the received ops of all links, as far as no gap precedes them.
     pub fn advance_seen_for_all<S: Store>(&mut self, replica: &mut Replica<S>) {
         for (peer, progress) in &mut self.attached {
-            // The sync may have filled the gap before ops that came in.
+            // A sync may have closed the gap before the received ops.
             let seen_seq = progress.extend_seen(replica.origins().seen(*peer));
             replica.advance(*peer, seen_seq);
             for (origin, relayed) in &mut progress.relayed {
@@ -121,13 +133,13 @@ impl PeerSet {
         }
     }
 
-    /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
+    /// Returns true if the op `dot` of a linked peer was applied, even if only beyond a gap.
     pub fn has_applied<S: Store>(&self, dot: Dot, replica: &Replica<S>) -> bool {
         dot.seq <= replica.origins().seen(dot.origin)
             || self.get(dot.origin).is_some_and(|progress| progress.has_applied(dot.seq))
     }
 
-    /// Returns true if the write `dot` may have come as an op, and not in a sync.
+    /// Returns true if the write `dot` may have arrived as an op, rather than in a sync.
     pub fn may_have_sent_as_op(&self, dot: Dot) -> bool {
         self.iter().any(|(peer, progress)| {
             let of_origin =
@@ -164,12 +176,12 @@ impl PeerSet {
         &self.remote
     }
 
-    /// Sets the writes that a peer may get only by a sync, behind later ops.
+    /// Sets the writes that a peer may get only by a sync, and so after this node's later ops.
     pub fn set_gap(&mut self, writes: VersionVector) {
         self.gap = writes;
     }
 
-    /// The writes that a peer may get only by a sync, behind later ops.
+    /// The writes that a peer may get only by a sync, and so after this node's later ops.
     #[inline]
     pub fn gap(&self) -> &VersionVector {
         &self.gap
@@ -189,36 +201,41 @@ impl PeerSet {
     }
 }
 
-/// Replication progress of one peer: our ops that the peer acknowledged, and its ops that arrived
-/// here. The state lasts as long as the link.
+/// The replication progress on the link to one peer: which of this node's ops the peer has
+/// acknowledged, and which of the peer's ops have arrived.
+///
+/// Invariant: `acked` is at least `base` and `reported`, and never decreases while the link is up.
 #[derive(Clone, Default, Debug)]
 pub struct PeerProgress {
     /// Our last op before the peer was attached. The peer need not acknowledge ops up to this one.
     base: u64,
-    /// The last op of ours that the peer acknowledged (rule 6).
+    /// The last op of ours that the peer acknowledged (rule "Stability").
     acked: u64,
     /// Our last op that the peer's reported `seen` covers.
     reported: u64,
     /// Writers do not wait for the peer until it has acknowledged this op.
     skipped_until: u64,
-    /// Our last op at the last call of [`PeerProgress::has_caught_up`].
+    /// This node's last op at the previous call of [`PeerProgress::has_caught_up`].
     last_at_previous_check: u64,
     /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
     /// start.
     received: Option<ReceivedRange>,
-    /// The origins whose ops the peer has passed on (rules 12 and 21), and those that arrived.
+    /// For each origin whose ops the peer forwards, the ops that have arrived. A peer forwards the
+    /// ops of the leader and of other sites.
     relayed: BTreeMap<Incarnation, PeerProgress>,
 }
 
-/// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
+/// The ops that have arrived on one link since the last gap: the sequence numbers `from..=to`.
+///
+/// Invariant: `from <= to + 1`, and `ack <= to`.
 #[derive(Clone, Debug)]
 struct ReceivedRange {
     /// The start of the link's first interval. Unlike `from`, it stays when ops are dropped.
     first: u64,
     from: u64,
     to: u64,
-    /// True if the interval reaches back to the start of the link, or to `seen`. Otherwise ops were
-    /// dropped, and the ops after the gap are not acknowledged yet.
+    /// True if no op is missing before `from`: the range begins at the start of the link, or
+    /// adjoins `seen`. While it is false, the range is not acknowledged.
     is_contiguous: bool,
     /// The last sequence number that was acknowledged to the peer.
     ack: u64,
@@ -232,19 +249,20 @@ impl PeerProgress {
         PeerProgress { base, acked: base, reported: 0, last_at_previous_check: base, ..self }
     }
 
-    /// The record of the ops of `origin` that arrive from `peer`, whose progress this is.
+    /// Returns the state for the ops of `origin` that arrive from `peer`. `self` must be the
+    /// progress of `peer`.
     fn of_origin(&mut self, peer: Incarnation, origin: Incarnation) -> &mut PeerProgress {
         if origin == peer {
             return self;
         }
-        // Nothing but a sync is lost with an interval.
+        // Forgetting a range is safe. It costs at most one more sync.
         if self.relayed.len() >= MAX_RELAYED_ORIGINS && !self.relayed.contains_key(&origin) {
             self.relayed.clear();
         }
         self.relayed.entry(origin).or_default()
     }
 
-    /// Returns true if the peer has passed on ops of `origin`.
+    /// Returns true if the peer has forwarded ops of `origin`.
     pub(crate) fn relays(&self, origin: Incarnation) -> bool {
         self.relayed.contains_key(&origin)
     }
@@ -306,8 +324,8 @@ impl PeerProgress {
     /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
     fn on_op(&mut self, seq: u64) -> bool {
         let Some(received) = &mut self.received else {
-            // No `Attach` precedes ops that are passed on. Treating all earlier ops as dropped is
-            // always safe.
+            // Forwarded ops come without an `Attach` message. It is always safe to treat all
+            // earlier ops as dropped.
             self.received = Some(ReceivedRange {
                 first: seq,
                 from: seq,
@@ -345,7 +363,7 @@ impl PeerProgress {
         self.received.as_ref().is_some_and(|received| received.is_contiguous)
     }
 
-    /// Returns true if no op of the peer is missing between `seen` and those of this link.
+    /// Returns true if no op of the peer is missing between `seen` and the ops of this link.
     pub(crate) fn continues(&self, seen: u64) -> bool {
         self.received.as_ref().is_some_and(|received| received.from <= seen.saturating_add(1))
     }
@@ -355,7 +373,7 @@ impl PeerProgress {
         self.received.as_mut().map_or(0, |received| {
             debug_assert!(received.ack <= received.to, "an acknowledgement is never taken back");
             // After a gap, the last acknowledgement is repeated until a sync has filled the gap
-            // (rule 6).
+            // (rule "Stability").
             if received.is_contiguous {
                 received.ack = received.to;
             }

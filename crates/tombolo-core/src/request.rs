@@ -1,13 +1,16 @@
-//! Atomic operations (rule 12): requests to the leader of a table, and its replies.
+//! Requests to the leader of a table, and the leader's replies (rule "Requests to the leader").
 //!
-//! A request is data, so that it can be sent, and sent again: the core does not look into it.
-//! Its id travels with the op that
-//! executes it. A node that has the op knows that the request was executed, and does not execute it
-//! again.
+//! An atomic operation such as `INCR` must run on the leader. Suppose that node B forwards `INCR c`
+//! to leader A, and the reply is lost. B sends the request again, but `c` must grow only once. So
+//! every request has an id, which is replicated with the op that executes the request. Any node
+//! that has the op knows that the request was executed, and repeats the stored reply.
 //!
-//! Ids are forgotten early: every request names its *floor*, the number below which its asker has
-//! all replies (after RIFL: Lee, Park, Kejriwal, Matsushita and Ousterhout, "Implementing
-//! Linearizability at Large Scale and Low Latency", SOSP 2015).
+//! The ids must not pile up. Every request therefore carries a *floor*: the requester has the
+//! replies to all its requests below that number, so other nodes can forget them. The technique is
+//! RIFL (Lee, Park, Kejriwal, Matsushita and Ousterhout, "Implementing Linearizability at Large
+//! Scale and Low Latency", SOSP 2015).
+//!
+//! The core treats the operation itself as opaque bytes.
 
 use crate::causality::Dot;
 use crate::id::Incarnation;
@@ -15,8 +18,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the
-/// reply.
+/// The largest reply payload, in bytes, that is replicated with its op so that a later leader can
+/// repeat the reply.
 pub const MAX_REMEMBERED_PAYLOAD: usize = 4_096;
 
 /// The id of an atomic request, unique in the cluster.
@@ -24,21 +27,21 @@ pub const MAX_REMEMBERED_PAYLOAD: usize = 4_096;
 pub struct RequestId {
     /// The process that made the request.
     pub origin: Incarnation,
-    /// Sequence number of the request among those of its asker, over all tables.
+    /// The sequence number of the request. The requester uses one sequence for all tables.
     pub number: u64,
 }
 
-/// A caller's wish for an operation, from which its node makes a [`Request`].
+/// An operation that a local caller submits. The node adds an id, and sends it as a [`Request`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct NewRequest {
-    /// The work to do, as `tombolo-data` encodes it.
+    /// The operation, in the encoding of `tombolo-data`.
     pub call: Arc<[u8]>,
-    /// As [`Request::copies`].
+    /// See [`Request::copies`].
     pub copies: Option<u32>,
-    /// Time limit in milliseconds of the wait for a leader, and of the leader's wait for
-    /// acknowledgements. The leader's work and its queue do not count.
+    /// The timeout in milliseconds. It limits the wait for a leader, and the leader's wait for
+    /// acknowledgements. Time in the leader's queue and the execution itself do not count.
     pub timeout: u32,
-    /// As [`Request::after`].
+    /// See [`Request::after`].
     pub after: u64,
 }
 
@@ -47,17 +50,19 @@ pub struct NewRequest {
 pub struct Request {
     /// The id of the request.
     pub id: RequestId,
-    /// Lowest request number for which the asker may still be waiting.
+    /// The lowest request number for which the requester may still await a reply. Nodes forget the
+    /// requester's earlier requests.
     pub floor: u64,
-    /// Number of the attempt. A reply that nothing was done counts only for the latest attempt,
-    /// because an earlier attempt may still be in flight.
+    /// The number of this attempt, from 1. A reply that says "nothing was done" counts only if it
+    /// is for the latest attempt, because a later attempt may still be executed.
     pub attempt: u32,
-    /// True if another leader may have executed the request. It is then answered from memory, or
-    /// as uncertain, and never executed.
+    /// True if another leader may already have executed the request. The receiver must not execute
+    /// it: the receiver repeats the remembered reply, or else replies [`Reply::Uncertain`].
     pub is_lookup_only: bool,
-    /// Sequence number of the asker's own last write, which the leader must have first.
+    /// The sequence number of the requester's last local write. The leader executes the request
+    /// only once it has that write, so the request sees the requester's earlier writes.
     pub after: u64,
-    /// The work to do, as `tombolo-data` encodes it.
+    /// The operation, in the encoding of `tombolo-data`.
     pub call: Arc<[u8]>,
     /// Number of nodes that must have the write before the reply, the leader included. `None` means
     /// every node that is linked with the leader.
@@ -66,16 +71,17 @@ pub struct Request {
     pub ack_timeout: u32,
 }
 
-/// The part of a request that travels with the op that executes it.
+/// The data of a request that is replicated with the op that executes the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestRef<'a> {
     /// The id of the request.
     pub id: RequestId,
-    /// Lowest request number for which the asker may still be waiting.
+    /// The lowest request number for which the requester may still await a reply. Nodes forget the
+    /// requester's earlier requests.
     pub floor: u64,
-    /// The result to return to the asker, if the operation has one.
+    /// The reply payload, if the operation has a result.
     pub payload: Option<&'a [u8]>,
-    /// True if the result is too large to be remembered: more than [`MAX_REMEMBERED_PAYLOAD`].
+    /// True if the payload exceeded [`MAX_REMEMBERED_PAYLOAD`], and was left out.
     pub is_payload_lost: bool,
 }
 
@@ -84,30 +90,32 @@ pub struct RequestRef<'a> {
 pub struct ExecutedRequest {
     /// The id of the request.
     pub id: RequestId,
-    /// Lowest request number for which the asker may still be waiting.
+    /// The lowest request number for which the requester may still await a reply. Nodes forget the
+    /// requester's earlier requests.
     pub floor: u64,
     /// The write that executed the request.
     pub dot: Dot,
-    /// The result to return to the asker, if the operation has one.
+    /// The reply payload, if the operation has a result.
     pub payload: Option<Arc<[u8]>>,
-    /// True if the result was too large to be remembered.
+    /// True if the payload was too large to be remembered.
     pub is_payload_lost: bool,
-    /// True if the sender will soon forget the request.
+    /// True if the sender has known the request for a while. The receiver then forgets the request
+    /// earlier, so that two nodes cannot keep it alive by sending it back and forth.
     pub old: bool,
 }
 
-/// The answer of a leader to a request.
+/// The reply of a leader to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// The request was executed.
     Executed(ExecutedReply),
     /// The request cannot be executed by any node. Nothing was done.
     Refused(Refused),
-    /// The outcome is unknown: a leader that is gone may have executed the request, and no node of
-    /// this island is known to have the write. The write may be lost, or may arrive when another
-    /// island joins. The request is not executed again.
+    /// The result is unknown: an earlier leader may have executed the request, but no reachable
+    /// node is known to have the write. The write may be lost, or may arrive when a partition
+    /// heals. The request is not executed again.
     Uncertain,
-    /// The node is not the leader, or is not ready yet. Nothing was done, and the asker should
+    /// The node is not the leader, or is not ready yet. Nothing was done, and the requester should
     /// retry.
     Retry,
 }
@@ -117,13 +125,13 @@ pub enum Reply {
 pub struct ExecutedReply {
     /// The write that executed the request. `None` if there was nothing to change.
     pub dot: Option<Dot>,
-    /// The leader's last write before a request that changed nothing. The answer may depend on it.
+    /// If the request changed nothing: the leader's last write before it. The reply may depend on
+    /// that write.
     pub read: Option<Dot>,
-    /// The answer for the asker.
+    /// The reply payload, if the operation has a result.
     pub payload: Option<Arc<[u8]>>,
-    /// True if the result is lost. The result had more than [`MAX_REMEMBERED_PAYLOAD`], and the leader that
-    /// executed the request ended before it could reply, or its reply was dropped from a full
-    /// queue.
+    /// True if the payload is missing. It exceeded [`MAX_REMEMBERED_PAYLOAD`], so it was not
+    /// replicated, and the first reply was lost with its leader or dropped from a full queue.
     pub is_payload_lost: bool,
     /// Names of the nodes that are known to have the write, besides the leader.
     pub by: Arc<[String]>,
@@ -202,9 +210,11 @@ impl Refused {
 }
 
 impl Reply {
-    /// The write that the asker must have before it hands the reply to its caller. A reply that
-    /// reports missing acknowledgements promises no write, because the asker may be what is
-    /// missing.
+    /// Returns the write that the requester must have applied before it passes the reply to its
+    /// caller, so that the caller can read its own write.
+    ///
+    /// Returns `None` if acknowledgements are missing, because the requester itself may be the node
+    /// that did not get the write.
     pub fn dot(&self) -> Option<Dot> {
         match self {
             Reply::Executed(done) if done.missing.is_empty() => done.dot.or(done.read),
@@ -212,31 +222,36 @@ impl Reply {
         }
     }
 
-    /// Returns true if the operation made a write. Such a reply counts for every attempt of the
-    /// request.
+    /// Returns true if the operation made a write. Such a reply is final, whichever attempt it is
+    /// for.
     pub fn has_written(&self) -> bool {
         matches!(self, Reply::Executed(ExecutedReply { dot: Some(_), .. }))
     }
 }
 
-/// This node's part in the leadership of a table, as the node machine has decided it.
+/// This node's role in the leadership of one table. The [`Node`](crate::Node) decides it, and hands
+/// it to the table, which needs it for every op and request.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LeaderRole {
-    /// True if this node leads its island and holds the leases, so that it executes requests.
+    /// True if this node is the leader of its side and has the leases of its followers, so that it
+    /// may execute requests.
     pub serves: bool,
-    /// The place of this node on the way of the leader's ops; `None` unless another node leads.
+    /// Where this node gets the leader's ops from. `None` if this node leads, or has no leader.
     pub relay: Option<Relay>,
-    /// The peers that follow the leader through this node, which passes ops on to them.
+    /// The peers whose route to the leader passes through this node. This node forwards the
+    /// leader's ops to them.
     pub children: Vec<Incarnation>,
-    /// The leaders of other sites. No other far peer gets this node's ops (rule 21).
+    /// In a zonal table, the leaders of the other sites. They are the only nodes outside this site
+    /// that get this node's ops (rule "Sites").
     pub remote_leaders: Vec<Incarnation>,
 }
 
-/// The way of the leader's ops through a node.
+/// The source of the leader's ops, for a follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Relay {
-    /// The origin of the ops.
+    /// The leader, which is the origin of the ops.
     pub leader: Incarnation,
-    /// The peer from which they come: the leader, or a node that is nearer to it.
+    /// The peer that delivers the ops: the leader itself, or the next node on the route to the
+    /// leader.
     pub parent: Incarnation,
 }

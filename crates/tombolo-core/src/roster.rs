@@ -1,4 +1,8 @@
-//! The roster: what the tables need to know of the members in order to fold sums.
+//! The roster: what a table's writers need to know about the membership in order to compact
+//! counters.
+//!
+//! A counter has one shard for each process that has incremented it. The shards of processes that
+//! have ended can be compacted into one. The [`Roster`] says which processes may still be running.
 
 use crate::id::Incarnation;
 use alloc::collections::BTreeSet;
@@ -6,18 +10,19 @@ use alloc::collections::BTreeSet;
 /// The other processes that may still write, and the size of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Roster {
-    /// The other members, and the processes that were forgotten. All others have ended, or this
-    /// node has never heard of them.
+    /// The other nodes of the cluster, and the forgotten processes. Any other process has ended, or
+    /// is unknown to this node.
     pub may_run: BTreeSet<Incarnation>,
-    /// Number of members, this node included.
+    /// Number of nodes, this node included.
     pub nodes: u16,
-    /// The largest size of an earlier cluster of which no node is missing: the members, and those
-    /// that said goodbye. While a member is forgotten, goodbyes do not make up for it.
+    /// The size of the largest earlier cluster whose nodes are all accounted for: the current
+    /// nodes, plus those that left cleanly. While a node is forgotten, only the current nodes
+    /// count, so that clean exits cannot hide its absence.
     pub accounted: u16,
 }
 
 impl Roster {
-    /// Returns true if a process was forgotten, which may be running on another island.
+    /// Returns true if a process was forgotten. It may be running on another side of a partition.
     #[inline]
     pub fn has_forgotten(&self) -> bool {
         self.may_run.len() >= usize::from(self.nodes)

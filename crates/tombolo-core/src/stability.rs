@@ -1,4 +1,16 @@
-//! Reports of other members, and the stability that follows from them (rule 6).
+//! Decides which writes are *stable*: known to be on every node (rule "Stability").
+//!
+//! A tombstone may be dropped, and a conflict may be resolved, only when no older concurrent write
+//! can still arrive. So every node regularly sends its peers a *report* with the changes of its
+//! `seen`.
+//!
+//! A report alone is not enough. Suppose that node A deletes `x` as A.7, and node B reports
+//! `{A: 7, B: 3}`. B.3 may be an older write of `x` that has not reached A yet. If A dropped the
+//! tombstone now, B.3 would bring `x` back. So a report *counts* only once this node's own `seen`
+//! covers it.
+//!
+//! Invariant: if a dot is stable, this node has every write that any node made before that node got
+//! the dot.
 
 use crate::causality::VersionVector;
 use crate::id::Incarnation;
@@ -7,15 +19,17 @@ use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The reports of the other members of the cluster.
+/// The reports of the other nodes of the cluster.
 #[derive(Default, Debug)]
 pub struct Stability {
-    /// The other members. A dot is stable when a counted report of each of them covers it.
+    /// The other nodes. A dot is stable when a counted report of each of them covers it.
     nodes: BTreeSet<Incarnation>,
     reports: BTreeMap<Incarnation, NodeReports>,
 }
 
-/// The reports of one other member's `seen`, in the order in which they arrived.
+/// The reports of one other node. Changes move from `later` to `waiting` to `counted`.
+///
+/// Invariant: `later` is empty if `waiting` is.
 #[derive(Default, Debug)]
 struct NodeReports {
     /// The reported version vector that counts for stability, because our own `seen` covers it.
@@ -32,13 +46,13 @@ struct NodeReports {
 }
 
 impl NodeReports {
-    /// The sequence number up to which the member has seen `origin`.
+    /// Returns the highest sequence number of `origin` that the node has reported, counted or not.
     fn seq_of(&self, origin: Incarnation) -> u64 {
         let newer = self.later.seq_of(origin).max(self.waiting.seq_of(origin));
         self.counted.seq_of(origin).max(newer)
     }
 
-    /// The member's complete `seen`, as last reported.
+    /// The node's complete `seen`, as last reported.
     fn latest(&self) -> VersionVector {
         let mut latest = self.counted.clone();
         latest.join(&self.waiting);
@@ -74,19 +88,19 @@ impl NodeReports {
 }
 
 impl Stability {
-    /// Sets the other members of the cluster.
+    /// Sets the other nodes of the cluster.
     pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
         self.reports.retain(|node, _| others.contains(node));
         self.nodes = others;
     }
 
-    /// The other members of the cluster.
+    /// The other nodes of the cluster.
     #[inline]
     pub fn nodes(&self) -> &BTreeSet<Incarnation> {
         &self.nodes
     }
 
-    /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
+    /// Adds a report: the node `about` has seen `changes`, in addition to its earlier reports.
     pub fn on_report<S: Store>(
         &mut self,
         about: Incarnation,
@@ -116,21 +130,21 @@ impl Stability {
         self.reports.get(&node).map_or(0, |reports| reports.seq_of(origin))
     }
 
-    /// Milliseconds for which `node` is known to have been ahead of this node. In a healthy table
-    /// that is the latency of an op.
+    /// Returns the milliseconds for which `node` is known to have had writes that this node lacks.
+    /// In a healthy table, that is the latency of an op.
     pub fn behind(&self, node: Incarnation, now: Millis) -> u64 {
         let reports = self.reports.get(&node).filter(|reports| !reports.waiting.is_empty());
         reports.map_or(0, |reports| now.since(reports.waiting_since))
     }
 
-    /// Returns true if `node` is known to have seen an event that we have not.
+    /// Returns true if the other node is known to have a write that this node lacks.
     pub fn is_behind(&self, node: Incarnation) -> bool {
         self.reports.get(&node).is_some_and(|reports| !reports.waiting.is_empty())
     }
 
-    /// The difference between the fingerprints of `node` and this table, if both have seen
-    /// exactly the same writes and yet their fingerprints differ. Fingerprints are sums, so writes
-    /// that both have taken in do not change the difference.
+    /// Returns the difference between the fingerprints of `node` and this table, if both have seen
+    /// exactly the same writes but their fingerprints differ. Fingerprints are sums, so further
+    /// writes that both apply do not change the difference.
     pub fn difference<S: Store>(&self, node: Incarnation, replica: &Replica<S>) -> Option<u64> {
         let origins = replica.origins();
         let reports = self.reports.get(&node)?;
@@ -142,19 +156,20 @@ impl Stability {
         differs.then_some(difference)
     }
 
-    /// The sequence number up to which the dots of `origin` are stable: every member has seen them.
+    /// The sequence number up to which the dots of `origin` are stable: every node has seen them.
     pub fn stable<S: Store>(&self, origin: Incarnation, replica: &Replica<S>) -> u64 {
         self.stable_among(|_| true, origin, replica)
     }
 
-    /// As [`Stability::stable`], but waits only for the members that are `awaited`.
+    /// Does the same as [`Stability::stable`], but considers only the nodes for which `awaited` is
+    /// true.
     pub fn stable_among<S: Store>(
         &self,
         awaited: impl Fn(Incarnation) -> bool,
         origin: Incarnation,
         replica: &Replica<S>,
     ) -> u64 {
-        // A member that has never reported counts as 0, so no dot becomes stable.
+        // A node that has never reported counts as 0, so no dot becomes stable.
         let nodes = self.nodes.iter().filter(|node| awaited(**node));
         let counted = nodes
             .map(|node| self.reports.get(node).map_or(0, |known| known.counted.seq_of(origin)));

@@ -1,9 +1,9 @@
-//! Text names of enum variants, as people, files and other programs read and write them.
+//! Helpers for text that people read: the names of enum variants, and lists in messages.
 
 use alloc::format;
 use alloc::string::String;
 
-/// Number of items that a list in a message names; the rest are only counted.
+/// The number of items that [`some_of`] prints. It only counts the rest.
 const MAX_LISTED_ITEMS: usize = 5;
 
 /// An error from parsing a string as an enum, such as a consistency mode. The message lists the
@@ -20,7 +20,7 @@ pub struct UnknownWord {
 }
 
 impl UnknownWord {
-    /// The error for a word that is none of `known`, which are at least two.
+    /// Builds the error for a `word` that is not in `known`. `known` must have at least two words.
     pub(crate) fn among(word: &str, what: &'static str, known: &[&str]) -> UnknownWord {
         let (first, last) = known.split_at(known.len() - 1);
         UnknownWord { word: word.into(), what, known: first.join(", ") + " or " + last[0] }
@@ -51,9 +51,7 @@ macro_rules! words {
 
 pub(crate) use words;
 
-// MERGED: Lists in messages.
-
-/// Formats a list for a message: the first items, and the number of the others.
+/// Formats a list for a message, such as `a, b, c, d, e, and 3 more`.
 pub fn some_of(items: &[String]) -> String {
     let named = items[..items.len().min(MAX_LISTED_ITEMS)].join(", ");
     match items.len().saturating_sub(MAX_LISTED_ITEMS) {

@@ -1,6 +1,10 @@
-//! Time as data: nothing in this crate reads a clock.
+//! Time as data: milliseconds, HLC timestamps, and the hybrid logical clock.
+//!
+//! Nothing in this crate reads a clock. The driver passes the time into each step, so that a
+//! simulated run is reproducible.
 
-/// Wall-clock milliseconds since the Unix epoch, as the driver read them.
+/// A point in time, in milliseconds since the Unix epoch. Depending on the argument, it is a
+/// reading of the driver's monotonic clock, of a wall clock, or the cluster time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Millis(pub u64);
 
@@ -10,7 +14,8 @@ impl Millis {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns true if this time is so far after `now` that it must come from a wrong clock.
+    /// Returns true if this time is more than a minute after `now`, so that it must come from a
+    /// wrong clock.
     #[inline]
     pub fn is_far_after(self, now: Millis) -> bool {
         self.since(now) > 60_000
@@ -22,41 +27,41 @@ impl Millis {
     }
 }
 
-/// A hybrid logical clock stamp (Kulkarni et al. 2014): 48 bits of milliseconds, 16 of a counter.
+/// A hybrid logical clock timestamp (Kulkarni et al. 2014): 48 bits of milliseconds, 16 of a
+/// counter.
 ///
-/// Stamps order concurrent writes. They are used for nothing else. So a wrong clock may let the
+/// Timestamps order concurrent writes. They are used for nothing else. So a wrong clock may let the
 /// wrong one of two concurrent writes win, but it never loses or revives a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// The wall-clock part of the stamp.
+    /// The wall-clock part of the timestamp.
     #[inline]
     pub fn millis(self) -> Millis {
         Millis(self.0 >> 16)
     }
 }
 
-// MERGED: The hybrid logical clock.
-
-/// A hybrid logical clock (Kulkarni et al. 2014) that is told the time instead of reading it.
+/// A hybrid logical clock (Kulkarni et al. 2014). The caller passes in the physical time.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     last: Timestamp,
 }
 
 impl HybridClock {
-    /// A stamp higher than every stamp given out or observed before, near `now` if the wall clock
-    /// allows. Stamps keep growing even if the wall clock jumps back.
+    /// Returns a timestamp that is higher than all that were issued or observed before, and as
+    /// close to `now` as that allows. Timestamps keep growing even if the wall clock jumps back.
     #[inline]
     pub fn next(&mut self, now: Millis) -> Timestamp {
-        // The lowest 16 bits count the writes of one millisecond. If they overflow, the stamp runs
-        // into the next millisecond, and the order still holds.
+        // The lowest 16 bits count the writes of one millisecond. If they overflow, the timestamp
+        // runs into the next millisecond, and the order still holds.
         self.last = Timestamp(self.last.0.saturating_add(1).max(now.0 << 16));
         self.last
     }
 
-    /// Forgets all stamps if the highest one comes from a clock that was far ahead.
+    /// Resets the clock if its highest timestamp is more than a minute ahead of `now`, and so came
+    /// from a wrong clock.
     #[inline]
     pub fn rewind_to(&mut self, now: Millis) {
         if self.last.millis().is_far_after(now) {
@@ -64,13 +69,13 @@ impl HybridClock {
         }
     }
 
-    /// The highest stamp given out or observed.
+    /// The highest timestamp given out or observed.
     #[inline]
     pub fn last(&self) -> Timestamp {
         self.last
     }
 
-    /// Makes every later stamp higher than `timestamp`.
+    /// Makes every later timestamp higher than `timestamp`.
     #[inline]
     pub fn observe(&mut self, timestamp: Timestamp) {
         self.last = self.last.max(timestamp);

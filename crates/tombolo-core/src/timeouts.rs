@@ -1,13 +1,37 @@
-//! All intervals and timeouts of failure detection, derived from three settings.
+//! The timeouts and intervals of the core, and how they depend on each other. All constants of the
+//! type `u64` are milliseconds.
 //!
-//! Several of the derived times must keep an order. A busy node must say so before it counts as
-//! paused. A paused node must notice its pause before its peers skip it, or it would serve old data
-//! without knowing. The defaults are given with each time.
+//! # Failure detection
+//!
+//! [`LivenessTimeouts`] derives its times from three settings. With the defaults, they keep this
+//! order:
+//!
+//! | time | default | reason for the order |
+//! |---|---|---|
+//! | `busy_after` | 350 ms | A busy node must say so before it counts as paused. |
+//! | `longest_pause` | 600 ms | A node must notice its pause before its peers skip it. |
+//! | `probe_timeout` | 630 ms | Writers skip a peer long before its link is closed. |
+//! | `node_timeout` | 3 s | |
+//!
+//! If a node were skipped without noticing its own pause, it would serve old data.
+//!
+//! # Requests to the leader
+//!
+//! A leader that is not ready is probed often ([`NOT_READY_PROBE_INTERVAL`]). A late reply triggers
+//! a probe ([`REPLY_LATE_AFTER`]) well before a forwarded request is repeated
+//! ([`RELAY_RETRY_INTERVAL`]).
+//!
+//! Invariant: [`MAX_REQUEST_AGE`] is at most half of [`REQUEST_MEMORY_SPAN`]. Otherwise a leader
+//! could forget a request that is still being repeated, and execute it twice.
+//!
+//! The intervals that the driver can configure, such as those of reports, syncs and dials, are in
+//! [`Settings`](crate::Settings).
 
 use core::ops::RangeInclusive;
 use core::time::Duration;
 
-/// Interval at which the driver ticks the node machine and samples the links, unless it is idle.
+/// The interval at which the driver ticks the [`Node`](crate::Node) and samples the links, unless
+/// it is idle.
 pub const TICK: Duration = Duration::from_millis(50);
 
 /// Allowed range of each setting. The links are sampled too rarely for a shorter time.
@@ -17,79 +41,85 @@ const RANGE: RangeInclusive<Duration> = TICK..=Duration::from_secs(3_600);
 /// must be noticed soon.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a link fails whose data lane makes no progress. The control lane may still
-/// work, for example if a firewall has dropped the state of only one connection.
+/// Time after which a link fails whose data connection makes no progress. The control connection
+/// may still work, for example if a firewall has dropped the state of only one connection.
 pub(super) const DATA_LANE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Milliseconds that a running peer may need to report the loss of one of its links.
+/// The time that a running peer may need to report the loss of one of its links (250 ms).
 pub(crate) const LINK_REPORT_DELAY: u64 = 250;
 
-/// Milliseconds for which the progress of a [`SkippedBacklog`] is measured.
+/// The time for which a node measures how fast the ops drain that were queued while a peer was
+/// unresponsive (400 ms).
 pub(crate) const BACKLOG_TRIAL: u64 = 400;
 
-/// Milliseconds for which a node probes its other peers after it has lost a link.
+/// The time for which a node probes its other peers after it has lost a link (500 ms).
 pub(crate) const PROBE_AFTER_LINK_LOSS: u64 = 500;
 
 // Elections.
 
-/// Milliseconds for which a leader waits in vain for a peer whose links keep breaking.
+/// The time for which a leader waits without progress for the lease or the sync of a flapping peer
+/// (1 s).
 pub(crate) const FLAPPING_PEER_TIMEOUT: u64 = 1_000;
 
-/// Milliseconds for which the larger side waits for a merge, if it is merely behind.
+/// The time for which the larger side waits for a merge, if it only lacks writes of the other side
+/// (500 ms).
 pub(crate) const LARGER_SIDE_WAIT: u64 = 500;
 
 // Requests to the leader.
 
-/// Milliseconds between two probes of a leader that does not execute requests yet.
+/// The interval of probes to a leader that does not execute requests yet (20 ms).
 pub(crate) const NOT_READY_PROBE_INTERVAL: u64 = 20;
 
-/// Milliseconds without a reply after which new requests wait for the answer to a probe. Also the
-/// interval of probes that get no answer.
+/// The time without a reply after which new requests wait until the leader replies to a probe (200
+/// ms). It is also the interval of probes that get no reply.
 pub(crate) const REPLY_LATE_AFTER: u64 = 200;
 
-/// Milliseconds for which a request waits for a leader that was lost, and may come back.
+/// The time for which a request waits for a leader that was lost, and may come back (1 s).
 pub(crate) const LOST_LEADER_WAIT: u64 = 1_000;
 
-/// Milliseconds after which a relayed request is repeated, because a relay may have dropped its
-/// queue. The pause doubles with each attempt.
+/// The time after which a forwarded request is repeated, because a node on the path may have
+/// dropped its queue (1 s). It doubles with each attempt, up to 32 s.
 pub(crate) const RELAY_RETRY_INTERVAL: u64 = 1_000;
 
-/// Longest life of a request in milliseconds. Nodes remember executed requests for twice as long.
+/// The longest time for which a request waits for its reply (5 min).
 pub(crate) const MAX_REQUEST_AGE: u64 = 300_000;
 
-/// Minimum time in milliseconds for which a request is remembered while its asker has not confirmed
-/// the reply. The maximum is four times as long. Askers give up after half of the minimum.
+/// The length of one period for which executed requests are remembered (10 min). A request whose
+/// reply is not confirmed is remembered for one to four periods.
 pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
 
 // Cluster time.
 
-/// Milliseconds for which a node keeps its time against a majority of the clocks, as long as the
-/// clock of a linked node still agrees with that time.
+/// The time for which a node keeps its cluster time against a majority of the clocks, as long as
+/// its own or a linked node's clock still agrees with that time (10 min).
 pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
-/// Milliseconds for which the time of a process that refused to link counts as a vote. The address
-/// of that process is dialled at shorter intervals.
+/// The time for which the clock of a process that refused to link counts as a vote (1 min). It
+/// exceeds the pause between two dials, so the vote is renewed in time.
 pub(crate) const CLOCK_REFUSAL_LIFETIME: u64 = 60_000;
 
 // Expiry and garbage collection.
 
-/// Milliseconds ahead up to which expiries are kept.
+/// How far into the future the expiry index reaches (1 min).
 pub(crate) const EXPIRY_LOOKAHEAD: u64 = 60_000;
 
-/// Milliseconds before the first expiry that was left out at which a walk begins.
+/// The expiry index is refilled this long before the first expiry that it has left out (15 s).
 pub(crate) const EXPIRY_REFILL_MARGIN: u64 = 15_000;
 
-/// Milliseconds within which a linked member must confirm the writes whose items were given up.
+/// The time within which a linked node must confirm the deletes whose garbage was dropped for a
+/// budget (10 s). Otherwise they count as an overrun.
 pub(crate) const CONFIRMATION_TIMEOUT: u64 = 10_000;
 
-/// Milliseconds between two counts of the hidden records. A count looks at every origin.
+/// The interval between two counts of a table's hidden records (1 s). A count visits every origin.
 pub(crate) const HIDDEN_COUNT_INTERVAL: u64 = 1_000;
 
-/// Milliseconds for which the records of a former member stay. Departure hooks read them, and the
-/// records of a new member can arrive before the news of its membership.
+/// The time for which the hidden records of a node stay after it has left or was forgotten (1 min).
+/// Node-down hooks read them, and the records of a new node can arrive before the news of its
+/// membership.
 pub(crate) const FORMER_NODE_GRACE: u64 = 60_000;
 
-/// Milliseconds for which a loss note is kept while no member is absent or forgotten.
+/// The time for which a loss note of a client lease is kept once all nodes are present (1 min).
+/// Aging starts only after the same time, so a note lasts for two minutes.
 pub(crate) const NOTE_RETENTION: u64 = 60_000;
 
 const _: () = {
@@ -158,7 +188,7 @@ impl LivenessTimeouts {
     }
 
     /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
-    /// a peer that gets a heartbeat in every interval, it ends before the silence timeout does.
+    /// a peer that gets a heartbeat in every interval, it ends before the node timeout does.
     pub(super) fn heartbeat_timeout(&self) -> Duration {
         self.node_timeout - self.heartbeat_interval() - self.idle_tick()
     }
@@ -167,7 +197,7 @@ impl LivenessTimeouts {
     ///
     /// The suspicion counts from the first missed heartbeat, so much of it has passed by then. But
     /// a link may time out as soon as [`Self::heartbeat_timeout`] after the peer was suspended. The
-    /// suspicion then covers the rest of the silence timeout, if `suspicion_timeout` allows that.
+    /// suspicion then covers the rest of the node timeout, if `suspicion_timeout` allows that.
     pub(super) fn suspicion_after_silence(&self) -> Duration {
         let since_last_reply = self.heartbeat_interval() + self.suspicion_timeout;
         let rest_of_suspicion = since_last_reply.saturating_sub(self.node_timeout);

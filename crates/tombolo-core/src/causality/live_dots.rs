@@ -1,10 +1,15 @@
-//! The live dots of one origin.
+//! The set of one origin's live dots, optimised for the write path.
+//!
+//! Every write adds one sequence number to such a set, and usually removes an older one. A
+//! compressed (Roaring) bitmap stores millions of numbers in little memory, but single updates are
+//! slow. So [`LiveDots`] keeps the latest numbers as plain bits, and batches the removals of older
+//! ones.
 
 use alloc::vec::Vec;
 use core::iter;
 use roaring::{RoaringBitmap, RoaringTreemap};
 
-/// Number of removals that are applied to the set together.
+/// The number of removals that are applied to the compressed set in one batch.
 const REMOVAL_BATCH: usize = 64;
 
 /// Number of the latest sequence numbers that are kept as plain bits.
@@ -15,16 +20,17 @@ pub type DotSet = RoaringTreemap;
 
 /// The sequence numbers of an origin's live dots, tombstones included.
 ///
-/// The writes to a busy key or a short queue are gone again before they leave the recent ones. Any
-/// other overwrite removes a number at a random place, which in a large table is a cache miss. So
-/// removals are gathered and applied in one loop, in which the processor overlaps their misses.
+/// Writes to a busy key or a short queue are overwritten while they are still in `recent`, so they
+/// never touch `set`. Any other overwrite removes a number at a random position of `set`, which in
+/// a large table is a cache miss. Those removals are applied in batches, so that the processor can
+/// overlap their misses.
 #[derive(Default, Debug)]
 pub(crate) struct LiveDots {
     /// The numbers below `first`.
     set: DotSet,
     /// Numbers that were removed, and may still be in `set`.
     removed: Vec<u64>,
-    /// Invariant: `first` is a multiple of [`RECENT_WINDOW`].
+    /// The first number of `recent`. Invariant: `first` is a multiple of [`RECENT_WINDOW`].
     first: u64,
     /// A bit for each number from `first` on.
     recent: Vec<u64>,
@@ -57,8 +63,8 @@ impl LiveDots {
     /// Adds the recent numbers to `set` in bulk. Appending them one by one takes ten times as long.
     fn move_recent_to_set(&mut self) {
         let bytes: Vec<u8> = self.recent.drain(..).flat_map(u64::to_le_bytes).collect();
-        // For exactly 4,096 numbers, `from_lsb0_bytes` builds a container that is not equal to the
-        // usual one. Half of the recent numbers are always fewer.
+        // For exactly 4,096 numbers, `from_lsb0_bytes` builds a container that does not compare
+        // equal to the usual one. Converting half of the window at a time avoids that.
         let step = RECENT_WINDOW as usize / 2;
         for (half, offset) in bytes.chunks(step / 8).zip((0..RECENT_WINDOW as u32).step_by(step)) {
             let bitmap = RoaringBitmap::from_lsb0_bytes(self.first as u32 + offset, half);
@@ -128,14 +134,15 @@ impl LiveDots {
         above
     }
 
-    /// Applies the gathered removals, and frees the memory that is not in use.
+    /// Applies the batched removals, and frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.apply_removals();
         self.removed = Vec::new();
         self.recent
             .truncate(self.recent.iter().rposition(|word| *word != 0).map_or(0, |at| at + 1));
         self.recent.shrink_to_fit();
-        // A container that was full keeps 8 KiB for its last number. A copy has no spare room.
+        // A container that was once full keeps 8 KiB even for a single number. A clone has no spare
+        // capacity.
         if self.set.is_empty() || self.is_wasteful() {
             self.set = self.set.clone();
         }
@@ -146,7 +153,7 @@ impl LiveDots {
         let mut allocated = 0;
         let mut needed = 0;
         for part in self.set.bitmaps().map(|(_, bitmap)| bitmap.statistics()) {
-            // The library counts 4 bytes for a place in an array, which takes 2.
+            // The library counts 4 bytes for each slot of an array, although a slot takes 2.
             allocated += part.n_bytes_array_containers / 2;
             needed += 2 * u64::from(part.n_values_array_containers);
             let bitsets = u64::from(part.n_bitset_containers) << 13;

@@ -1,4 +1,15 @@
-//! Causality as a small algebra of values: dots, version vectors, sets of dots, the clock.
+//! Causality: dots, version vectors, and the sets of dots that a table keeps.
+//!
+//! Every write has a unique id, its [`Dot`]. A [`VersionVector`] summarises many dots:
+//! `{A: 7, B: 3}` covers A.1 to A.7 and B.1 to B.3.
+//!
+//! Together they let two nodes compare their data without tombstones. Suppose that node B stores
+//! `x` with the dot A.5, and node A does not. If A's version vector covers A.5, then A has had that
+//! write and removed it, so B removes `x` too. Otherwise A has never received the write, and B
+//! sends it. [`Origins`] has this state for one table.
+//!
+//! See Preguiça et al., "Dotted Version Vectors", and Bieniusa et al., "An Optimized Conflict-free
+//! Replicated Set".
 
 mod live_dots;
 mod origins;
@@ -10,12 +21,11 @@ pub use origins::{DIGEST_PARTS, Dots, Origins, digest_part};
 use crate::id::Incarnation;
 use alloc::collections::BTreeMap;
 
-// MERGED: Dots: the ids of writes.
-
-/// One write or delete: the `seq`-th of its origin in its table, counted from 1 without a gap.
+/// The id of one write or delete: its origin, and a sequence number that counts the origin's writes
+/// to the table from 1 without a gap.
 ///
-/// The order is only for ordered collections and for ties between equal stamps; it says nothing
-/// about which write came first.
+/// The order of dots only serves sorted collections, and breaks ties between equal timestamps. It
+/// does not say which write came first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Dot {
     /// The incarnation that wrote.
@@ -23,8 +33,6 @@ pub struct Dot {
     /// Sequence number among the origin's writes to the table, from 1.
     pub seq: u64,
 }
-
-// MERGED: Version vectors.
 
 /// A version vector: for each origin a sequence number, which covers all dots of the origin up to
 /// that number.
@@ -39,7 +47,7 @@ impl VersionVector {
         VersionVector(BTreeMap::new())
     }
 
-    /// The sequence number up to which the vector covers the dots of `origin`.
+    /// Returns the highest sequence number of `origin` that the vector covers, or 0.
     pub fn seq_of(&self, origin: Incarnation) -> u64 {
         self.0.get(&origin).copied().unwrap_or(0)
     }

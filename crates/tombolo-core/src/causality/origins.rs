@@ -1,5 +1,23 @@
-//! The causal context, by origin: the dots that were seen, those that are live, and those that were
-//! removed ahead.
+//! The causal context of a table: which dots it has seen, and which of them are live.
+//!
+//! For each origin, [`Origins`] keeps:
+//!
+//! - `seen`: the sequence number up to which all writes were applied without a gap.
+//! - The *live* dots, whose versions are stored, and a checksum of their values.
+//! - The *pending removals*: dots above `seen` that are already overwritten or deleted.
+//!
+//! For example, node A writes `x` as A.7, and node B overwrites it as B.3. If node C gets B.3
+//! first, C records A.7 as a pending removal, and refuses A.7 when it arrives. Once C's `seen`
+//! covers A.7, the pending removal is dropped, because a covered dot that is not live is dead
+//! anyway.
+//!
+//! Invariants:
+//!
+//! - A dot that `seen` covers and that is not live is dead for ever, unless it is reclaimed
+//!   (rule "Expired collections").
+//! - `seen` never shrinks, except in a strict table, and no origin is ever dropped from it
+//!   (rule "Origins are never forgotten").
+//! - Every pending removal is above `seen`.
 
 use super::live_dots::LiveDots;
 use super::{Dot, DotSet, VersionVector};
@@ -7,7 +25,8 @@ use crate::id::{Incarnation, mix};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Number of parts in the digest, the checksums over the origins that a sync request omits.
+/// The number of parts of the origin digest. A sync request sends one checksum for each part,
+/// instead of listing thousands of inactive origins.
 pub const DIGEST_PARTS: usize = 256;
 
 /// Sets of dots of several origins.
@@ -33,34 +52,36 @@ impl Dot {
     }
 }
 
-/// The causal state of an origin that is not settled (stored compactly).
+/// The causal state of an active origin.
 #[derive(Default, Debug)]
 struct OriginState {
-    /// Sequence number up to which all dots of the origin were taken in: its component of `seen`.
+    /// The origin's component of `seen`: all its writes up to this sequence number were applied.
     seen: u64,
     /// The live dots of the origin, tombstones included.
     live: LiveDots,
     /// Sum of [`fingerprint_of`](crate::fingerprint_of) over the live values of the origin.
     checksum: u64,
-    /// Dots of the origin above `seen` that were superseded before they arrived.
+    /// The origin's dots above `seen` that were overwritten or deleted. They are refused if they
+    /// arrive.
     pending_removals: DotSet,
-    /// True if `seen` moved since the last report.
+    /// True if `seen` has advanced since it was last reported to the peers.
     is_unreported: bool,
 }
 
-/// `seen`, the live dots, their sums and `pending_removals` of one table, by origin.
+/// The causal context of one table: `seen`, the live dots, their checksums and the pending
+/// removals, by origin.
 ///
-/// A dot covered by `seen` and not live is dead, for ever, unless it is reclaimed (rule 18).
+/// Invariant: each origin is in either `active` or `inactive`.
 #[derive(Default, Debug)]
 pub struct Origins {
-    /// The origins that are not settled, sorted. Each op needs several lookups here, and most
-    /// clusters have few origins: a binary search in a vector takes half as long as a tree lookup.
+    /// The active origins, sorted. Each op needs several lookups here, and most clusters have few
+    /// origins, so a binary search in a vector takes half as long as a tree lookup.
     active: Vec<(Incarnation, OriginState)>,
-    /// A guess at the position in `active` that the next lookup wants: that of the last change.
+    /// The position in `active` of the origin that changed last. Lookups try it first.
     latest: usize,
-    /// The components of `seen` for origins that are gone, and that have nothing live or removed
-    /// ahead. A table keeps thousands of them for ever (rule 5), so each takes as little memory as
-    /// possible.
+    /// The `seen` of the origins that are gone, and have neither live dots nor pending removals. A
+    /// table keeps thousands of them for ever (rule "Origins are never forgotten"), so each takes
+    /// as little memory as possible.
     inactive: BTreeMap<Incarnation, u64>,
     pending_removals: usize,
 }
@@ -71,7 +92,7 @@ pub fn digest_part(origin: Incarnation) -> usize {
 }
 
 impl Origins {
-    /// The sequence number up to which the dots of `origin` were taken in without a gap.
+    /// The sequence number up to which the dots of `origin` were applied without a gap.
     #[inline]
     pub fn seen(&self, origin: Incarnation) -> u64 {
         match self.active_state(origin) {
@@ -91,8 +112,7 @@ impl Origins {
         self.active.get(at).map(|(_, active)| active)
     }
 
-    /// Position of `origin` in the sorted list of origins that are not settled, or the position
-    /// where it would be inserted.
+    /// Returns the position of `origin` in `active`, or the position at which to insert it.
     #[inline]
     fn position(&self, origin: Incarnation) -> Result<usize, usize> {
         match self.active.get(self.latest) {
@@ -122,8 +142,8 @@ impl Origins {
         is_unreported.collect()
     }
 
-    /// Returns true if `predicate` is true for every component of `seen`. Origins that change often are
-    /// tested first.
+    /// Returns true if `predicate` is true for every component of `seen`. Active origins are tested
+    /// first.
     pub fn all_seen(&self, mut predicate: impl FnMut(Incarnation, u64) -> bool) -> bool {
         self.active
             .iter()
@@ -136,8 +156,8 @@ impl Origins {
         vector.iter().all(|(origin, seq)| seq <= self.seen(origin))
     }
 
-    /// Returns true if an event with this `dot` must be refused: the dot is covered, live, or was
-    /// removed ahead.
+    /// Returns true if a version with this `dot` must not be stored, because it is stored already
+    /// or was removed.
     #[inline]
     pub fn refuses(&self, dot: Dot) -> bool {
         match self.active_state(dot.origin) {
@@ -150,7 +170,7 @@ impl Origins {
         }
     }
 
-    /// Returns the mutable state of `origin`, which is no longer settled afterwards.
+    /// Returns the mutable state of `origin`, and makes the origin active if necessary.
     #[inline]
     fn activate(&mut self, origin: Incarnation) -> &mut OriginState {
         let at = self.position(origin).unwrap_or_else(|at| self.add_at(at, origin));
@@ -158,22 +178,22 @@ impl Origins {
         &mut self.active[at].1
     }
 
-    /// Makes `origin` the one with the position `at` among those that are not settled.
+    /// Inserts `origin` into `active` at the position `at`.
     #[cold]
     fn add_at(&mut self, at: usize, origin: Incarnation) -> usize {
-        // The entry moves, because an origin is in one of the two maps only.
+        // An origin is either active or inactive, never both.
         let seen = self.inactive.remove(&origin).unwrap_or(0);
         self.active.insert(at, (origin, OriginState { seen, ..OriginState::default() }));
         at
     }
 
-    /// Stores those origins compactly that are not in `present` and have no live or removed-ahead
-    /// dots.
+    /// Moves the origins to the compact map that are not in `present`, and have neither live dots
+    /// nor pending removals.
     pub fn deactivate(&mut self, present: &BTreeSet<Incarnation>) {
         let inactive = &mut self.inactive;
         self.active.retain_mut(|(origin, active)| {
-            // An origin whose `seen` moved must stay until `take_news` reports it, which only reads
-            // `active`.
+            // An origin whose `seen` has advanced must stay until `take_news` reports it, which
+            // only reads active origins.
             let inert = active.live.is_empty()
                 && active.pending_removals.is_empty()
                 && !active.is_unreported;
@@ -186,13 +206,13 @@ impl Origins {
         debug_assert!(self.is_consistent());
     }
 
-    /// Frees the memory that removed dots have left. It copies the sets that this halves.
+    /// Frees the memory of removed dots. A set is copied if that halves its size.
     pub fn shrink(&mut self) {
         self.active.iter_mut().for_each(|(_, active)| active.live.shrink());
     }
 
-    /// Returns true if each origin is kept once, and its removed-ahead dots lie above `seen` and
-    /// are counted.
+    /// Checks the invariants: each origin is stored once, and its pending removals are above `seen`
+    /// and are counted.
     fn is_consistent(&self) -> bool {
         let ahead: u64 = self.active.iter().map(|(_, active)| active.pending_removals.len()).sum();
         ahead == self.pending_removals as u64
@@ -203,41 +223,42 @@ impl Origins {
             })
     }
 
-    /// Number of origins that are not settled.
+    /// The number of active origins.
     pub fn active_count(&self) -> usize {
         self.active.len()
     }
 
-    /// Adds the live `dot`. Its value adds `fingerprint` to the fingerprint; a tombstone has none.
+    /// Adds the live `dot`. `fingerprint` is the hash of its value, or `None` for a tombstone.
     #[inline]
     pub fn insert(&mut self, dot: Dot, fingerprint: Option<u64>) {
         let active = self.activate(dot.origin);
         active.live.insert(dot.seq);
-        // A sum does not depend on the order, and a value can be taken out of it again.
+        // The checksum is a sum, so it does not depend on the order, and a value can be subtracted
+        // again.
         active.checksum = active.checksum.wrapping_add(fingerprint.unwrap_or(0));
     }
 
-    /// Takes the expired value `dot`, whose share is `fingerprint`, out of the fingerprint. The dot stays
-    /// live as a tombstone.
+    /// Subtracts the `fingerprint` of the expired value `dot` from the checksum. The dot stays live
+    /// as a tombstone.
     pub fn expire(&mut self, dot: Dot, fingerprint: u64) {
         let active = self.activate(dot.origin);
         active.checksum = active.checksum.wrapping_sub(fingerprint);
     }
 
-    /// Removes the live `dot`: a value whose share of the fingerprint is `fingerprint`, or a tombstone.
+    /// Removes the live `dot`. `fingerprint` is the hash of its value, or `None` for a tombstone.
     #[inline]
     pub fn remove(&mut self, dot: Dot, fingerprint: Option<u64>) {
         let active = self.activate(dot.origin);
         active.live.remove(dot.seq);
         active.checksum = active.checksum.wrapping_sub(fingerprint.unwrap_or(0));
-        // Above `seen`, only the removed-ahead set marks a dot as dead. Without it, a sync could
-        // restore the dot.
+        // Above `seen`, only a pending removal marks a dot as dead. Without one, a sync could bring
+        // the version back.
         if dot.seq > active.seen {
             self.remember_removed(dot);
         }
     }
 
-    /// Adds to the causal context that `dot`, which has no value here, was removed.
+    /// Records that `dot`, which is not stored here, was overwritten or deleted.
     pub fn remember_removed(&mut self, dot: Dot) {
         // A dot that `seen` covers needs no entry: it is dead because it is not live.
         if dot.seq > self.seen(dot.origin)
@@ -247,21 +268,23 @@ impl Origins {
         }
     }
 
-    /// Takes back that `dot` was removed ahead, because it is restored (rule 18).
+    /// Cancels the pending removal of `dot`, because its reclaimed version is being restored
+    /// (rule "Expired collections").
     pub fn forget_removed(&mut self, dot: Dot) {
         self.pending_removals -=
             usize::from(self.activate(dot.origin).pending_removals.remove(dot.seq));
     }
 
-    /// Forgets which dots of `origin` are dead. Only a strict table may: see rule 17.
+    /// Resets `seen` and the pending removals of `origin`. Only a strict table may do that, when it
+    /// installs a snapshot (rule "Strict tables").
     pub fn rewind(&mut self, origin: Incarnation) {
         let active = self.activate(origin);
         active.seen = 0;
         self.pending_removals -= core::mem::take(&mut active.pending_removals).len() as usize;
     }
 
-    /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
-    /// a covered dot that is not live is dead anyway.
+    /// Advances `seen` for `origin`. Pending removals that are now covered are forgotten, because a
+    /// covered dot that is not live is dead anyway.
     #[inline]
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
@@ -287,7 +310,8 @@ impl Origins {
         self.active_state(origin).map(|active| active.live.above(seq)).unwrap_or_default()
     }
 
-    /// Returns true if a dot is live above the `seen_seq` of its origin.
+    /// Returns true if any live dot is above the sequence number that `seq_of` returns for its
+    /// origin.
     pub fn has_live_above(&self, seq_of: impl Fn(Incarnation) -> u64) -> bool {
         self.active.iter().any(|(origin, active)| !active.live.above(seq_of(*origin)).is_empty())
     }
@@ -320,12 +344,13 @@ impl Origins {
         checksums.filter(|(_, checksum)| *checksum != 0).collect()
     }
 
-    /// Checksums over the origins that are not `named`, one for each part of the digest. Equal
-    /// checksums mean that these origins have equal `seen` and equal live values.
+    /// Computes the digest of the origins for which `named` is false: one checksum for each part.
+    /// If two nodes have equal checksums, those origins have equal `seen` and equal live values on
+    /// both.
     pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
         let mut parts = alloc::vec![0u64; DIGEST_PARTS];
         let mut add = |origin: Incarnation, seen: u64, checksum: u64| {
-            // An origin without events must not count, because one of the two nodes may not know
+            // An origin without versions must not count, because one of the two nodes may not know
             // it.
             if (seen > 0 || checksum != 0) && !named(origin) {
                 let part = &mut parts[digest_part(origin)];
@@ -353,13 +378,13 @@ impl Origins {
         beyond.filter(|(_, live)| !live.is_empty()).collect()
     }
 
-    /// Every dot that was removed ahead.
+    /// Returns a copy of all pending removals.
     pub fn pending_removals(&self) -> Dots {
         let some = self.active.iter().filter(|(_, active)| !active.pending_removals.is_empty());
         some.map(|(origin, active)| (*origin, active.pending_removals.clone())).collect()
     }
 
-    /// Number of dots that were removed ahead.
+    /// The number of pending removals.
     pub fn pending_removals_len(&self) -> usize {
         self.pending_removals
     }

@@ -1,4 +1,12 @@
-//! The declaration of a table, on which every node of a cluster must agree.
+//! The config of a table, on which all nodes must agree, and the history of its alterations.
+//!
+//! [`TableConfig`] has the settings that a user chooses. Each alteration starts a new *config
+//! version*, and every write carries the config version in which it was made.
+//!
+//! For example, node A alters a table from `last_writer_wins` to `newest`, and node B learns of
+//! that a second later. If each node applied its current policy, the two would decide a conflict in
+//! that second differently. So [`ConfigHistory`] keeps the earlier policies, and every node applies
+//! to a write the policy of the write's own config version.
 
 mod policy;
 
@@ -282,8 +290,8 @@ impl TableConfig {
     pub fn takes_collections(&self) -> bool {
         self.kind == Kind::Set
             && self.encoding == Encoding::Bytes
-            // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
-            // seen.
+            // Only the policy `newest` keeps the values that a concurrent delete or counter update
+            // had not seen.
             && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
             && self.ttl.is_none()
@@ -305,7 +313,7 @@ impl TableConfig {
         matches!(self.consistency, Consistency::Ordered | Consistency::Zonal)
     }
 
-    /// Returns the first setting that a strict table cannot have.
+    /// Returns the first setting of this config that a strict table does not allow.
     fn unfit_for_log(&self) -> Option<&'static str> {
         let settings = [
             (self.kind == Kind::Bag, "kind=bag"),
@@ -427,26 +435,24 @@ words!(Evict, "eviction policy",
     Evict::VolatileLru => "volatile-lru", Evict::VolatileLfu => "volatile-lfu",
     Evict::VolatileRandom => "volatile-random", Evict::VolatileTtl => "volatile-ttl");
 
-// MERGED: The alterations of a table, and its earlier declarations.
-
-/// The history of a table's declaration, epoch by epoch.
+/// The earlier configs of a table. The config version is their number.
 ///
-/// Every event carries the epoch it was written in, and the rules of that epoch judge it: so all
-/// nodes switch at the same place in the history, although they hear of an alteration at different
-/// times.
+/// Every write carries its config version, and is subject to the policy of that config. So all
+/// nodes switch policies at the same point of the table's history, although they learn of an
+/// alteration at different times.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfigHistory {
     past: Vec<PastConfig>,
-    /// True once a program has been told that this declaration is in effect.
+    /// True once an application was told that the current config is in effect.
     settled: bool,
 }
 
-/// An earlier declaration of a table.
+/// An earlier config of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PastConfig {
-    /// A hash of the declaration.
+    /// A hash of the config.
     pub config: u64,
-    /// True if the policy of that declaration was `last_writer_wins`.
+    /// True if the policy of that config was `last_writer_wins`.
     pub last_writer_wins: bool,
 }
 
@@ -454,36 +460,36 @@ impl ConfigHistory {
     /// Maximum number of alterations of one table.
     pub const MAX_ALTERATIONS: usize = 255;
 
-    /// Builds the history from earlier declarations, oldest first. Returns `None` if there are too
-    /// many. For `settled`, see [`ConfigHistory::is_settled`].
+    /// Builds the history from earlier configs, oldest first. Returns `None` if there are too many.
+    /// For `settled`, see [`ConfigHistory::is_settled`].
     pub fn from_past(past: Vec<PastConfig>, settled: bool) -> Option<ConfigHistory> {
         (past.len() <= ConfigHistory::MAX_ALTERATIONS).then_some(ConfigHistory { past, settled })
     }
 
-    /// True if the table has been open for writes under this declaration on some node. A
-    /// declaration that was never in use loses against one that was.
+    /// Returns true if the config is in use: the table has accepted writes under it on some node. A
+    /// config that was never in use loses against one that was.
     pub fn is_settled(&self) -> bool {
         self.settled
     }
 
-    /// Marks the declaration as in use.
+    /// Marks the config as in use.
     pub(crate) fn settle(&mut self) {
         self.settled = true;
     }
 
-    /// The earlier declarations, oldest first.
+    /// The earlier configs, oldest first.
     pub fn past(&self) -> &[PastConfig] {
         &self.past
     }
 
-    /// The number of the current epoch.
+    /// The number of the current config version.
     #[inline]
     pub fn current(&self) -> u8 {
-        // `from_past` accepts at most 255 declarations, so the number fits.
+        // `from_past` accepts at most 255 configs, so the number fits.
         self.past.len() as u8
     }
 
-    /// The history after the declaration `old` is altered; `None` if the limit of alterations is
+    /// Returns the history after the config `old` is altered. `None` if the limit of alterations is
     /// reached.
     pub fn after(&self, old: &TableConfig) -> Option<ConfigHistory> {
         let mut past = self.past.clone();
@@ -491,24 +497,24 @@ impl ConfigHistory {
             config: hash_of(old),
             last_writer_wins: old.policy.is_last_writer_wins(),
         });
-        // The new declaration is settled at once, because the program that alters the table gets a
-        // confirmation and will rely on it.
+        // The new config is in use at once, because the caller gets a confirmation and will rely on
+        // it.
         ConfigHistory::from_past(past, true)
     }
 
-    /// Returns true if the table had this declaration in an earlier epoch.
+    /// Returns true if the table had `config` before one of its alterations.
     pub fn contains_config(&self, config: &TableConfig) -> bool {
         let hash = hash_of(config);
         self.past.iter().any(|past| past.config == hash)
     }
 
-    /// Returns true if the last writer won in any epoch from `first` to `last`. `now` gives the
-    /// answer for the current epoch. Epochs that this node does not know yet count as keeping
-    /// siblings.
+    /// Returns true if the policy was `last_writer_wins` in any config version from `first` to
+    /// `last`. `now` is true if the current policy is. Config versions that this node does not know
+    /// yet count as keeping siblings.
     ///
-    /// If the last writer won in one of these epochs, an event removes the older events of the
-    /// range. That holds also if the event's own epoch keeps siblings: the write that it replaced
-    /// would have removed them, and is no longer there to do so.
+    /// If so, a write of config version `last` removes older writes of config version `first`. That
+    /// is necessary even if its own policy keeps siblings: it may have replaced a
+    /// `last_writer_wins` write, which would have removed them and is no longer there to do so.
     pub fn last_writer_won(&self, first: u8, last: u8, now: bool) -> bool {
         (usize::from(first)..=usize::from(last)).any(|config_version| {
             match self.past.get(config_version) {
@@ -518,9 +524,12 @@ impl ConfigHistory {
         })
     }
 
-    /// Returns true if the declaration `mine` wins over `theirs`. A declaration in use beats one
-    /// that was never used. Then the number of alterations decides. Then a time to live beats none,
-    /// and a longer one a shorter. Last comes a hash. So all nodes pick the same one.
+    /// Returns true if the config `mine`, with this history, wins over `theirs`, with the history
+    /// `other`.
+    ///
+    /// A config in use beats one that was never used. Then the higher config version wins. Then a
+    /// TTL beats none, and a longer TTL beats a shorter one. A hash breaks the remaining ties, so
+    /// all nodes pick the same config.
     pub fn wins_over(
         &self,
         mine: &TableConfig,
@@ -534,7 +543,7 @@ impl ConfigHistory {
     }
 }
 
-/// A hash of the text of a declaration, the same on every node.
+/// A hash of the text of a config, the same on every node.
 fn hash_of(config: &TableConfig) -> u64 {
     let text = config.to_string();
     text.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)))

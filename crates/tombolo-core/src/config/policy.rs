@@ -1,4 +1,8 @@
-//! Policies: the rules for concurrent writes of one key.
+//! Conflict policies: how a table decides between concurrent writes of one key.
+//!
+//! This file defines the policies, their text such as `last_version(/version)`, and their numbers
+//! on the wire. The core itself applies only `last_writer_wins` and the policies that choose a
+//! side. The driver evaluates the others.
 
 use crate::text::UnknownWord;
 use alloc::string::{String, ToString};
@@ -67,11 +71,11 @@ pub struct Versioned {
 /// The name, wire number and description of a policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PolicyFacts {
-    /// Name of the policy in a declaration.
+    /// Name of the policy in a config.
     pub word: &'static str,
     /// Number of the policy on the wire. The number never changes.
     pub number: u8,
-    /// Outcome for a key that two islands wrote.
+    /// Describes, for operators, what happens to a key that two sides wrote.
     pub outcome: &'static str,
 }
 

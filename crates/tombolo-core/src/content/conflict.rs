@@ -1,5 +1,17 @@
-//! Conflicts: keys with several values, and the ledger of the events that merges discarded (rule
-//! 8).
+//! Tracks the conflicts of a table: the keys with siblings, and the conflict log (rule "Siblings").
+//!
+//! Suppose that node A writes `x = 1` and node B writes `x = 2` during a partition. After the
+//! merge, one of two things happens:
+//!
+//! - Under `last_writer_wins`, the older value is discarded at once. The [`ConflictLog`] keeps it,
+//!   so that an operator can see and undo the loss.
+//! - Under any other policy, both values stay as siblings, and [`Siblings`] lists `x`. Once every
+//!   node has both writes, `x` becomes a [`ResolvableKey`]. The driver runs the policy outside of
+//!   the table's lock. It then writes a [`Resolution`], or raises an *alarm* if the policy leaves
+//!   the choice to a person.
+//!
+//! Invariant: [`Siblings`] lists exactly the keys with more than one value, because
+//! [`Conflicts::on_change`] follows every change of the replica.
 
 use crate::causality::Dot;
 use crate::config::TableConfig;
@@ -17,7 +29,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
-/// Bytes of copied values after which [`Siblings::resolvable`] examines no further key.
+/// The bytes of copied values after which [`Siblings::resolvable`] ends its step.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// The conflicts of one table.
@@ -25,12 +37,12 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 pub struct Conflicts {
     siblings: Siblings,
     conflict_log: ConflictLog,
-    /// The table's policy as text, for ledger entries.
+    /// The table's policy as text, for conflict log entries.
     policy: Arc<str>,
 }
 
 impl Conflicts {
-    /// Creates an empty record of conflicts, whose ledger keeps at most `conflict_log_bytes`.
+    /// Creates an empty record of conflicts, whose conflict log keeps at most `conflict_log_bytes`.
     pub fn new(conflict_log_bytes: usize, config: &TableConfig) -> Conflicts {
         Conflicts {
             siblings: Siblings::default(),
@@ -39,8 +51,8 @@ impl Conflicts {
         }
     }
 
-    /// Applies an altered declaration at `time`. A new policy clears all alarms, because it may
-    /// decide conflicts that the old policy left unresolved.
+    /// Applies an altered config at `time`. A new policy clears all alarms, because it may decide
+    /// conflicts that the old policy left unresolved.
     pub fn adopt(&mut self, config: &TableConfig, time: Millis) {
         let policy = config.policy.to_string();
         if *policy == *self.policy {
@@ -50,19 +62,17 @@ impl Conflicts {
         self.end_alarms(time);
     }
 
-    /// Ends all alarms, so that the policy judges their keys again.
+    /// Clears all alarms, so that the policy is applied to their keys again.
     pub fn end_alarms(&mut self, time: Millis) {
         for key in self.siblings.end_alarms() {
             self.conflict_log.settle(&key, time);
         }
     }
 
-    /// The conflict ledger.
     pub fn conflict_log(&self) -> &ConflictLog {
         &self.conflict_log
     }
 
-    /// The keys that hold more than one value.
     pub fn siblings(&self) -> &Siblings {
         &self.siblings
     }
@@ -78,7 +88,7 @@ impl Conflicts {
         self.siblings.resolvable(replica, is_stable, now, limit)
     }
 
-    /// Updates the sibling index and the ledger after the replica has changed `key`.
+    /// Updates the sibling index and the conflict log after the replica has changed `key`.
     #[inline]
     pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &mut Replica<S>) {
         let time = replica.time();
@@ -92,28 +102,30 @@ impl Conflicts {
         }
     }
 
-    /// Updates the ledger for a peer's op: retracts events that its writer had seen, and records an
-    /// overridden delete. Call this before the op is merged.
+    /// Updates the conflict log for a peer's op, before the op is merged.
+    ///
+    /// If the op's writer had seen a logged version, that version was simply overwritten, and is
+    /// retracted from the log. If the op undoes a local delete, that is logged.
     pub fn on_op<S: Store>(&mut self, op: &OpRef<'_>, replica: &Replica<S>) {
         if overrides_delete(op, replica) {
             let kept = Some(op.entry.to_entry());
             self.note(op.key, Outcome::Overruled, kept, Vec::new(), replica.time());
         }
-        // Most ledgers are empty, and looking up each dot would slow every op down.
+        // Most conflict logs are empty, and looking up each dot would slow every op down.
         if !self.conflict_log.is_empty() {
             op.replaces.iter().for_each(|dot| self.conflict_log.retract(*dot));
         }
     }
 
-    /// Records in the ledger the events that were discarded at `time`.
+    /// Records in the conflict log the versions that were discarded at `time`.
     pub fn note_discarded(&mut self, key: &[u8], discarded: Discarded, time: Millis) {
         let Discarded { kept, lost, by_resolution } = discarded;
         let outcome = if by_resolution { Outcome::Collapsed } else { Outcome::Discarded };
         self.note(key, outcome, kept, lost, time);
     }
 
-    /// Raises an alarm, because the policy leaves the siblings of a key to a person. Returns false
-    /// if the key does not hold these siblings any more.
+    /// Marks a key's conflict as unresolved, because the policy leaves the choice to a person.
+    /// Returns false if the key no longer has these siblings.
     pub fn alarm<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -121,7 +133,7 @@ impl Conflicts {
         now: Millis,
         cause: &str,
     ) -> bool {
-        // The policy was asked without the lock, and the key may have changed meanwhile.
+        // The policy ran without the lock, so the key may have changed meanwhile.
         if replica.visible(&resolvable.key, now) != resolvable.siblings {
             return false;
         }
@@ -155,12 +167,12 @@ impl Conflicts {
     }
 }
 
-/// Returns true if `op` is an outcome by which another island restores a value that was deleted
-/// here.
+/// Returns true if `op` is a resolution by which the winning side of a partition restores a value
+/// that was deleted here.
 fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
     let origins = replica.origins();
     let is_dead = |dot: &Dot| dot.seq <= origins.seen(dot.origin) && !origins.is_live(*dot);
-    // The key was deleted here if it is empty, and every dot that the outcome replaces is dead.
+    // The key was deleted here if it is empty, and every dot that the resolution replaces is dead.
     op.entry.meta.is_resolution
         && op.entry.value.is_some()
         && !origins.refuses(op.entry.dot)
@@ -169,9 +181,7 @@ fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
         && replica.values(op.key).is_empty()
 }
 
-// MERGED: Index of the keys that hold siblings, with the alarms of unresolved conflicts.
-
-/// The keys that hold more than one value.
+/// The keys that have more than one value.
 #[derive(Default, Debug)]
 pub struct Siblings {
     keys: BTreeMap<Box<[u8]>, Alarm>,
@@ -180,30 +190,31 @@ pub struct Siblings {
     alarms: usize,
 }
 
-/// The start time and the cause of a key's alarm; `None` if the key has no alarm.
+/// The start time and the cause of a key's unresolved conflict. `None` if the policy has not failed
+/// on the key.
 type Alarm = Option<(Millis, Box<str>)>;
 
 /// A key whose siblings are all stable, so that its conflict may be resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResolvableKey {
-    /// The key that holds the siblings.
+    /// The key that has the siblings.
     pub key: Box<[u8]>,
     /// The visible values of the key, the newest last.
     pub siblings: Vec<Entry>,
 }
 
 impl ResolvableKey {
-    /// Returns true if all siblings have the same value: there is no conflict, and any of them can
-    /// take the place of all.
+    /// Returns true if all siblings have the same value, so that any of them can replace the
+    /// others.
     pub fn agree(&self) -> bool {
         self.siblings.windows(2).all(|pair| pair[0].value == pair[1].value)
     }
 }
 
-/// A key that waits for a decision.
+/// A key whose conflict the policy could not resolve. It waits for a client or an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unresolved {
-    /// The key that holds the siblings.
+    /// The key that has the siblings.
     pub key: Box<[u8]>,
     /// The time since which the key has been waiting for a decision.
     pub since: Millis,
@@ -211,7 +222,7 @@ pub struct Unresolved {
     pub cause: Box<str>,
 }
 
-/// The outcome of a conflict, which takes the place of siblings.
+/// The result of a conflict policy, which replaces the siblings of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resolution<'a> {
     /// Replaces the siblings with a value.
@@ -221,7 +232,8 @@ pub enum Resolution<'a> {
         /// Expiry time of the value.
         expires: Option<Millis>,
     },
-    /// Replaces the siblings with a value that counts as a renewal of one of them (rule 9).
+    /// Replaces the siblings with a value that ranks like a TTL update of one of them
+    /// (rule "Expiry and clocks"). So the value loses against any write that replaces that sibling.
     Amend {
         /// The value that replaces the siblings.
         value: &'a [u8],
@@ -235,7 +247,7 @@ pub enum Resolution<'a> {
 }
 
 impl<'a> Resolution<'a> {
-    /// The value to write and its expiry; none if nothing is written.
+    /// Returns the value to write and its expiry. Both are `None` if the resolution only deletes.
     pub(crate) fn value(self) -> (Option<&'a [u8]>, Option<Millis>) {
         match self {
             Resolution::Value { value, expires } => (Some(value), expires),
@@ -254,7 +266,7 @@ impl Siblings {
         self.keys.keys().cloned().collect()
     }
 
-    /// Number of keys that wait for a decision.
+    /// The number of keys with an unresolved conflict.
     pub fn alarms(&self) -> usize {
         self.alarms
     }
@@ -291,7 +303,7 @@ impl Siblings {
         Some(is_new)
     }
 
-    /// At most `limit` keys that wait for a decision, starting at the key `from`.
+    /// Returns at most `limit` keys with an unresolved conflict, starting at the key `from`.
     pub fn unresolved(&self, from: &[u8], limit: usize) -> Vec<Unresolved> {
         let range = (Bound::Included(from), Bound::Unbounded);
         let found = self.keys.range::<[u8], _>(range).filter_map(|(key, alarm)| {
@@ -301,14 +313,15 @@ impl Siblings {
         found.take(limit).collect()
     }
 
-    /// Returns the alarm of `key`, if the key waits for a decision.
+    /// Returns the unresolved conflict of `key`, if it has one.
     pub fn unresolved_key(&self, key: &[u8]) -> Option<Unresolved> {
         let (since, cause) = self.keys.get(key)?.clone()?;
         Some(Unresolved { key: key.into(), since, cause })
     }
 
-    /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `limit` keys, and fewer if their values are large.
+    /// Returns the next keys that are ready for the conflict policy: all their siblings are stable,
+    /// not all are resolutions, and the key has no alarm. Examines at most `limit` keys, and fewer
+    /// if their values are large.
     fn resolvable<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -325,10 +338,11 @@ impl Siblings {
         for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
             // A hidden or expired value is not part of a conflict.
             let siblings = replica.visible(key, now);
-            // An event that is not stable may still turn out to be overwritten.
+            // A version that is not stable may still turn out to be overwritten, by a write that is
+            // in flight.
             let all_stable = siblings.iter().all(|entry| is_stable(replica, entry.dot));
-            // Two leaders may both have written an outcome. If outcomes were resolved again, the
-            // leaders would overwrite each other for ever (rule 8).
+            // Two leaders may both have written a resolution. If resolutions were resolved again,
+            // the leaders would overwrite each other for ever (rule "Siblings").
             let settled = siblings.iter().all(|entry| entry.meta.is_resolution);
             if siblings.len() > 1 && all_stable && !settled {
                 let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
@@ -347,8 +361,6 @@ impl Siblings {
     }
 }
 
-// MERGED: The conflict ledger: a log of the events that merges discarded, and of unresolved conflicts.
-
 /// The way in which a conflict ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Outcome {
@@ -366,7 +378,7 @@ words!(Outcome, "outcome of a conflict",
     Outcome::Discarded => "discarded", Outcome::Collapsed => "collapsed",
     Outcome::Unresolved => "unresolved", Outcome::Overruled => "overruled");
 
-/// A ledger entry: one merge that discarded events, or left a conflict unresolved.
+/// An entry of the conflict log: one merge that discarded versions, or left a conflict unresolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Conflict {
     /// Id of the entry, the same on every node that records this merge.
@@ -379,9 +391,10 @@ pub struct Conflict {
     pub policy: Arc<str>,
     /// Result of the merge.
     pub outcome: Outcome,
-    /// The event that won the merge. `None` for a delete, and while the conflict is unresolved.
+    /// The version that won the merge. `None` for a delete, and while the conflict is unresolved.
     pub kept: Option<Entry>,
-    /// The events that the key no longer holds. While the conflict is unresolved, all its siblings.
+    /// The versions that the key no longer holds. While the conflict is unresolved, all its
+    /// siblings.
     pub lost: Vec<Entry>,
     /// The time at which an unresolved conflict was decided.
     pub settled: Option<Millis>,
@@ -390,7 +403,7 @@ pub struct Conflict {
 impl Conflict {
     fn compute_id(&self) -> u64 {
         let dots = self.kept.iter().chain(&self.lost).map(|entry| entry.dot);
-        // The id is a sum, so it is the same in whatever order a node met the events.
+        // The id is a sum, so it is the same in whatever order a node met the versions.
         dots.fold(self.outcome as u64, |id, dot| id.wrapping_add(mix(dot.origin.0 ^ mix(dot.seq))))
     }
 
@@ -400,18 +413,20 @@ impl Conflict {
     }
 }
 
-/// The newest conflicts of one table, up to a memory limit.
+/// The latest conflicts of one table, up to a memory limit.
+///
+/// Invariant: `bytes` is the size of `entries`, and is at most `limit`.
 #[derive(Default, Debug)]
 pub struct ConflictLog {
     limit: usize,
     bytes: usize,
-    /// Number of conflicts ever noted, and so the position of the next one.
+    /// The number of conflicts that were ever logged. It is the next key of `entries`.
     noted: u64,
     dropped: u64,
     retracted: u64,
     entries: BTreeMap<u64, Conflict>,
-    /// The ledger entry of each discarded event. If an op arrives whose writer had seen the event,
-    /// there was no conflict, and the entry is corrected.
+    /// For each discarded version, the key of its conflict in `entries`. If an op arrives whose
+    /// writer had seen the version, there was no conflict after all, and the entry is corrected.
     discarded: BTreeMap<Dot, u64>,
 }
 
@@ -445,18 +460,18 @@ impl ConflictLog {
         self.noted
     }
 
-    /// Number of conflicts that were evicted to make room for newer ones.
+    /// The number of conflicts that were dropped because the log was full.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
     /// Number of conflicts that were retracted: a writer turned out to have seen the discarded
-    /// events.
+    /// versions.
     pub fn retracted(&self) -> u64 {
         self.retracted
     }
 
-    /// Memory used by the ledger, and its limit, in bytes.
+    /// Memory used by the conflict log, and its limit, in bytes.
     pub fn bytes(&self) -> (usize, usize) {
         (self.bytes, self.limit)
     }
@@ -464,7 +479,7 @@ impl ConflictLog {
     pub(crate) fn note(&mut self, mut conflict: Conflict) {
         conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
-        // Only discards can be retracted later. An outcome replaced its siblings on purpose.
+        // Only discards can be retracted later. A resolution replaced its siblings on purpose.
         if conflict.outcome == Outcome::Discarded {
             self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.noted)));
         }
@@ -479,15 +494,15 @@ impl ConflictLog {
         debug_assert!(self.bytes <= self.limit, "the conflict log keeps to its limit");
     }
 
-    /// Removes the event `dot` from its ledger entry, because a writer turned out to have seen the
-    /// event: it was overwritten, not discarded.
+    /// Removes the version `dot` from its conflict log entry, because a writer turned out to have
+    /// seen the version: it was overwritten, not discarded.
     fn retract(&mut self, dot: Dot) {
         let Some(at) = self.discarded.remove(&dot) else { return };
         let Some(conflict) = self.entries.get_mut(&at) else { return };
         self.bytes -= conflict.bytes();
         conflict.lost.retain(|lost| lost.dot != dot);
-        // The id is a sum over the events. Recompute it to match nodes that never recorded the
-        // retracted event.
+        // The id is a sum over the versions. Recompute it to match nodes that never recorded the
+        // retracted version.
         conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
         if conflict.lost.is_empty() {
@@ -511,8 +526,8 @@ impl ConflictLog {
         if let Some(conflict) = self.entries.remove(&at) {
             self.bytes -= conflict.bytes();
             for lost in &conflict.lost {
-                // A newer ledger entry may contain the same event. The index then points to that
-                // entry, and must stay.
+                // A newer conflict log entry may contain the same version. The index then points to
+                // that entry, and must stay.
                 if self.discarded.get(&lost.dot) == Some(&at) {
                     self.discarded.remove(&lost.dot);
                 }

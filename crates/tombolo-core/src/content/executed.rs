@@ -1,7 +1,13 @@
-//! The atomic operations that are known to be executed (rule 12).
+//! Remembers executed requests, so that no leader executes a request twice
+//! (rule "Requests to the leader").
 //!
-//! Each node remembers executed requests. So the next leader does not repeat a request whose reply
-//! was lost. The requests travel with the ops that they caused, and in the responses of syncs.
+//! Suppose that leader A executes `INCR c` for node B, and crashes before it replies. B sends the
+//! request to the next leader, C. C has A's op, which carries the request's id and reply payload,
+//! so C repeats the reply without incrementing again. Sync responses carry the remembered requests
+//! too.
+//!
+//! A request is forgotten when the requester's floor passes it, or after a timeout if the requester
+//! sends no more requests.
 
 use crate::causality::Dot;
 use crate::id::Incarnation;
@@ -13,27 +19,32 @@ use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Number of span changes after which a request is forgotten. Two changes can come at once: one
-/// because a table learns the time only at its next tick, and one at the end of a span. A
-/// request that a peer sends as `old` counts as having seen one change already.
+/// The number of period changes after which a request is forgotten.
+///
+/// One full period must remain in the worst case. Two changes can come at once, because a table
+/// learns the time only at its next tick. And a request that a peer sends as `old` counts as having
+/// seen one change already.
 const REMEMBERED_SPANS: u64 = 4;
 
 /// The executed requests of one table.
 #[derive(Default, Debug)]
 pub struct ExecutedRequests {
     requesters: BTreeMap<Incarnation, RequesterState>,
-    /// Position of the next request, in the order in which this node learns of them.
+    /// The position of the next request, in the order in which this node learns of requests. A sync
+    /// response uses it as a cursor.
     next: u64,
-    /// Number of the current span of [`REQUEST_MEMORY_SPAN`] milliseconds, by the clock.
+    /// The clock's time at the last tick, divided by [`REQUEST_MEMORY_SPAN`].
     period: u64,
-    /// Number of spans in which there was a tick.
+    /// The number of times that `period` has changed.
     span: u64,
 }
 
-/// The requests of one process.
+/// The remembered requests of one requester.
+///
+/// Invariant: no key of `executions` is below `floor`.
 #[derive(Default, Debug)]
 struct RequesterState {
-    /// The asker has the replies to all requests below this number.
+    /// The requester has the replies to all requests below this number.
     floor: u64,
     executions: BTreeMap<u64, Execution>,
 }
@@ -43,9 +54,9 @@ struct RequesterState {
 pub struct Execution {
     /// The write that executed the request.
     pub dot: Dot,
-    /// The result to return to the asker.
+    /// The reply payload, if the operation has a result.
     pub payload: Option<Arc<[u8]>>,
-    /// True if the result was too large to be remembered.
+    /// True if the payload was too large to be remembered.
     pub is_payload_lost: bool,
     learned: u64,
     span: u64,
@@ -92,7 +103,7 @@ impl ExecutedRequests {
         let ExecutedRequest { id, floor, dot, payload, is_payload_lost, old } = remembered;
         let requester = self.requesters.entry(id.origin).or_default();
         requester.floor = requester.floor.max(floor);
-        // This loop is short: most often one request is answered for each new one.
+        // This loop is short: usually each new request confirms one earlier reply.
         while let Some(over) = requester
             .executions
             .first_entry()
@@ -111,15 +122,15 @@ impl ExecutedRequests {
         }
     }
 
-    /// Forgets the requests that were recorded [`REMEMBERED_SPANS`] spans ago.
+    /// Forgets the requests that were recorded [`REMEMBERED_SPANS`] periods ago.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REQUEST_MEMORY_SPAN;
         if period == self.period {
             return;
         }
         self.period = period;
-        // Spans are counted, not read from the clock. Otherwise the first tick of a new table would
-        // forget all earlier requests.
+        // Count period changes instead of using the clock's value. Otherwise the first tick of a
+        // new table would forget all earlier requests.
         self.span += 1;
         self.requesters.retain(|_, requester| {
             debug_assert!(requester.executions.keys().all(|number| *number >= requester.floor));
@@ -197,7 +208,7 @@ mod tests {
             // The worst moment is just before a span ends.
             now = Millis((now.0 / REQUEST_MEMORY_SPAN + 10 + number) * REQUEST_MEMORY_SPAN - 1);
             let id = RequestId { origin, number };
-            // A peer whose table has just left its rest may mark even a fresh request as `old`.
+            // A peer whose table has been idle may mark even a fresh request as `old`.
             let old = number % 2 == 1;
             executed.learn(ExecutedRequest {
                 id,

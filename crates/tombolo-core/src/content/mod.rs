@@ -1,7 +1,23 @@
 //! The content of a table: its replica, and all state that must change together with the replica.
 //!
-//! Every change of a key goes through this type. So no change can miss the conflict ledger or the
-//! change feed.
+//! A change of a record affects more than the store. Suppose that an op of node B overwrites `x`.
+//! Watchers need an event, a discarded concurrent value must go to the conflict log, and the
+//! request that the op executed must be remembered. Local writes, ops, syncs and expiry all make
+//! such changes, and any of them could forget one of these steps.
+//!
+//! So every change goes through [`TableContent`]. Its methods have the same shape:
+//!
+//! 1. Publish what watchers must get *before* the change, such as the expiry of the old value or
+//!    the end of its lease.
+//! 2. Change the [`Replica`], which describes the change in a delta.
+//! 3. Pass the delta to the conflict tracking and the change feed (`follow`).
+//!
+//! Several methods *reclaim* a record: they free it locally because it has expired, without
+//! deleting it for other nodes. `replica/reclaiming.rs` explains that for collections, and
+//! `replica/leases` for client leases.
+//!
+//! Invariant: no record changes without step 3, unless the method has checked that neither siblings
+//! nor watchers are involved.
 
 pub(crate) mod conflict;
 pub(crate) mod executed;
@@ -32,40 +48,43 @@ use executed::ExecutedRequests;
 use recent_deletes::{RecentDeletes, StaleTtlUpdates};
 use remote_writes::RemoteWrites;
 
-/// Number of a lease's keys whose events the write that ends the lease publishes itself. So the
-/// invalidations of a small lease are in the feed before `REVOKE` replies.
+/// The number of a lease's keys whose events are published by the very write that ends the lease.
+/// So the invalidations of a small lease are in the feed before `REVOKE` replies.
 const INLINE_KEYS: usize = 16;
 
-/// Bytes of events after which that write leaves the other keys to later steps.
+/// The bytes of events after which the write that ends a lease leaves the remaining keys to later
+/// steps.
 const INLINE_BYTES: usize = 32 << 10;
 
-/// The replica of a table, with its conflicts, change feed, renewals and executed requests.
+/// The replica of a table, with the state that follows each change of a record.
 pub struct TableContent<S> {
     replica: Replica<S>,
     conflicts: Conflicts,
     feed: Feed,
     recent_deletes: RecentDeletes,
     executed: ExecutedRequests,
-    /// `None` unless this node leads an ordered table.
+    /// The keys that other nodes have written. `None` unless this node leads an ordered table.
     remote_writes: Option<RemoteWrites>,
     restore_syncs: RestoreSyncs,
 }
 
-/// The syncs that are due because this replica has kept what another has reclaimed (rule 18).
+/// The syncs that are due because nodes disagree about a reclaimed record: one node has freed it as
+/// expired, while another node may have extended its TTL (rule "Expired collections").
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum RestoreSyncs {
-    /// None.
+    /// No sync is due.
     #[default]
     Nothing,
-    /// The peers should ask this node.
+    /// This node has a record that its peers may have freed, so it offers them a sync.
     Offer,
-    /// This node should also ask them, because it cannot tell alone if a record is alive: it has
-    /// kept it against an op, or has reclaimed it without having seen it.
+    /// This node also requests a sync from its peers, because it cannot tell alone whether the
+    /// record is alive. It has kept the record against a reclaiming op, or has reclaimed a dot that
+    /// it never had.
     OfferAndRequest,
 }
 
 impl<S: Store> TableContent<S> {
-    /// Composes the content of an empty table.
+    /// Creates the content of an empty table.
     pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> TableContent<S> {
         let recent_deletes = RecentDeletes::default();
         let executed = ExecutedRequests::default();
@@ -80,7 +99,6 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Read access to the replica.
     pub fn replica(&self) -> &Replica<S> {
         &self.replica
     }
@@ -90,53 +108,46 @@ impl<S: Store> TableContent<S> {
         &mut self.replica
     }
 
-    /// The table's conflicts and their ledger.
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }
 
-    /// The change feed.
     pub fn feed(&self) -> &Feed {
         &self.feed
     }
 
-    /// Mutable access to the change feed.
     pub fn feed_mut(&mut self) -> &mut Feed {
         &mut self.feed
     }
 
-    /// Forgets stable deletes. `stable` returns the sequence number up to which the dots of an
-    /// origin are stable.
+    /// Forgets the recent deletes that every node has. `stable` returns the sequence number up to
+    /// which the dots of an origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
         self.recent_deletes.forget_stable(|origin| stable(origin, &self.replica));
     }
 
-    /// The recent deletes that renewals are checked against.
     pub fn recent_deletes(&self) -> &RecentDeletes {
         &self.recent_deletes
     }
 
-    /// Mutable access to the recent deletes that renewals are checked against.
     pub fn recent_deletes_mut(&mut self) -> &mut RecentDeletes {
         &mut self.recent_deletes
     }
 
-    /// The executed atomic operations.
     pub fn executed(&self) -> &ExecutedRequests {
         &self.executed
     }
 
-    /// Mutable access to the executed atomic operations.
     pub fn executed_mut(&mut self) -> &mut ExecutedRequests {
         &mut self.executed
     }
 
-    /// The keys that other nodes have added to, if they are noted.
+    /// The keys that other nodes have written, while this node tracks them.
     pub fn remote_writes(&self) -> Option<&RemoteWrites> {
         self.remote_writes.as_ref()
     }
 
-    /// Begins to note those keys, or ends that.
+    /// Starts or stops tracking the keys that other nodes write.
     pub fn track_remote_writes(&mut self, notes: bool) {
         let begin = || {
             let mut before = self.replica.origins().seen_vector();
@@ -165,7 +176,7 @@ impl<S: Store> TableContent<S> {
         self.feed.publish_expiries(bracket, &self.replica)
     }
 
-    /// Tells of an expired collection before a write at `time` begins its key anew.
+    /// If a write of `key` at `time` replaces an expired collection, publishes that expiry first.
     #[inline]
     pub fn publish_expiry_of(&mut self, key: &[u8], time: Millis) {
         if self.feed.publishes_expiries()
@@ -175,7 +186,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Publishes changes of records whose owners went up or down. See [`Feed::publish_owner_changes`].
+    /// Publishes changes of records whose owners went up or down. See
+    /// [`Feed::publish_owner_changes`].
     pub fn publish_owner_changes(&mut self, limit: usize) -> bool {
         self.feed.publish_owner_changes(&self.replica, limit)
     }
@@ -183,7 +195,8 @@ impl<S: Store> TableContent<S> {
     /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
     pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) {
         let turned = self.replica.set_owners(up);
-        // The records of an owner that is back may be reclaimed here, although no link has broken.
+        // An owner has come back. This node may have reclaimed its records, and no new link would
+        // trigger the sync that restores them.
         if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
         {
             self.request_reclaimed();
@@ -201,7 +214,7 @@ impl<S: Store> TableContent<S> {
         self.conflicts.resolvable(&self.replica, is_stable, now, limit)
     }
 
-    /// Raises the alarm of a key. See [`Conflicts::alarm`].
+    /// Reports a key's conflict as unresolved. See [`Conflicts::alarm`].
     pub fn alarm(&mut self, resolvable: &ResolvableKey, now: Millis, cause: &str) -> bool {
         self.conflicts.alarm(&self.replica, resolvable, now, cause)
     }
@@ -211,13 +224,13 @@ impl<S: Store> TableContent<S> {
         self.conflicts.end_alarms(self.replica.time());
     }
 
-    /// Adds events that were overridden to the ledger.
+    /// Adds versions that lost against the winning side of a partition to the conflict log.
     pub fn note_discarded(&mut self, now: Millis, key: &[u8], discarded: Discarded) {
         self.replica.set_time(now);
         self.conflicts.note_discarded(key, discarded, now);
     }
 
-    /// Applies an altered declaration. Siblings that lose under the new policy stay until
+    /// Applies an altered config. Siblings that lose under the new policy stay until
     /// [`TableContent::reapply_policy`].
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.replica.adopt(config, history);
@@ -239,7 +252,7 @@ impl<S: Store> TableContent<S> {
         self.feed.on_new_policy(&self.conflicts.siblings().keys(), &self.replica);
     }
 
-    /// Writes `record` (rule 2). See [`Replica::write`].
+    /// Writes `record` (rule "Local writes"). See [`Replica::write`].
     #[inline]
     pub fn write(
         &mut self,
@@ -253,8 +266,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Does [`TableContent::write`] in a direct transaction. The table has neither watchers nor leases
-    /// then, so only the replica has work to do before the commit.
+    /// Writes `record` in a direct transaction. The table has neither watchers nor leases then, so
+    /// only the replica changes before the commit.
     #[inline(never)]
     fn write_pending(
         &mut self,
@@ -264,7 +277,7 @@ impl<S: Store> TableContent<S> {
     ) -> Result<(), NeedsStaging> {
         debug_assert!(!self.replica.has_unsettled_keys() && !self.feed.publishes_expiries());
         match change {
-            // These changes begin by freeing other events, which cannot be undone.
+            // These changes begin by freeing other versions, which cannot be undone.
             Change::Reclaim { .. } => Err(NeedsStaging),
             Change::UpdateTtl { .. } if !self.replica.cleared(record.encoded).is_empty() => {
                 Err(NeedsStaging)
@@ -273,7 +286,7 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Does [`TableContent::write`] outside of a direct transaction.
+    /// Writes `record` outside of a direct transaction, and updates all derived state at once.
     #[inline(never)]
     fn write_at_once(
         &mut self,
@@ -284,7 +297,8 @@ impl<S: Store> TableContent<S> {
         let key = record.encoded;
         match change {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
-            // A renewal names the newest value of the key as its original.
+            // A TTL update names the key's newest value as its original, so values that a range
+            // tombstone has deleted must be freed first.
             Change::UpdateTtl { .. } if self.replica.cleared(key).is_empty() => {}
             Change::UpdateTtl { .. } => self.free(key),
             Change::Put { .. }
@@ -304,8 +318,8 @@ impl<S: Store> TableContent<S> {
         version.map(|version| self.replica.written(&version))
     }
 
-    /// See [`Replica::write_pages`]. That refuses a table with watchers or leases, and new records
-    /// have no siblings and renew nothing. So no other part has to follow these writes.
+    /// See [`Replica::write_pages`]. No other state has to be updated: the replica refuses pages if
+    /// the table has watchers or leases, and new records have no siblings.
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,
@@ -321,14 +335,16 @@ impl<S: Store> TableContent<S> {
     pub fn commit(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
         let TableContent { replica, recent_deletes, .. } = self;
         replica.commit();
-        // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
+        // Direct writes involve no siblings, watchers or leases, so only the recent deletes need an
+        // update.
         replica.count_pending(|replica, op| {
             recent_deletes.on_version(op.key, &op.entry, replica);
             wrote(op);
         });
     }
 
-    /// Calls `change`, which changes a few `records`, so that readers see all of that at once.
+    /// Runs `change`, which changes about `records` records, so that readers see all of its changes
+    /// at once.
     pub(crate) fn in_one_step(&mut self, records: usize, change: impl FnOnce(&mut Self)) {
         if records <= 1 || self.replica.is_in_batch() {
             return change(self);
@@ -338,7 +354,7 @@ impl<S: Store> TableContent<S> {
         self.replica.commit();
     }
 
-    /// Remembers that the write `dot` executed the request `id`, with the result `payload`.
+    /// Remembers that the write `dot` executed the request `id`, with the reply `payload`.
     pub fn executed_by(
         &mut self,
         dot: Dot,
@@ -358,7 +374,8 @@ impl<S: Store> TableContent<S> {
         });
     }
 
-    /// Merges an op from a peer, with the exact causal context of its writer (rule 3).
+    /// Applies the op of a peer (rule "Applying ops"). Unlike a sync, an op names exactly the
+    /// versions that its writer had seen.
     #[inline]
     pub fn merge_op(&mut self, op: &OpRef<'_>) {
         // The request counts as executed even if the write is overwritten already.
@@ -388,9 +405,11 @@ impl<S: Store> TableContent<S> {
         self.replica.end_change();
     }
 
-    /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
+    /// Removes the versions `dots` from `key`, and adds `new`. This is for syncs and garbage
+    /// collection, where it is unknown whether the writer of `new` had seen those versions.
     pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
-        // Without its marker, an event that is not freed yet would be back.
+        // The range tombstone `key` is about to go. Free the elements that it hides first, or they
+        // would reappear.
         if !dots.is_empty() && self.replica.range_tombstones().contains(key) {
             while self.free_next() {}
         }
@@ -422,7 +441,8 @@ impl<S: Store> TableContent<S> {
         true
     }
 
-    /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
+    /// Handles the news that another node, `by`, has reclaimed the version `dot` of `key`. This
+    /// node reclaims the version too, unless it is still alive here at `time`.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
         if let Some(id) = self.replica.lease_of_version(key, dot) {
             return self.follow_lease_reclaim(id, key, dot);
@@ -450,37 +470,40 @@ impl<S: Store> TableContent<S> {
     pub fn reclaim_hidden(&mut self, key: &[u8], dot: Dot) {
         self.settle_before_change(key);
         self.replica.reclaim(key, dot);
-        // The owner has no link, and still has the value.
+        // The owner still has the value, but no link. So the dot must stay restorable for long.
         self.replica.reclaimed_mut().note_possibly_shared();
         self.follow(key);
     }
 
-    /// Takes in the end of a response. See [`Replica::adopt_removals`].
+    /// Applies the sets of dots at the end of a sync response. See [`Replica::adopt_removals`].
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
         if self.replica.adopt_removals(seen, end) {
             self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
         }
     }
 
-    /// Does what must precede the reclaiming of `key`, whose collection has expired by `time`.
+    /// Prepares to reclaim the element `key`, whose collection has expired by `time`: publishes the
+    /// expiry first.
     pub fn prepare_reclaim(&mut self, key: &[u8], time: Millis) {
-        // An event that a clear marker has deleted is dead.
+        // A version that a range tombstone has deleted must die, and not become restorable.
         self.free(key);
         if let Some(ttl_record) = self.replica.store().ttl_record_of(key) {
             self.note_expiry(&ttl_record, time);
         }
     }
 
-    /// Tells the store and the watchers if the collection of the record `ttl_record` has expired.
+    /// Notifies the store and the watchers if the collection of `ttl_record` has expired by `time`.
     pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
         if self.replica.store_mut().note_expiry(ttl_record, time) {
             self.feed.on_expiry(ttl_record, &self.replica);
         }
     }
 
-    /// Takes back the reclaimed `entry` of `key`, if it is alive here, and returns true then.
+    /// Puts back the reclaimed `entry` of `key`, if it is alive here. Returns true if it was
+    /// restored.
     pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
-        // A lifetime comes before its members, so it hides none yet.
+        // A sync sends a TTL record before its elements. So it hides no element yet, and `keeps`
+        // would wrongly refuse it.
         let is_ttl_record = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
         let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
@@ -503,7 +526,7 @@ impl<S: Store> TableContent<S> {
         core::mem::take(&mut self.restore_syncs)
     }
 
-    /// Removes the events of `key` that a clear marker deletes (rule 15).
+    /// Removes the versions of `key` that a range tombstone deletes (rule "Range tombstones").
     pub fn free(&mut self, key: &[u8]) {
         let dots = self.replica.cleared(key);
         if !dots.is_empty() {
@@ -513,7 +536,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Frees the next key that may hold a cleared event. Returns false if there is none.
+    /// Frees the next record that a range tombstone may have deleted. Returns false if there is
+    /// none.
     pub fn free_next(&mut self) -> bool {
         self.replica.store_mut().take_cleared().inspect(|key| self.free(key)).is_some()
     }
@@ -547,14 +571,15 @@ impl<S: Store> TableContent<S> {
         (swept.next, swept.examined)
     }
 
-    /// Replaces damaged content of an event. See [`Replica::repair`].
+    /// Replaces damaged content of a version. See [`Replica::repair`].
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
         self.settle_before_change(key);
         self.replica.repair(key, theirs);
         self.follow(key);
     }
 
-    /// Writes an outcome that replaces `dots`, which `key` holds or another island wrote.
+    /// Writes a conflict resolution that replaces the versions `dots`. These are siblings of `key`,
+    /// or writes of the losing side of a partition.
     pub fn write_resolution(
         &mut self,
         now: Millis,
@@ -568,7 +593,8 @@ impl<S: Store> TableContent<S> {
             Resolution::Amend { sibling, .. } => {
                 (sibling.meta.config_version, Some(sibling.as_ref().original()))
             }
-            // In a later epoch the delete might leave a tombstone, which would remove this one too.
+            // This write deletes the other siblings. In a later config version it might leave a
+            // tombstone, which would remove the kept sibling too.
             Resolution::Keep(sibling) => (sibling.meta.config_version, None),
             Resolution::Value { .. } | Resolution::Delete => (self.replica.config_version(), None),
         };
@@ -579,11 +605,12 @@ impl<S: Store> TableContent<S> {
         self.replica.written(&version)
     }
 
-    /// Deletes the next renewals whose value was deleted, and returns their key.
+    /// Deletes the next TTL updates whose value was deleted concurrently. Returns their key and the
+    /// delete.
     pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
         let StaleTtlUpdates { key, original, config_version, dots } =
             self.recent_deletes.take_stale_ttl_updates(&self.replica)?;
-        // The renewal may have been renewed in turn, so this delete is remembered as well.
+        // The TTL update may have been updated again elsewhere, so this delete is remembered too.
         let meta = WriteMeta { config_version, original: Some(original), ..WriteMeta::default() };
         self.settle_before_change(&key);
         let version = self.replica.write_resolution(now, &key, dots, None, None, meta);
@@ -591,15 +618,15 @@ impl<S: Store> TableContent<S> {
         Some((key, self.replica.written(&version)))
     }
 
-    /// Passes the replica's last change, caused by `version`, to the conflicts, the feed and the
-    /// renewals.
+    /// Passes the replica's last change, which `version` caused, to the conflict tracking, the feed
+    /// and the recent deletes.
     #[inline]
     fn follow_version(&mut self, key: &[u8], version: &EntryRef<'_>) {
         self.follow(key);
         self.recent_deletes.on_version(key, version, &self.replica);
     }
 
-    /// Passes the replica's last change to the conflicts and the feed.
+    /// Passes the replica's last change to the conflict tracking and the feed.
     #[inline]
     fn follow(&mut self, key: &[u8]) {
         self.conflicts.on_change(key, &mut self.replica);
@@ -610,12 +637,9 @@ impl<S: Store> TableContent<S> {
     }
 }
 
-// MERGED: The changes of a table's content that client leases cause: events for their keys, and the
-// reclaiming and restoring of their entries. `replica/leases` explains the rules.
-
 impl<S: Store> TableContent<S> {
-    /// Publishes what readers have already seen of `key`: the end or the return of its leases.
-    /// This must precede every change of the key.
+    /// Publishes the pending events of `key` whose leases have ended or returned. Readers have seen
+    /// those changes already, so this must precede every change of the key.
     #[inline]
     fn settle_before_change(&mut self, key: &[u8]) {
         if self.replica.has_unsettled_keys() {
@@ -623,15 +647,15 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Settles `key`, and returns the bytes of its events.
+    /// Publishes the pending lease events of `key`, and returns their size in bytes.
     #[inline(never)]
     fn settle_key(&mut self, key: &[u8]) -> usize {
         let turned = self.replica.settle_key(key);
         self.feed.on_turned_leases(key, &turned, &self.replica)
     }
 
-    /// Settles the next `max_keys` keys of `lease`, or of any leases, and fewer once their events
-    /// have `max_bytes`. Returns false if there was nothing to do.
+    /// Publishes the pending events of the next `max_keys` keys of `lease`, or of any lease. Stops
+    /// early after `max_bytes` of events. Returns false if there was nothing to do.
     pub fn settle_keys(
         &mut self,
         lease: Option<LeaseId>,
@@ -653,7 +677,8 @@ impl<S: Store> TableContent<S> {
         true
     }
 
-    /// Moves the leases that the last change concerned to their phases.
+    /// Updates the phases of the leases that the last change affected, and publishes their first
+    /// events.
     #[inline(never)]
     fn follow_leases(&mut self) {
         for id in self.replica.refresh_leases() {
@@ -661,8 +686,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Reclaims the entry `dot` of `key`, which belongs to the lease `id`.
-    /// `is_stable` is true if the caller knows that every member has the entry.
+    /// Reclaims the entry `dot` of `key`, which belongs to the lease `id`. `is_stable` is true if
+    /// the caller knows that every node has the entry.
     pub fn reclaim_lease_entry(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         self.settle_before_change(key);
         self.replica.note_lease_reclaim(id, key, dot, is_stable);
@@ -673,22 +698,22 @@ impl<S: Store> TableContent<S> {
     /// Reclaims the grant `dot` that an op has just stored, before the lease `id` can become live.
     ///
     /// Suppose that node A grants a lease, and its op to node C is late. C gets `ada` from node B,
-    /// finds no grant, and reclaims `ada`. With the grant, C would show the lease without `ada`.
-    /// So C treats the lease like any that it has freed: a sync restores it, the grant last.
+    /// finds no grant, and reclaims `ada`. With the grant, C would show the lease without `ada`. So
+    /// C treats the lease like any that it has freed: a sync restores it, the grant last.
     #[cold]
     fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         self.reclaim_lease_entry(id, key, dot, false);
-        // The lease may be live on the other nodes, so the dot must not die of age here.
+        // The lease may be live on other nodes, so the dot must stay restorable for long.
         self.replica.reclaimed_mut().note_possibly_shared();
         self.request_reclaimed();
     }
 
-    /// Decides about an entry of the lease `id` that a peer has reclaimed.
+    /// Keeps or reclaims an entry of the lease `id`, now that a peer has reclaimed the entry.
     fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         match self.replica.lease(id).map(|lease| lease.phase) {
             Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
-            // Without an offer, because two such nodes would offer each other syncs for ever. This
-            // node frees the lease by itself, unless a renewal arrives.
+            // Keep the entry, but offer no sync: two such nodes would offer each other syncs for
+            // ever. This node frees the lease by itself, unless a renewal arrives.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
             _ => self.reclaim_lease_entry(id, key, dot, false),
         }
@@ -708,8 +733,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Makes the table ask all peers for a sync, because one of them may have live records that
-    /// this node has reclaimed.
+    /// Schedules a sync with every peer, because one of them may have live records that this node
+    /// has reclaimed.
     pub fn request_reclaimed(&mut self) {
         self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
     }

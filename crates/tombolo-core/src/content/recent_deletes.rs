@@ -1,12 +1,17 @@
-//! Renewals that are concurrent with the delete of their value (rule 9).
+//! Keeps a TTL update from bringing back a value that was deleted concurrently
+//! (rule "Expiry and clocks").
 //!
-//! A renewal is a new event, which a concurrent delete has not seen. In a table without tombstones
-//! it would bring the deleted value back. So each replica remembers which values were deleted,
-//! until every member has the deletes. A renewal of such a value is *overtaken*, and the replica
-//! deletes it by a write of its own. Forgetting a delete early loses no data: the renewal stays.
+//! Suppose that node A runs `DEL k` while node B runs `EXPIRE k 60`. B's TTL update is a new
+//! version with the old value, and A's delete has not seen it. In a table without tombstones, `k`
+//! would be back after the merge.
 //!
-//! A delete names the original of only one value, but in a bag it may remove many. For example, the
-//! leases A and B each have a copy of `ada`, and `SREM` removes both. A replica therefore also
+//! So both writes name the original write that created the value, and each replica remembers the
+//! deleted originals until every node has the deletes. A TTL update with such an original is
+//! *stale*, and the replica deletes it by a write of its own. If a delete is forgotten early, no
+//! data is lost: the TTL update stays.
+//!
+//! A delete names only one original, but in a bag it may remove several values. For example, the
+//! leases L and M each have a copy of `ada`, and `SREM` removes both. A replica therefore also
 //! remembers each copy that it removes when it writes or applies the delete.
 
 use crate::causality::{Dot, VersionVector};
@@ -27,20 +32,21 @@ const MIN_REMEMBERED_DELETES: usize = 100_000;
 /// Number of deletes that are remembered even under memory pressure.
 const REMEMBERED_UNDER_PRESSURE: usize = 10_000;
 
-/// The recently deleted values, and the renewals of those values that the table holds.
+/// The recently deleted values of a table, in two generations, and the stale TTL updates that were
+/// found.
 #[derive(Default, Debug)]
 pub struct RecentDeletes {
     newer: DeleteGeneration,
     older: DeleteGeneration,
-    /// The keys that may hold an overtaken renewal, each with the deleted value.
+    /// The keys that may have a stale TTL update, each with the original of the deleted value.
     overtaken: BTreeSet<(Box<[u8]>, OriginalWrite)>,
-    /// True while the table is held apart from an island.
+    /// True while the table's merge with another side is blocked.
     is_merge_blocked: bool,
-    /// Number of deletes that did not fit, since the table last asked.
+    /// The number of deletes that were forgotten early since [`RecentDeletes::take_dropped_count`].
     dropped_count: u64,
 }
 
-/// One generation of remembered deletes, which is forgotten as a whole.
+/// One generation of remembered deletes. All its deletes are forgotten together.
 #[derive(Default, Debug)]
 struct DeleteGeneration {
     /// A hash of the key and the original of each deleted value.
@@ -55,27 +61,27 @@ impl DeleteGeneration {
     }
 }
 
-/// Renewals of a value that was deleted.
+/// The TTL updates of a value that was deleted concurrently.
 #[derive(Debug)]
 pub struct StaleTtlUpdates {
-    /// The key that holds the renewals.
+    /// The key that has the TTL updates.
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: OriginalWrite,
-    /// The epoch of the renewals, which their delete takes too.
+    /// The config version of the TTL updates. Their delete gets the same one.
     pub config_version: u8,
-    /// The dots of the renewals.
+    /// The dots of the TTL updates.
     pub dots: Vec<Dot>,
 }
 
 /// Returns the hash under which a deleted value of `key` is remembered.
 fn hash_of_value(key: &[u8], original: OriginalWrite) -> u64 {
-    // Without `mix`, similar short keys with similar stamps would collide.
+    // Without `mix`, similar short keys with similar timestamps would collide.
     xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.timestamp.0)))
 }
 
 impl RecentDeletes {
-    /// Notes an event of `key` that the replica has written or merged.
+    /// Checks a version of `key` that the replica has just written or merged.
     #[inline]
     pub fn on_version<S: Store>(
         &mut self,
@@ -89,7 +95,7 @@ impl RecentDeletes {
         self.on_version_with_original(key, version, original, replica);
     }
 
-    /// Notes a renewal or a delete of the value that the write `original` has made.
+    /// Handles a TTL update or a delete of the value that `original` created.
     #[inline(never)]
     fn on_version_with_original<S: Store>(
         &mut self,
@@ -98,7 +104,8 @@ impl RecentDeletes {
         original: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
+        // A TTL record uses `original` for the creation time of its collection. Its delete must not
+        // remove concurrent TTL records.
         if replica.store().may_hide_others(key) {
             return;
         }
@@ -111,7 +118,7 @@ impl RecentDeletes {
         }
     }
 
-    /// Remembers the values that `delete` has removed, and notes their renewals that `key` still
+    /// Remembers the values that `delete` has removed, and notes their TTL updates that `key` still
     /// has. `delete` must be the replica's last change, and `named` is the original in its mark.
     fn on_delete<S: Store>(
         &mut self,
@@ -120,7 +127,8 @@ impl RecentDeletes {
         named: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // A tombstone also removes values that its writer had not seen.
+        // A tombstone also removes values that its writer had not seen, so those must not be
+        // remembered as deleted copies.
         let removes_copies =
             replica.is_bag() && !replica.remembers_deletes_of(delete.meta.config_version);
         let copies =
@@ -139,8 +147,8 @@ impl RecentDeletes {
         });
     }
 
-    /// Forgets all deletes, and remembers none while the table `is_merge_blocked` apart from an island. That
-    /// island may be chosen, and then its values win, whatever was deleted here.
+    /// Forgets all deletes, and remembers none while a merge is blocked. An operator may choose the
+    /// other side, whose values then win, whatever was deleted here.
     pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
         if is_merge_blocked || self.is_merge_blocked {
             *self = RecentDeletes {
@@ -160,7 +168,7 @@ impl RecentDeletes {
         self.newer.last.raise(delete.origin, delete.seq);
     }
 
-    /// Takes the next overtaken renewals that the replica still holds.
+    /// Takes the next stale TTL updates that the replica still has.
     pub fn take_stale_ttl_updates<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -173,9 +181,9 @@ impl RecentDeletes {
         }
     }
 
-    /// Forgets the older deletes once they are stable: every renewal whose writer had not seen them
-    /// has arrived by then. `stable` returns the sequence number up to which the dots of an origin
-    /// are stable.
+    /// Forgets the older deletes once they are stable: every TTL update whose writer had not seen
+    /// them has arrived by then. `stable` returns the sequence number up to which the dots of an
+    /// origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
         if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
             self.older = mem::take(&mut self.newer);
@@ -191,7 +199,7 @@ impl RecentDeletes {
         }
     }
 
-    /// Returns the number of deletes that did not fit since the last call.
+    /// Returns the number of deletes that were forgotten early since the last call.
     pub fn take_dropped_count(&mut self) -> u64 {
         mem::take(&mut self.dropped_count)
     }
@@ -203,8 +211,8 @@ impl RecentDeletes {
 }
 
 impl StaleTtlUpdates {
-    /// Returns the renewals under `key` of the value that `original` created. It skips those of
-    /// epochs with tombstones, where their delete could remove other values of the key.
+    /// Finds the TTL updates under `key` of the value that `original` created. It skips those of
+    /// config versions with tombstones, where their delete could remove other values of the key.
     fn find<S: Store>(
         replica: &Replica<S>,
         key: &[u8],

@@ -1,33 +1,41 @@
-//! The keys that have gained something by the writes of other nodes, while this one leads an
-//! ordered table. A watched key may come and go between the check of its asker and the execution.
+//! Lets the leader of an ordered table check `WATCH` against the writes of other nodes.
+//!
+//! Suppose that a client of node B watches `k`, which is missing. Another site sets `k` and deletes
+//! it again, and both writes reach leader A before B has seen them. `k` looks unchanged on A, but
+//! the transaction must fail.
+//!
+//! So the leader remembers which key each recent write of another node has added to. A request says
+//! up to which dots its requester has checked the watched keys, and the leader checks the rest with
+//! [`RemoteWrites::leaves_unchanged`]. If the leader has forgotten one of those writes, the keys
+//! count as changed.
 
 use crate::causality::{Dot, VersionVector};
 use crate::id::Incarnation;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of gains that are remembered, in about 1 MiB. They must cover the writes that a leader
-/// has and an asker lacks.
+/// The number of writes that are remembered, in about 1 MiB. It should exceed the number of writes
+/// that a leader has and a requester lacks.
 const MAX_REMOTE_WRITES: usize = 16_384;
 
-/// The latest gains that ops and syncs have brought.
+/// The keys to which the latest ops and syncs have added a value.
 #[derive(Debug)]
 pub struct RemoteWrites {
     /// The hash of the key that each write has added to.
     keys: BTreeMap<Dot, u64>,
-    /// Those writes, in the order of their arrival.
+    /// The dots of `keys`, in the order of their arrival.
     order: VecDeque<Dot>,
-    /// The writes whose gains may be missing.
+    /// The writes that may be missing from `keys`, because they are too old.
     forgotten: VersionVector,
 }
 
 impl RemoteWrites {
-    /// Begins in a table whose records may reflect the writes `before`.
+    /// Starts tracking in a table whose records may already reflect the writes `before`.
     pub fn after(before: VersionVector) -> RemoteWrites {
         RemoteWrites { keys: BTreeMap::new(), order: VecDeque::new(), forgotten: before }
     }
 
-    /// Notes that `key` has gained something by the write `dot`.
+    /// Records that the write `dot` has added a value to `key`.
     pub fn note(&mut self, key: &[u8], dot: Dot) {
         if self.keys.insert(dot, xxh3_64(key)).is_none() {
             self.order.push_back(dot);
@@ -40,8 +48,8 @@ impl RemoteWrites {
         }
     }
 
-    /// Returns true if it is certain that the writes `after + 1..=last` of `origin` have brought
-    /// none of `keys` anything. A write that was dead before it arrived has brought nothing.
+    /// Returns true if it is certain that the writes `after + 1..=last` of `origin` have added
+    /// nothing to `keys`. A write that was overwritten before it arrived has added nothing.
     pub fn leaves_unchanged(
         &self,
         keys: &[&[u8]],

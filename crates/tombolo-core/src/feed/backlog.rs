@@ -10,8 +10,9 @@
 //! have read it. So the backlog is empty while the readers keep up.
 //!
 //! The backlog has a limit too, beyond which a reader gets [`TooOld`](super::TooOld). The largest
-//! step does not count towards the limit. A step is all that happens under one hold of the table's
-//! lock, such as a transaction, so no reader can take its first change before the last one is made.
+//! step does not count towards the limit. A step is all that happens under one acquisition of the
+//! table's lock, such as a transaction, so no reader can take its first change before the last one
+//! is made.
 
 use super::{KeyChange, size};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -24,7 +25,7 @@ pub type ShrinkChange = fn(&mut KeyChange);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct BacklogReader(u64);
 
-/// The changes that have left the feed, and that a reader still needs.
+/// The changes that have left the feed, but that a reader has not read yet.
 #[derive(Default, Debug)]
 pub(super) struct Backlog {
     /// The number of the last change that each reader has read.

@@ -1,9 +1,16 @@
-//! The values that expire soon, so that the feed can tell each at its time.
+//! An index of the values that expire soon, so that the feed can publish each expiry on time.
 //!
-//! A sweep removes a value seconds after its expiry (rule 9). This index has the expiries of the
-//! next minute, and a walk over the table refills it. An expiry that does not fit is told by the
-//! sweep. The fields of a hash are also listed by their hash, because one announcement stands for
-//! all of them that are due.
+//! Suppose that `k` expires at second 10. Readers stop seeing `k` at once, but the sweep removes it
+//! only seconds later (rule "Expiry and clocks"). A client that waits for the `expired`
+//! notification should not wait for the sweep.
+//!
+//! So this index lists the expiries of the next minute in order. A walk over the table refills it.
+//! If the index is full, it leaves out the latest expiries, and the sweep publishes those that it
+//! misses.
+//!
+//! The fields of a hash can expire by themselves. Redis sends one notification for all fields that
+//! expire together, which the store builds as an *announcement*. So the index also lists expiring
+//! fields by their hash.
 
 use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
@@ -12,30 +19,31 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Memory limit of the index, and the memory of an item beside its key, in bytes.
+/// The memory limit of the index, in bytes.
 const MAX_INDEX_BYTES: usize = 16 << 20;
 
 const ITEM_OVERHEAD: usize = 64;
 
 type ExpiryItem = (Millis, Box<[u8]>);
 
-/// The keys of a table by the expiries of their values.
+/// The records of a table that expire soon, ordered by expiry time.
 #[derive(Debug)]
 pub struct ExpiryIndex {
-    /// The values that were not told as expired. True for a field whose expiry was announced.
+    /// The expiries that were not published yet. The value is true for a hash field whose expiry
+    /// was already announced.
     waiting: BTreeMap<ExpiryItem, bool>,
-    /// The waiting fields for which no announcement was tried, each after the key of its hash.
+    /// The hash fields in `waiting` that still need an announcement, by the key of their hash.
     fields: BTreeSet<(Box<[u8]>, ExpiryItem)>,
     /// The time up to which fields may have been announced.
     announced_until: Millis,
-    /// Returns the key of the hash whose field a record holds.
+    /// Returns the key of the hash, if a record is a hash field.
     hash_of: fn(&[u8]) -> Option<&[u8]>,
-    /// The values that were told as expired, and that no sweep has removed yet.
+    /// The expiries that were published, but whose values no sweep has removed yet.
     published: BTreeSet<ExpiryItem>,
     bytes: usize,
-    /// The earliest expiry that was left out.
+    /// The earliest expiry that is missing from the index.
     left_out: Option<Millis>,
-    /// Start of the next step of the walk, while one is under way.
+    /// Where the refilling walk continues, while one is under way.
     walk: Option<WalkCursor>,
 }
 
@@ -54,7 +62,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Notes that a value of `key` expires `at` a time.
+    /// Adds a value of `key` that expires at the time `at`, if that is near and the index has
+    /// space.
     pub fn insert(&mut self, at: Millis, key: &[u8], now: Millis) {
         if at > now.plus(EXPIRY_LOOKAHEAD) || self.left_out.is_some_and(|first| first <= at) {
             return self.leave_out(at);
@@ -81,7 +90,7 @@ impl ExpiryIndex {
         self.waiting.insert(item, false);
     }
 
-    /// Keeps the expiry of a field from being announced. It is still told.
+    /// Excludes a hash field from announcements. Its expiry is still published as a change.
     pub fn unlist_field(&mut self, item: &ExpiryItem) {
         if let Some(hash) = (self.hash_of)(&item.1)
             && self.fields.remove(&(hash.into(), item.clone()))
@@ -90,8 +99,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Keeps an expiry that was inserted from being told, also by the sweep. Returns `None` unless
-    /// it was still to be told, and then true if it was announced.
+    /// Marks an expiry as published, so that neither the index nor the sweep publishes it again.
+    /// Returns whether it was announced, or `None` if it was not waiting.
     pub fn mark_published(&mut self, at: Millis, key: &[u8]) -> Option<bool> {
         let (item, is_announced) = self.waiting.remove_entry(&(at, key.into()))?;
         self.unlist_field(&item);
@@ -99,7 +108,7 @@ impl ExpiryIndex {
         Some(is_announced)
     }
 
-    /// Returns true if the expiry of a value of `key` at this time was told.
+    /// Returns true if the expiry of `key` at the time `at` was published.
     pub fn was_published(&self, at: Millis, key: &[u8]) -> bool {
         !self.published.is_empty() && self.published.contains(&(at, key.into()))
     }
@@ -109,7 +118,8 @@ impl ExpiryIndex {
         !self.fields.is_empty()
     }
 
-    /// The hash of the next value to be told, if that is a field which has expired by `now`.
+    /// If the next expiry is that of a hash field, and is due at `now`, returns the key of the
+    /// hash.
     pub fn next_hash(&self, now: Millis) -> Option<Box<[u8]>> {
         let ((at, record), _) = self.waiting.first_key_value()?;
         (self.hash_of)(record).filter(|_| *at <= now).map(Box::from)
@@ -139,7 +149,8 @@ impl ExpiryIndex {
         announcement
     }
 
-    /// Lists the announced fields again that are back, because the time was set back to `now`.
+    /// Makes announced fields wait again that are visible again, because the clock was set back to
+    /// `now`.
     fn relist_fields(&mut self, now: Millis) {
         let after = |at: Millis| (at.plus(1), Box::default());
         let back = after(now)..after(core::mem::replace(&mut self.announced_until, now));
@@ -152,7 +163,7 @@ impl ExpiryIndex {
         self.left_out = Some(self.left_out.map_or(at, |first| first.min(at)));
     }
 
-    /// Notes that a value is gone. Returns true if its expiry was told.
+    /// Removes the expiry of a value that is gone. Returns true if the expiry was published.
     pub fn remove(&mut self, at: Millis, key: &[u8]) -> bool {
         let item = (at, key.into());
         let was_published = self.published.remove(&item);
@@ -163,13 +174,14 @@ impl ExpiryIndex {
         was_published
     }
 
-    /// The earliest expiry that was not told.
+    /// The earliest expiry that was not published.
     pub fn next(&self) -> Option<Millis> {
         self.waiting.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Takes a key whose value has expired by `now`, or is back because the time was set back.
-    /// Returns the deadline and the key, and true if the expiry was announced.
+    /// Takes the next value whose visibility has changed by `now`: it has expired, or is back
+    /// because the clock was set back. Returns its deadline and key, and true if its expiry was
+    /// announced.
     pub fn take_turned(&mut self, now: Millis) -> Option<(ExpiryItem, bool)> {
         if self.next().is_some_and(|at| at <= now) {
             let (item, is_announced) = self.waiting.pop_first()?;
@@ -183,8 +195,7 @@ impl ExpiryIndex {
         Some((item, false))
     }
 
-    /// Adds what the index lacks at `now`, with at most one step of the walk. Returns true if more
-    /// steps follow.
+    /// Does at most one step of the walk that refills the index. Returns true if more steps follow.
     pub fn refill(&mut self, store: &impl Store, now: Millis) -> bool {
         if now < self.announced_until {
             self.relist_fields(now);

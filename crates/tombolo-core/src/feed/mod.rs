@@ -1,9 +1,24 @@
-//! The change feed: numbered changes of each key, for watchers of the table.
+//! The change feed: a numbered log of the changes that readers of a table can see.
 //!
-//! A watcher that starts from a key's value and applies the key's changes in order ends with the
-//! current value. No change is left out, but a change may be published twice, and a delete may be
-//! published for a key that held nothing. Readers stop seeing an expired value at once, and its
-//! delete is published when the sweep removes the value, or [on time](Feed::publish_expiries).
+//! Watchers, keyspace notifications and client-side caching all read this feed. For example,
+//! `SET k 1`, `SET k 2` and `DEL k` publish an `Insert`, an `Update` and a `Delete` with
+//! consecutive numbers. A watcher remembers the last number that it has read. If it falls too far
+//! behind, it gets [`TooOld`] and starts over from the table's content.
+//!
+//! Most changes follow directly from a write ([`Feed::on_change`]). Two kinds have no write:
+//!
+//! - **Expiry.** Readers stop seeing a value at its deadline. Its `Delete` is published when the
+//!   sweep removes the value, or [on time](Feed::publish_expiries) if a watcher wants that.
+//! - **Owners.** With `owner_down=hide`, records are hidden and shown as their owner goes down and
+//!   returns. Such an owner has *turned*. The feed finds its records by a scan in short steps.
+//!
+//! A transaction that carries keyspace notifications first puts a special record, the *bracket*,
+//! and deletes it after its last write. Watchers attribute the changes in between to the
+//! transaction, so the feed keeps unrelated expiries out of that range.
+//!
+//! Invariant: a watcher that starts from a key's value and applies the key's changes in order ends
+//! with the current value. No change is left out. But a change may be published twice, and a delete
+//! may be published for a key that had no value.
 
 mod backlog;
 pub(crate) mod expiry_index;
@@ -23,13 +38,14 @@ use alloc::vec::Vec;
 use backlog::Backlog;
 use expiry_index::ExpiryIndex;
 
-/// Bytes that a change takes in memory besides its key and its value.
+/// Bytes that a change applies memory besides its key and its value.
 const CHANGE_OVERHEAD: usize = 128;
 
 /// Number of expiries that are published in one step.
 const MAX_EXPIRIES_PER_STEP: usize = 256;
 
-/// Bytes after which such a step ends early, so that watchers do not fall behind.
+/// The bytes after which a step of publishing expiries ends early, so that watchers do not fall
+/// behind.
 const MAX_EXPIRED_BYTES_PER_STEP: usize = 256 << 10;
 
 /// Bytes of the newest changes that [`Feed::trim`] keeps, so that a watch can still be resumed.
@@ -47,13 +63,15 @@ pub enum ChangeKind {
     Update,
     /// The key no longer has a visible value.
     Delete,
-    /// The key no longer has a visible value, because the owner of its value is down (rule 10),
-    /// or because a clear marker has deleted the value earlier (rule 15).
+    /// The key no longer has a visible value, because the value's owner is down
+    /// (rule "Hidden owners"). Also published when an element is freed that a range tombstone had
+    /// deleted earlier (rule "Range tombstones").
     Hidden,
-    /// A value became visible because its owner is up, or because the owner of a sibling is down.
-    /// For the lifetime of a collection: its deadline has passed (rule 18).
+    /// A value became visible, because its owner is up again or the owner of a sibling is down. For
+    /// the TTL record of a collection, this kind means that the collection has expired
+    /// (rule "Expired collections").
     Shown,
-    /// The key holds more concurrent values than before, and they differ (rule 8).
+    /// The key has more concurrent values than before, and they differ (rule "Siblings").
     Conflict,
 }
 
@@ -71,10 +89,11 @@ pub struct KeyChange {
     pub value: Arc<[u8]>,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
-    /// True if the key holds several differing values. The table's policy picks the visible value,
+    /// True if the key has several differing values. The table's policy picks the visible value,
     /// and must be called when the change is read, outside of every lock.
     pub contested: bool,
-    /// True for the expiry of a field that an earlier change has announced.
+    /// True for the expiry of a hash field whose notification an earlier change has already
+    /// carried.
     pub is_announced: bool,
 }
 
@@ -103,23 +122,25 @@ struct ActiveFeed {
     head: u64,
     /// The value of `head` at the last call of [`Feed::take_changed`].
     taken: u64,
-    /// Owners that went up or down, and whose records are being scanned.
+    /// The owners that went up or down, and whose records the current scan looks for.
     turned: BTreeSet<Incarnation>,
-    /// Owners that went up or down during that scan. They wait for the next one, because a scan
-    /// that started again would repeat its changes.
+    /// The owners that went up or down during the current scan. They wait for the next scan,
+    /// because a restarted scan would repeat its changes.
     turned_next: BTreeSet<Incarnation>,
     /// Start of the next step of the scan for those owners' records; `None` when the scan is
     /// complete.
     next: Option<WalkCursor>,
-    /// Keys that the scan found and whose change is still to be published, each with the kind of
-    /// that change if it shows a value.
+    /// The keys that the scan has found and that are still to be published. Each has the kind of
+    /// change to publish if the key has a visible value.
     due: Vec<(Box<[u8]>, ChangeKind)>,
-    /// `None` until a watcher asks for expiries on time.
+    /// `None` until a watcher calls for expiries on time.
     expiries: Option<ExpiryIndex>,
-    /// See [`Feed::publish_expiries`].
+    /// The key of the record whose put and delete enclose a transaction. See
+    /// [`Feed::publish_expiries`].
     bracket: &'static [u8],
     is_in_bracket: bool,
-    /// The values that `bracket` has had, until the transaction that it encloses begins to write.
+    /// The notifications of the current transaction, collected from the values of `bracket` until
+    /// the transaction's first write.
     announced: Vec<u8>,
 }
 
@@ -144,8 +165,9 @@ impl Feed {
         self.active.as_ref().ok_or(TooOld)?.since(&VecDeque::new(), number, limit)
     }
 
-    /// Keeps the changes after the number `read` for a new reader, also beyond the limit of the
-    /// feed. Such changes pass through `shrink`, which must be the same for all readers.
+    /// Registers a reader that has read up to the number `read`. Its unread changes are kept even
+    /// beyond the feed's limit, after `shrink` has removed what the reader does not need. All
+    /// readers must pass the same `shrink`.
     pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
         let active = self.active.as_mut().expect("a reader has begun to watch");
         active.backlog.add_reader(read, shrink)
@@ -175,7 +197,7 @@ impl Feed {
         active.changes.clear();
         active.bytes = 0;
         active.backlog.clear();
-        // Even a watcher that has read every change must miss one.
+        // Skip a number, so that even a watcher that has read every change gets `TooOld`.
         active.head += 1;
     }
 
@@ -198,9 +220,12 @@ impl Feed {
         core::mem::replace(&mut active.taken, active.head) != active.head
     }
 
-    /// Announces the expired fields of the key that the record `key` belongs to, before that is
-    /// changed at `time`. In a bracket, does so for the keys that the transaction has announced:
-    /// it need not write them, and a field that arrives with it must not expire before it.
+    /// Announces the expired fields of the hash that the record `key` belongs to, before the record
+    /// changes at `time`.
+    ///
+    /// Inside a bracket, it does so for all keys in the transaction's notifications instead. The
+    /// transaction need not write each of those keys, and a field that arrives with the transaction
+    /// must not expire before it.
     #[inline]
     pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
         match self.active.as_ref().filter(|active| active.bracket != key) {
@@ -224,12 +249,13 @@ impl Feed {
                 self.publish_overtaken(key, before, replica.change_time(), replica);
                 self.publish_string_beside(key, after, replica);
             }
-            // The end of a lease or a process is told once, when its records are hidden.
+            // Do not publish the removal of values that watchers already know as expired or hidden.
             let was_published = self.follow_expiries(key, before, after, replica)
                 || before
                     .iter()
                     .all(|it| after.contains(it) || self.was_published_as_hidden(key, it, replica));
-            // Each node sweeps for itself, so an expired value may still lie beside the next one.
+            // Each node sweeps by itself, so an expired value may still be stored beside its
+            // successor.
             if !was_published || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
@@ -239,17 +265,20 @@ impl Feed {
         }
     }
 
-    /// Publishes the values that have expired, for a watcher that does not wait for the sweep. From
-    /// the first call on, a change follows the expiry of its own key, and one step of the others.
-    /// Returns true if more are due.
+    /// Publishes the expiries that are due, for watchers that cannot wait for the sweep. Returns
+    /// true if more are due.
     ///
-    /// Between the put and the delete of the record `bracket`, an expiry would pass for a write of
-    /// the transaction that these enclose. So only those of the written keys are published there,
-    /// each right after a [`Shown`](ChangeKind::Shown) of `bracket`.
+    /// From the first call on, every change is preceded by the expiry of its own key, and by one
+    /// step of the other due expiries.
     ///
-    /// The expiry of fields is [announced](Store::announce_expiry) first, and before a later
-    /// write of their key, in the value of a [`Hidden`](ChangeKind::Hidden) of `bracket`. Fields
-    /// that arrive expired, and outside of a bracket, are not announced.
+    /// `bracket` is the key of the record whose put and delete enclose a transaction. Between the
+    /// two, watchers would take any expiry for a write of the transaction. So only the expiries of
+    /// the written keys are published there, each marked by a preceding
+    /// [`Shown`](ChangeKind::Shown) change of `bracket`.
+    ///
+    /// Expired hash fields are first [announced](Store::announce_expiry), in the value of a
+    /// [`Hidden`](ChangeKind::Hidden) change of `bracket`. That happens before any later write of
+    /// their hash. Fields that are expired when they arrive outside of a bracket are not announced.
     pub fn publish_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
@@ -301,14 +330,15 @@ impl Feed {
         true
     }
 
-    /// Returns true if watchers know that all values of `key` which expire `at` a time are hidden.
+    /// Returns true if watchers already know that all values of `key` with the deadline `at` are
+    /// hidden.
     fn is_deadline_hidden<S: Store>(&self, key: &[u8], at: Millis, replica: &Replica<S>) -> bool {
         let mut due = replica.values(key);
         due.retain(|entry| entry.expires == Some(at));
         !due.is_empty() && due.iter().all(|entry| self.was_published_as_hidden(key, entry, replica))
     }
 
-    /// Returns true if the value `entry` of `key` is hidden, and no change is pending for that.
+    /// Returns true if the value `entry` of `key` is hidden, and that change was already published.
     fn was_published_as_hidden<S: Store>(
         &self,
         key: &[u8],
@@ -323,7 +353,9 @@ impl Feed {
             && !self.active.as_deref().is_some_and(is_scanned)
     }
 
-    /// Keeps the announcements that the bracket `values` now, or uses them at its delete.
+    /// Handles a change of the bracket record, which now has `values`. A put adds to the
+    /// transaction's notifications. The delete announces the expired fields of the keys in any
+    /// notifications that are left.
     fn follow_bracket<S: Store>(&mut self, values: &[Entry], replica: &Replica<S>) {
         let Some(piece) = values.last().and_then(|it| it.value.as_deref()) else {
             return self.announce_fields_ahead(replica.change_time(), replica);
@@ -335,7 +367,7 @@ impl Feed {
         }
     }
 
-    /// Announces the expired fields of the keys that the present transaction has announced.
+    /// Announces the expired fields of all keys that the current transaction's notifications name.
     fn announce_fields_ahead<S: Store>(&mut self, time: Millis, replica: &Replica<S>) {
         let Some(active) = &mut self.active else { return };
         for key in S::announced_keys(&core::mem::take(&mut active.announced)) {
@@ -355,7 +387,8 @@ impl Feed {
         }
     }
 
-    /// Publishes the expiry of a string whose key the record `part` begins anew, as a collection.
+    /// Publishes the expiry of a string before the record `part` creates a collection under the
+    /// same key.
     fn publish_string_beside<S: Store>(
         &mut self,
         part: &[u8],
@@ -366,14 +399,15 @@ impl Feed {
             && let Some(key) =
                 replica.store().key_gaining_from(part, value).filter(|key| *key != part)
         {
-            // An increment that arrives late was made while the string was there.
+            // An increment that arrives late may have been made before the string expired, so use
+            // the time of the write.
             let written = timestamp.millis().min(replica.change_time());
             self.publish_overtaken(key, &replica.values(key), written, replica);
         }
     }
 
-    /// Publishes the expiry of what `key` held `before` a change at `time`, if that still waits for
-    /// its turn.
+    /// Publishes the expiry of the values `before` of `key`, if they expired before a change at
+    /// `time` and the index has not published that yet.
     fn publish_overtaken<S: Store>(
         &mut self,
         key: &[u8],
@@ -400,7 +434,8 @@ impl Feed {
         }
     }
 
-    /// Notes the expiries of a change. Returns true if all values that went were told as expired.
+    /// Updates the expiry index for a change of `key`. Returns true if the expiry of every removed
+    /// value was already published.
     fn follow_expiries<S: Store>(
         &mut self,
         key: &[u8],
@@ -420,11 +455,13 @@ impl Feed {
             let new = entry.expires.filter(|at| !is_in(before, at));
             let Some((at, expiries)) = new.zip(self.expiries()) else { continue };
             expiries.insert(at, key, replica.time());
-            // A transaction that writes a value whose time is over announces that itself.
+            // A transaction that writes an already expired value carries its own notification for
+            // that.
             if is_in_bracket && at <= entry.timestamp.millis().min(replica.time()) {
                 expiries.mark_published(at, key);
             }
-            // Each field of a batch would be announced alone, before the next one arrives.
+            // Otherwise each expired field of a batch would be announced alone, before the next one
+            // arrives.
             if !is_in_bracket && at <= replica.change_time() {
                 expiries.unlist_field(&(at, key.into()));
             }
@@ -435,7 +472,8 @@ impl Feed {
             .all(|it| after.contains(it) || it.expires.is_some_and(|at| published.contains(&at)))
     }
 
-    /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).
+    /// Publishes the replica's last change, which has freed versions of `key` that a range
+    /// tombstone had deleted (rule "Range tombstones").
     pub fn on_cleared<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
         if let Some((before, after)) = replica.delta().values() {
             self.follow_expiries(key, before, after, replica);
@@ -447,7 +485,7 @@ impl Feed {
         }
     }
 
-    /// Publishes that the collection of the record `ttl_record` has expired.
+    /// Publishes that the collection of `ttl_record` has expired.
     pub fn on_expiry<S: Store>(&mut self, ttl_record: &[u8], replica: &Replica<S>) {
         if self.active.is_some() {
             self.publish(current_change(
@@ -488,7 +526,7 @@ impl Feed {
         let mut between = Vec::new();
         for entry in &values {
             let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
-                // Watchers still have an expired value, unless they were told of its expiry.
+                // Watchers still know an expired value, unless its expiry was published.
                 Some(true) => (!active.was_expiry_published(key, entry.expires), false),
                 Some(false) => (false, entry.as_ref().is_visible(time)),
                 None if replica.shows(&entry.as_ref(), time) => (true, true),
@@ -553,7 +591,8 @@ impl Feed {
 }
 
 impl ActiveFeed {
-    /// Returns at most `limit` changes after `number`. `older` are the changes before `changes`.
+    /// Returns at most `limit` changes after `number`. `older` has the changes that precede
+    /// `self.changes`.
     fn since(
         &self,
         older: &VecDeque<Arc<KeyChange>>,
@@ -564,7 +603,7 @@ impl ActiveFeed {
         // Change numbers have no gaps, so the first kept number follows from the last one.
         let missed = self.head - (older.len() + self.changes.len()) as u64;
         debug_assert!(kept.clone().next().is_none_or(|first| first.number == missed + 1));
-        // A number above the head comes from an earlier process, and is meaningless here.
+        // A number above the head was issued by an earlier process, and means nothing here.
         let known = number.checked_sub(missed).filter(|_| number <= self.head);
         let skip = known.ok_or(TooOld)? as usize;
         Ok(kept.skip(skip).take(limit).cloned().collect())
@@ -609,7 +648,7 @@ impl ActiveFeed {
             let values = replica.values(key);
             let stays =
                 shown(&values, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
-            // An owner has gone, and another has the same value, so readers see nothing new.
+            // An owner went down, but another owner has the same value, so readers see nothing new.
             if stays && !differ(&values.iter().collect::<Vec<_>>()) {
                 *shows = ChangeKind::Update;
             }
@@ -643,8 +682,8 @@ fn change_between<S: Store>(
     change_of_entry(key, kind, of, contested)
 }
 
-/// The change that readers see when the visible values of `key` go from `before` to `after`
-/// because owners were hidden or shown.
+/// The change that readers see when the visible values of `key` go from `before` to `after` because
+/// owners were hidden or shown.
 fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
     if before == after {
         return None;
@@ -658,8 +697,8 @@ fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyCh
     change_of_entry(key, kind, newest, differ(after))
 }
 
-/// The current state of `key` as a change: of kind `shows` if a value is visible, else
-/// `shows_none`.
+/// Describes the current state of `key` as a change. The kind is `shows` if a value is visible, and
+/// otherwise `shows_none`.
 fn current_change<S: Store>(
     key: &[u8],
     shows: ChangeKind,

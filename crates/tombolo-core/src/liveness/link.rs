@@ -1,21 +1,43 @@
-//! Measurements of a link, and the thresholds at which they change a peer's state.
+//! The health of one link: the driver's measurements, and the damping of links that keep breaking.
+//!
+//! # Samples
+//!
+//! A peer's state changes when a measurement of its link passes a threshold.
 //!
 //! Bytes arrive far too often to take the node's lock for each read. So the driver only records
-//! timestamps, and hands [`Liveness`](crate::liveness::Liveness) a [`LinkSample`] of each link on every tick.
+//! timestamps, and hands [`Liveness`](crate::liveness::Liveness) a [`LinkSample`] of each link on
+//! every tick.
 //!
-//! A node sends two kinds of pings, and any byte from the peer answers both. A *heartbeat* goes out
-//! about once a second. A *probe* goes out only while an answer is urgent, for example while a
-//! writer waits for the peer.
+//! A node sends two kinds of pings, and any byte from the peer replies both. A *heartbeat* goes out
+//! about once a second. A *probe* goes out only while a reply is urgent, for example while a writer
+//! waits for the peer.
 //!
-//! An answer on the control connection does not show that the data connection works. A firewall may
+//! A reply on the control connection does not show that the data connection works. A firewall may
 //! have dropped the state of only that connection. So the driver also sends *data probes*, and
 //! reports in [`LinkSample::data_stalled_for`] how long these have failed.
+//!
+//! # Flapping
+//!
+//! Writers stop waiting for a peer whose links keep breaking.
+//!
+//! Suppose that the network between nodes A and B passes small packets and drops large ones. The
+//! link comes up, breaks at the first large record, and comes up again. B is `Connected` most of
+//! the time, so A's writers would wait for B again and again, each time until the link breaks.
+//!
+//! From the second break on, B is therefore *flapping*. Writers skip B until a penalty has passed
+//! and B has caught up. The penalty doubles with each break. A link that lasts for
+//! [`FlapDamping::stable_after`] resets the count.
+//!
+//! There is one exception. If B was `Unresponsive` when its last link ended, as after a pause of
+//! its process, writers do wait for B. They would skip B within a second if it paused again, and
+//! B's clients expect to see all writes.
 
 use crate::time::Millis;
 use crate::timeouts::{BACKLOG_TRIAL, DATA_LANE_TIMEOUT, LivenessTimeouts, millis};
 use core::fmt;
 
-/// Bytes of a [`SkippedBacklog`] that never end a link. A new link would cost as much time.
+/// A [`SkippedBacklog`] of up to this many bytes never closes a link, because a new link would take
+/// as long.
 const HARMLESS_BACKLOG: u64 = 128 * 1024;
 
 /// The measurements of one link. All times are in milliseconds. The default value shows no fault.
@@ -34,19 +56,19 @@ pub struct LinkSample {
     /// Bytes of queued ops that writers would have to wait for. The driver measures them only while
     /// the peer is unresponsive.
     pub skipped_bytes: u64,
-    /// Bytes that were written to the data lane since the link came up.
+    /// Bytes that were written to the data connection since the link came up.
     pub data_bytes_sent: u64,
     /// Time since bytes last arrived on any connection of the link.
     pub silent_for: u64,
     /// Age of the oldest heartbeat after which nothing has arrived, or 0.
     pub heartbeat_age: u64,
-    /// Time since bytes last arrived on the data lane.
+    /// Time since bytes last arrived on the data connection.
     pub data_silent_for: u64,
-    /// Age of the oldest ping on the data lane whose own reply has not arrived, or 0.
+    /// Age of the oldest ping on the data connection whose own reply has not arrived, or 0.
     pub data_ping_age: u64,
-    /// Time for which the data lane has had bytes to send, and could write none.
+    /// Time for which the data connection has had bytes to send, and could write none.
     pub data_blocked_for: u64,
-    /// True if one of the two nodes has recently said that a long step delays its answers.
+    /// True if one of the two nodes has recently said that a long step delays its replies.
     pub is_busy: bool,
 }
 
@@ -86,7 +108,7 @@ impl LinkSample {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SkippedBacklog {
     bytes: u64,
-    /// [`LinkSample::data_bytes_sent`] when the peer answered again.
+    /// [`LinkSample::data_bytes_sent`] when the peer replied again.
     sent_before: u64,
     trial_ends: Millis,
 }
@@ -114,18 +136,18 @@ impl SkippedBacklog {
 /// The reason why the driver must close a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkFailure {
-    /// Nothing has arrived for the silence timeout, although a heartbeat was sent.
+    /// Nothing has arrived for the node timeout, although a heartbeat was sent.
     Silent {
         /// Time since bytes last arrived.
         millis: u64,
     },
-    /// The peer answers on another lane, but nothing arrives on the data lane.
+    /// The peer replies on another connection, but nothing arrives on the data connection.
     DataLaneSilent,
-    /// The peer does not read the data lane.
+    /// The peer does not read the data connection.
     DataLaneBlocked,
-    /// The peer answers again, but ops for it were dropped while it was unresponsive.
+    /// The peer replies again, but ops for it were dropped while it was unresponsive.
     QueueOverflowed,
-    /// The peer answers again, but writers would wait too long behind the ops that it has missed.
+    /// The peer replies again, but writers would wait too long behind the ops that it has missed.
     BacklogTooLong,
 }
 
@@ -148,20 +170,6 @@ impl fmt::Display for LinkFailure {
         }
     }
 }
-
-// MERGED: Flap damping: writers stop waiting for a peer whose links keep breaking.
-//
-// Suppose that the network between nodes A and B passes small packets and drops large ones. The
-// link comes up, breaks at the first large record, and comes up again. B is `Connected` most of
-// the time, so A's writers would wait for B again and again, each time until the link breaks.
-//
-// From the second break on, B is therefore *flapping*. Writers skip B until a penalty has passed
-// and B has caught up. The penalty doubles with each break. A link that lasts for
-// [`FlapDamping::stable_after`] resets the count.
-//
-// There is one exception. If B was `Unresponsive` when its last link ended, as after a pause of
-// its process, writers do wait for B. They would skip B within a second if it paused again, and
-// B's clients expect to see all writes.
 
 /// The times of flap damping, in milliseconds.
 #[derive(Clone, Copy, Debug)]

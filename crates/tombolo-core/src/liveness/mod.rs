@@ -1,7 +1,7 @@
 //! Failure detection: the one state machine that decides whether another node is alive.
 //!
-//! A node that stops answering may have crashed, may be suspended, or may run on the other side of
-//! a network partition. The parts of Tombolo must react at different speeds. A writer should stop
+//! A node that stops replying may have crashed, may be suspended, or may run on the other side of a
+//! network partition. The parts of Tombolo must react at different speeds. A writer should stop
 //! waiting for the node within a second, but the node's records should be hidden only once no other
 //! node reaches it either. If each part judged for itself, the parts could disagree. [`Liveness`]
 //! therefore keeps one [`PeerState`] for each process, and everything else asks for that state.
@@ -11,7 +11,7 @@
 //!
 //! | state | meaning | reported as |
 //! |---|---|---|
-//! | `Connected` | This node has a link to the peer, and the peer answers. | up |
+//! | `Connected` | This node has a link to the peer, and the peer replies. | up |
 //! | `Unresponsive` | The link is open, but a probe is overdue. Writers skip the peer. | up |
 //! | `Indirect` | There is no link, but a path of links leads through other nodes. | up |
 //! | `Suspect` | The last path was lost a moment ago, and may come back. | up |
@@ -19,7 +19,7 @@
 //! | `Ended` | There is no path, and the peer's port is closed or the peer said goodbye. | down |
 //!
 //! Two flags complete the state. A peer that said goodbye is reported as `left` in every state. A
-//! peer whose links keep breaking is *flapping* (see [`flapping`]).
+//! peer whose links keep breaking is *flapping* (see `link.rs`).
 //!
 //! # Inputs and transitions
 //!
@@ -30,15 +30,15 @@
 //! | a sample shows that no probe is overdue | `Unresponsive` | `Connected` |
 //! | a sample shows a [`LinkFailure`] | `Connected`, `Unresponsive` | the driver closes the link |
 //! | the link ends | `Connected`, `Unresponsive` | `Indirect` or `Suspect` |
-//! | the members' lists of links contain a path | any without a link | `Indirect` |
+//! | the nodes' lists of links contain a path | any without a link | `Indirect` |
 //! | the lists no longer contain a path | `Indirect` | `Suspect` |
 //! | the suspicion times out | `Suspect` | `Unreachable` |
 //! | a dial is refused, or the peer said goodbye | `Suspect`, `Unreachable` | `Ended` |
-//! | a process answers a dial, but does not link | `Ended` without a goodbye | `Unreachable` |
+//! | a process replies a dial, but does not link | `Ended` without a goodbye | `Unreachable` |
 //! | this process was paused | `Suspect` | `Suspect`, for longer by the pause |
 //!
-//! A member that this node has only heard of begins as `Unreachable`. [`LivenessTimeouts`] has all
-//! the timeouts.
+//! A node that is known only from gossip begins as `Unreachable`. [`LivenessTimeouts`] has all the
+//! timeouts.
 //!
 //! # Example
 //!
@@ -48,8 +48,8 @@
 //! 1. At 0.8 s, A's probe is overdue. C is `Unresponsive`, and A's writers go on without C.
 //! 2. At 3 s, A closes the link. B's list of links still names C, so C is `Indirect`. A reports C
 //!    as up, and sends published messages through B.
-//! 3. At 10 s, C's process is killed. B loses its link, and sends A its new list. C is `Suspect`
-//!    on both nodes.
+//! 3. At 10 s, C's process is killed. B loses its link, and sends A its new list. C is `Suspect` on
+//!    both nodes.
 //! 4. At 10.1 s, B dials C and is refused. C is `Ended` on B, which reports C as down.
 //! 5. A's dials get no answer, because of the cable. At 12.4 s, C is `Unreachable` on A, which now
 //!    reports C as down too.
@@ -57,8 +57,8 @@
 //! # Invariants
 //!
 //! - A peer is `Connected` or `Unresponsive` exactly while the node has a link to the peer.
-//! - A peer has a path exactly while it is `Connected`, `Unresponsive` or `Indirect`. So a peer
-//!   is never reported as down while the latest known list of a reachable node names the peer.
+//! - A peer has a path exactly while it is `Connected`, `Unresponsive` or `Indirect`. So a peer is
+//!   never reported as down while the latest known list of a reachable node names the peer.
 //! - Without a path, a peer is reported as down within `suspicion_timeout`, not counting the pauses
 //!   of this process.
 //! - [`Liveness::update`] returns each change of a reported state exactly once.
@@ -66,8 +66,8 @@
 //! # What is not decided here
 //!
 //! The driver only measures: it timestamps arriving bytes, and notices pauses of its own process.
-//! Being down does not end a membership; [`MembershipList`](crate::MembershipList) keeps the list of members.
-//! The Raft group of the strict tables has its own election timer.
+//! Being down does not end a membership; [`MembershipList`](crate::MembershipList) keeps the list
+//! of nodes. The Raft group of the strict tables has its own election timer.
 
 mod link;
 
@@ -86,15 +86,16 @@ use alloc::vec;
 use alloc::vec::Vec;
 use link::{LinkHistory, SkippedBacklog};
 
-/// Number of members that stay listed after their goodbye. The most recent ones are kept.
+/// The number of nodes that stay listed after they have left. The most recent ones are kept.
 const MAX_LEFT_LISTED: usize = 16;
 
 /// What this node knows about whether another process is alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerState {
-    /// This node has a link to the peer, and the peer answers.
+    /// This node has a link to the peer, and the peer replies.
     Connected,
-    /// The link is open, but a probe is overdue. Writers do not wait for the peer (rule 13).
+    /// The link is open, but a probe is overdue. Writers do not wait for the peer
+    /// (rule "Slow peers").
     Unresponsive,
     /// This node has no link to the peer, but a path of links leads there through other nodes.
     Indirect,
@@ -103,8 +104,8 @@ pub enum PeerState {
     Suspect,
     /// No path leads to the peer. Its process may be running behind a network partition.
     Unreachable,
-    /// No path leads to the peer, and its port refuses connections or it has said goodbye. A
-    /// process that is no longer a member is in this state too.
+    /// No path leads to the peer, and its port refuses connections or it has left cleanly. A
+    /// process that is no longer in the membership list is in this state too.
     Ended,
 }
 
@@ -144,14 +145,14 @@ impl NodeState {
     }
 }
 
-/// Cause of a member being down.
+/// Cause of a node being down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DownCause {
     /// The node shut down cleanly.
     Left,
-    /// The link was lost, and no node hears the member.
+    /// The link was lost, and no other node reaches the node either.
     Silent,
-    /// A newer process of the same name took the member's place.
+    /// A newer process of the same name took the node's place.
     Superseded,
 }
 
@@ -176,22 +177,23 @@ words!(Evidence, "kind of evidence",
     Evidence::Refused => "refused", Evidence::Answered => "answered");
 
 impl Evidence {
-    /// The kinds of evidence which suggest that a member that is down runs behind a partition.
+    /// The kinds of evidence which suggest that a node that is down runs behind a partition.
     pub const OF_RUNNING_PROCESS: [Evidence; 2] = [Evidence::Timeout, Evidence::Answered];
 }
 
-/// What the status shows about the liveness of one member.
+/// What the status shows about the liveness of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeLiveness {
     /// The reported state.
     pub state: NodeState,
-    /// The time at which the member entered `state`.
+    /// The time at which the node entered `state`.
     pub since: Millis,
-    /// The latest evidence about the member's process since its link was lost.
+    /// The latest evidence about the node's process since its link was lost.
     pub evidence: Evidence,
 }
 
-/// A change of the reported state of one process. `None` means that the process is not a member.
+/// A change of the reported state of one process. `None` means that the process is not in the
+/// membership list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StateChange {
     pub(crate) node: NodeId,
@@ -204,7 +206,8 @@ pub(crate) struct StateChange {
 struct Peer {
     id: NodeId,
     state: PeerState,
-    /// False for a linked process that a newer process of its name has superseded.
+    /// False for a linked process that is no longer in the membership list, because a newer process
+    /// of its name has superseded it.
     is_node: bool,
     has_left: bool,
     /// The state that [`Liveness::update`] has last returned.
@@ -231,7 +234,8 @@ struct Peer {
     suspect_until: Millis,
     /// In the state `Unresponsive`: [`LinkSample::queue_overflows`] when that state began.
     overflows_before: u64,
-    /// The ops that were queued when the state `Unresponsive` ended, until their trial is over.
+    /// The ops that were queued when the state `Unresponsive` ended, while this node measures how
+    /// fast they drain.
     backlog: Option<SkippedBacklog>,
     history: LinkHistory,
 }
@@ -266,7 +270,7 @@ impl Peer {
 
     /// Enters the state `Suspect`.
     ///
-    /// If the link to the peer has just timed out, the peer has already been silent for the silence
+    /// If the link to the peer has just timed out, the peer has already sent nothing for the node
     /// timeout, and only the rest of the suspicion remains. The links of other nodes time out a
     /// little later, so the peer may have been `Indirect` in between.
     fn suspect(&mut self, timeouts: &LivenessTimeouts, now: Millis) {
@@ -314,7 +318,7 @@ impl Peer {
     }
 }
 
-/// The failure detector of one node: the [`PeerState`] of every member and every linked process.
+/// The failure detector of one node: the [`PeerState`] of every node and every linked process.
 #[derive(Debug)]
 pub struct Liveness {
     me: Incarnation,
@@ -467,19 +471,19 @@ impl Liveness {
         self.advance(now)
     }
 
-    /// Marks the members that have just lost their paths, if they are several, and at least as many
+    /// Marks the nodes that have just lost their paths, if they are several, and at least as many
     /// as the nodes that remain.
     ///
     /// A firewall that resets connections, or a proxy that stops, looks like the end of all
     /// processes behind it. If that cuts A off from B and C, A must not conclude that it is the
-    /// only member left, because B and C still have a majority.
+    /// only node left, because B and C still have a majority.
     ///
     /// Processes that end one after the other are not marked. When B is killed, C sends A a list of
     /// links without B. So B loses its path before C does. Behind a firewall, C's last list still
     /// names B, and both lose their paths in the same update.
     ///
     /// The marks are cleared once this node and the peers that it reaches outnumber the marked
-    /// members, for example because new nodes have replaced those.
+    /// nodes, for example because new nodes have replaced those.
     fn note_lost_majority(&mut self, hops_before: &BTreeMap<Incarnation, Incarnation>) {
         let mut lost = Vec::new();
         let mut remaining = 1;
@@ -501,10 +505,10 @@ impl Liveness {
         }
     }
 
-    /// Searches breadth-first from this node's links, through the `links` that the members report.
+    /// Searches breadth-first from this node's links, through the `links` that the nodes report.
     ///
-    /// The list of a dead member is stale, but it does no harm: the search only reads the lists of
-    /// members that it has already reached.
+    /// The list of a dead node is stale, but it does no harm: the search only reads the lists of
+    /// nodes that it has already reached.
     fn find_paths(
         &self,
         links: &BTreeMap<Incarnation, &[Incarnation]>,
@@ -513,7 +517,7 @@ impl Liveness {
         let mut previous_hops: BTreeMap<_, _> = queue.iter().map(|it| (*it, self.me)).collect();
         let mut missing: BTreeSet<Incarnation> =
             links.keys().copied().filter(|node| !previous_hops.contains_key(node)).collect();
-        // In a full mesh no member is missing, and no list is read.
+        // In a full mesh no node is missing, and no list is read.
         while !missing.is_empty()
             && let Some(near) = queue.pop_front()
         {
@@ -528,8 +532,8 @@ impl Liveness {
     }
 
     /// Applies the transitions that are due at `now`, and returns the changes of the reported
-    /// states. Processes that are no longer members come first. Listeners know nodes by name, so
-    /// they must see a process go down before its successor comes up.
+    /// states. Processes that have dropped out of the membership list come first. Listeners know
+    /// nodes by name, so they must see a process go down before its successor comes up.
     pub(crate) fn advance(&mut self, now: Millis) -> Vec<StateChange> {
         let mut changes = Vec::new();
         self.peers.retain(|process, peer| {
@@ -566,7 +570,8 @@ impl Liveness {
         has_ended_any
     }
 
-    /// Returns true unless this node and its stable peers are more than half of a group of nodes.
+    /// Returns true unless this node and its linked peers that are not flapping are more than half
+    /// of a group of nodes.
     fn lacks_stable_majority(&self, is_in_group: fn(&Peer) -> bool) -> bool {
         let group = || self.peers.values().filter(|peer| is_in_group(peer));
         let is_stable = |peer: &&Peer| peer.state.is_linked() && !peer.history.is_flapping();
@@ -652,8 +657,8 @@ impl Liveness {
             && peer.unlinked_at.zip(last_seen).is_some_and(is_unnoticed)
     }
 
-    /// Returns what the status shows about `node`, which may also be this node, or a node that
-    /// left before this node started.
+    /// Returns what the status shows about `node`, which may also be this node, or a node that left
+    /// before this node started.
     pub fn report(&self, node: &NodeInfo) -> NodeLiveness {
         let process = node.id.incarnation();
         if let Some(Peer { reported: Some(state), since, evidence, .. }) = self.peers.get(&process)
@@ -674,19 +679,19 @@ impl Liveness {
         up.map(|(process, _)| *process).chain([self.me]).collect()
     }
 
-    /// Returns true if nothing more is to be expected from `process`: it is `Ended`, has said
-    /// goodbye, or is no longer a member.
+    /// Returns true if nothing more is to be expected from `process`: it is `Ended`, has left, or
+    /// is no longer in the membership list.
     pub fn has_ended(&self, process: Incarnation) -> bool {
         let is_gone = |peer: &Peer| !peer.is_node || peer.has_left;
         self.state(process) == PeerState::Ended || self.peers.get(&process).is_some_and(is_gone)
     }
 
-    /// Returns true if the member `id` cannot be running behind a partition, so that majorities
-    /// need not count it.
+    /// Returns true if the node `id` cannot be running behind a partition, so that majorities need
+    /// not count it.
     ///
     /// This is stricter than [`Liveness::has_ended`]. If the link timed out before the port began
     /// to refuse connections, both may be the work of a firewall. So may the loss of half of the
-    /// members at once.
+    /// nodes at once.
     pub fn has_surely_ended(&self, id: &NodeId) -> bool {
         self.peers.get(&id.incarnation()).is_some_and(|peer| {
             let may_be_cut_off = peer.was_dropped_here || peer.was_lost_with_majority;
@@ -694,10 +699,10 @@ impl Liveness {
         })
     }
 
-    /// Returns true if this node, called `my_name`, is linked with more than half of the members,
-    /// itself included. Exactly half is a majority if it has the member with the lowest name.
+    /// Returns true if this node, called `my_name`, is linked with more than half of the nodes,
+    /// itself included. Exactly half is a majority if it has the node with the lowest name.
     ///
-    /// All members count that have not said goodbye, even those that have ended.
+    /// All nodes count that have not said goodbye, even those that have ended.
     pub fn is_linked_with_majority(&self, my_name: &str) -> bool {
         let nodes = self.peers.values().filter(|peer| peer.is_node && !peer.has_left);
         let (linked, absent): (Vec<&Peer>, Vec<&Peer>) =
@@ -722,7 +727,7 @@ impl Liveness {
         })
     }
 
-    /// Returns true if a member is up without a link, so that its state may change soon.
+    /// Returns true if a node is up without a link, so that its state may change soon.
     pub(crate) fn is_unsettled(&self) -> bool {
         let is_up = |peer: &Peer| peer.reported == Some(NodeState::Up);
         self.peers.values().any(|peer| is_up(peer) && !peer.state.is_linked())
@@ -734,14 +739,14 @@ impl Liveness {
         flapping.map(|(process, _)| *process).collect()
     }
 
-    /// Returns the peers that writers do not wait for (rule 13).
+    /// Returns the peers that writers do not wait for (rule "Slow peers").
     pub fn skipped_by_writers(&self) -> BTreeSet<Incarnation> {
         let skipped = self.peers.iter().filter(|(_, peer)| peer.is_skipped_by_writers());
         skipped.map(|(process, _)| *process).collect()
     }
 
-    /// Returns the name of each member that is up, but that writers skip because it is flapping,
-    /// with the number of times that its link broke. The names are sorted.
+    /// Returns the name of each node that is up, but that writers skip because it is flapping, with
+    /// the number of times that its link broke. The names are sorted.
     pub fn flapping_nodes(&self) -> Vec<(String, u32)> {
         let up = self.peers.values().filter(|peer| peer.reported == Some(NodeState::Up));
         let skipped = up.filter(|peer| peer.history.is_skipped_by_writers());
@@ -751,7 +756,7 @@ impl Liveness {
         nodes
     }
 
-    /// Returns the names of the members to forget: those that went down or left at least
+    /// Returns the names of the nodes to forget: those that went down or left at least
     /// `forget_after` milliseconds ago, and those that left before the latest [`MAX_LEFT_LISTED`].
     pub(crate) fn due_to_forget(&self, forget_after: u64, now: Millis) -> Vec<String> {
         let is_gone = |peer: &&Peer| {

@@ -1,10 +1,23 @@
-//! The members of the cluster, as told by handshakes and gossip (rule 1). Whether a member is
-//! alive is decided by [`Liveness`](crate::Liveness).
+//! The membership list: which nodes belong to the cluster, as learned from handshakes and gossip
+//! (rule "Joining a cluster").
 //!
-//! All nodes forget a member that is gone. [`NodeInfo::forgotten`] counts how often, and the larger
-//! count wins whenever two nodes compare their lists. A process that learns that it was forgotten
-//! refutes this with the next count, as in SWIM. So only a live process can return; stale gossip
-//! from a node that was away cannot revive a dead one.
+//! The list decides which nodes a write must reach to become stable. Whether a node is alive is a
+//! separate question, which [`Liveness`](crate::Liveness) answers. A node that is down stays in the
+//! list until it leaves cleanly, is superseded by a newer process of its name, or is *forgotten*.
+//! It is then a *former node*.
+//!
+//! Nodes merge their lists in any order, so every field has a rule that says which report wins. For
+//! example, node A forgets node C, which raises C's counter [`NodeInfo::forgotten`] from 0 to 1.
+//! Node B was cut off, and still gossips C with the count 0, but the larger count wins. If C is
+//! alive and learns that it was forgotten, it refutes that with the count 2, as in SWIM (Das, Gupta
+//! and Motivala, 2002).
+//!
+//! Invariants:
+//!
+//! - Only a running process can return after it was forgotten. Stale gossip cannot revive a dead
+//!   one, as long as the former node is remembered.
+//! - While a process is linked, only its own reports change its links or say that it leaves. What
+//!   other nodes report is deferred until the link is gone.
 
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
@@ -18,56 +31,54 @@ use alloc::vec::Vec;
 /// 10,000.
 pub const LATEST_START: u64 = 253_402_300_800_000_000;
 
-/// Limit of the members that a node accepts from gossip. Beyond the limit, only a direct link adds
-/// a member.
+/// The number of nodes that are accepted from gossip. Beyond it, only a direct link adds a node.
 const MAX_GOSSIPED_NODES: usize = 2_000;
 
-/// Limit of the reported successors that are remembered for a linked member. Each is a restart that
+/// Limit of the reported successors that are remembered for a linked node. Each is a restart that
 /// this node has not noticed yet, or a false report.
 const MAX_DEFERRED_REPORTS: usize = 8;
 
-/// Number of the most recent former members that are sent to peers. An older former member is sent
-/// again if a node gossips stale information about it.
+/// The number of the latest former nodes that are gossiped. An older one is announced again if a
+/// peer sends stale information about it.
 const MAX_ANNOUNCED_FORMER: usize = 64;
 
-/// Number of former members that are remembered. Stale gossip about an older one makes it a member
+/// The number of former nodes that are remembered. Stale gossip about an older one makes it a node
 /// that is down, until it is forgotten again.
 const MAX_FORMER_NODES: usize = 10_000;
 
-/// A member as nodes describe it to each other.
+/// One entry of the membership list, as nodes send it to each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeInfo {
-    /// Name and start time of the member's process.
+    /// Name and start time of the node's process.
     pub id: NodeId,
-    /// The address that the member advertises for dialling.
+    /// The address that the node advertises for dialling.
     pub address: String,
-    /// True if the member said goodbye.
+    /// True if the node has left the cluster cleanly.
     pub left: bool,
-    /// Incremented each time the member is forgotten or comes back: odd while the member is
-    /// forgotten.
+    /// A counter that grows each time the node is forgotten or comes back. It is odd while the node
+    /// is forgotten.
     pub forgotten: u32,
-    /// Processes that the member was linked with, by its last report.
+    /// Processes that the node was linked with, by its last report.
     pub linked_to: Vec<Incarnation>,
     /// Version of `linked_to`: the list with the highest one is the newest.
     pub links_version: u64,
 }
 
 impl NodeInfo {
-    /// A member that is known by its name and address only.
+    /// Returns the entry for a node of which only the id and the address are known.
     pub(crate) fn with_address(id: NodeId, address: String) -> NodeInfo {
         NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
     }
 
-    /// Returns true while the member is forgotten. A live member refutes this as soon as it finds
-    /// out.
+    /// Returns true while the node is forgotten. A live node refutes this as soon as it finds out.
     pub fn is_forgotten(&self) -> bool {
         self.forgotten % 2 == 1
     }
 }
 
-/// The members of the cluster: the newest incarnation of each name.
+/// The nodes of the cluster: the newest known process of each name.
 ///
-/// A member that is down remains a member until it is superseded, says goodbye, or is forgotten.
+/// Invariant: a name is that of `me`, or is in `others`, or is in `former`, but never two of these.
 #[derive(Debug)]
 pub struct MembershipList {
     me: NodeEntry,
@@ -83,17 +94,17 @@ pub struct MembershipList {
     version: u64,
 }
 
-/// Returns the latest start time of a process that a node believes at the cluster time `now`.
+/// Returns the latest start time of a process that a node accepts at the cluster time `now`.
 ///
-/// A process that finds a later one under its name starts again just after that one. The limit
-/// moves with the clock, so that there is always room for such a start.
+/// A process that finds a later start under its own name starts again just after that one. The
+/// limit moves with the clock, so that such a start is always possible.
 pub fn latest_believed_start(now: Millis) -> u64 {
     const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
     now.plus(MILLENNIUM).0.saturating_mul(1_000)
 }
 
 impl MembershipList {
-    /// Creates a member list that contains only this node.
+    /// Creates a node list that contains only this node.
     pub fn new(id: NodeId, address: String) -> MembershipList {
         MembershipList {
             me: NodeEntry::new(NodeInfo::with_address(id, address)),
@@ -111,36 +122,36 @@ impl MembershipList {
         &self.me
     }
 
-    /// Every other member, by name.
+    /// Every other node, by name.
     pub fn others(&self) -> impl Iterator<Item = &NodeEntry> {
         self.others.values()
     }
 
-    /// The latest processes that said goodbye before this node heard of them, and that nobody has
-    /// forgotten. They count for nothing in the replication, but their nodes may start again.
+    /// Returns the latest processes that left cleanly before this node learned of them, and that
+    /// nobody has forgotten. They do not count for replication, but their nodes may start again.
     pub fn departed(&self) -> impl Iterator<Item = NodeEntry> {
         let departed = self.former.to_gossip().filter(|node| node.left && !node.is_forgotten());
         departed.map(NodeEntry::new)
     }
 
-    /// Version of the member list, which grows with every change that peers must learn.
+    /// The version of the list, which grows with every change that peers must learn.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The member list as sent to other nodes, including this node and the former members.
+    /// Returns the entries to send to other nodes, including this node and the latest former nodes.
     pub fn to_gossip(&self) -> Vec<NodeInfo> {
         let all = core::iter::once(&self.me).chain(self.others.values());
         all.map(|entry| entry.node.clone()).chain(self.former.to_gossip()).collect()
     }
 
-    /// The members that stability waits for (rule 1): all but those that said goodbye.
+    /// Returns the other nodes that a write must reach to become stable: all that have not left.
     pub fn awaited(&self) -> BTreeSet<Incarnation> {
         let awaited = self.others.values().filter(|entry| !entry.node.left);
         awaited.map(|entry| entry.node.id.incarnation()).collect()
     }
 
-    /// Returns true if there is any other member, or was one.
+    /// Returns true if there is any other node, or was one.
     pub fn had_others(&self) -> bool {
         !self.others.is_empty() || !self.former.is_empty()
     }
@@ -150,23 +161,23 @@ impl MembershipList {
         &self.superseded
     }
 
-    /// The newest earlier process of this node's name that another node has told of.
+    /// The newest earlier process with this node's name that another node has reported.
     pub fn predecessor(&self) -> Option<&NodeId> {
         self.predecessor.as_ref()
     }
 
-    /// The member with this incarnation, unless the incarnation is superseded.
+    /// The node with this incarnation, unless the incarnation is superseded.
     pub fn find(&self, incarnation: Incarnation) -> Option<&NodeEntry> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
         all.find(|entry| entry.node.id.incarnation() == incarnation)
     }
 
-    /// The member called `name`.
+    /// The node called `name`.
     pub fn named(&self, name: &str) -> Option<&NodeEntry> {
         self.others.get(name)
     }
 
-    /// Returns true if this node, a member or a former member is called `name`.
+    /// Returns true if this node, a node or a former node is called `name`.
     pub fn knows_name(&self, name: &str) -> bool {
         let is_node = self.me.node.id.name == name || self.others.contains_key(name);
         is_node || self.former.find(name).is_some()
@@ -191,8 +202,8 @@ impl MembershipList {
 
     /// Merges another node's report about `node`. Returns true if the report had new information.
     ///
-    /// Others may be wrong about a linked member. A report that the member was forgotten is refuted
-    /// at once. A goodbye or a newer list of links is deferred until the link is gone.
+    /// Others may be wrong about a linked node. A report that the node was forgotten is refuted at
+    /// once. A goodbye or a newer list of links is deferred until the link is gone.
     ///
     /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
     /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
@@ -226,14 +237,14 @@ impl MembershipList {
         news
     }
 
-    /// Returns true if gossip can add no further member.
+    /// Returns true if the list accepts no further node from gossip.
     pub fn is_full(&self) -> bool {
         self.others.len() >= MAX_GOSSIPED_NODES
     }
 
-    /// Returns false for a reported successor of a linked process: a link is better evidence than
-    /// gossip, which may be false. The report is kept until the link is gone, because no node
-    /// repeats it. Also returns false if the member list is full.
+    /// Returns false if a report must not be applied now, because the list is full or because it
+    /// names a successor of a linked process. A link is better evidence than gossip, which may be
+    /// false. Such a report is deferred until the link is gone, because no node repeats it.
     fn is_believed(&mut self, node: &NodeInfo) -> bool {
         let Some(entry) = self.others.get_mut(&node.id.name) else {
             return !self.is_full() || node.id.name == self.me.node.id.name;
@@ -254,8 +265,8 @@ impl MembershipList {
                 self.superseded.insert(node.id.incarnation());
                 return false;
             }
-            // The report is about the former member itself: only a higher `forgotten` count brings
-            // it back.
+            // The report is about the former node itself: only a higher `forgotten` count brings it
+            // back.
             if newest == node.id {
                 match self.former.check_report(node) {
                     ReportCheck::Confirmed => return false,
@@ -293,8 +304,7 @@ impl MembershipList {
     fn learn_of_own_name(&mut self, node: &NodeInfo) -> bool {
         let me = &mut self.me.node;
         if node.id == me.id && node.forgotten > me.forgotten {
-            // This process is alive, so it refutes the report with the next even count, which means
-            // "member".
+            // This process is alive, so it refutes the report with the next even count.
             me.forgotten = node.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
             return true;
         }
@@ -322,7 +332,7 @@ impl MembershipList {
         true
     }
 
-    /// Moves a member to the list of former members.
+    /// Moves a node to the list of former nodes.
     fn retire(&mut self, name: &str) {
         if let Some(entry) = self.others.remove(name) {
             self.former.add(&entry.node);
@@ -333,11 +343,10 @@ impl MembershipList {
     /// Notes that a link to a process came up. The link proves that the process is alive, whatever
     /// others reported.
     pub fn linked(&mut self, node: &NodeInfo) {
-        // The member may be unknown, because a node adds only a limited number of members from
-        // reports.
+        // The node may be unknown, because a node adds only a limited number of nodes from reports.
         self.learn_of(node);
         if let Some(returned) = self.former.revive(&node.id) {
-            // The larger `forgotten` count wins on every node, so the returning member needs the
+            // The larger `forgotten` count wins on every node, so the returning node needs the
             // larger one.
             let node = NodeInfo { forgotten: returned.max(node.forgotten), ..node.clone() };
             self.add_process(&node);
@@ -346,10 +355,11 @@ impl MembershipList {
         // The newest known process of this name may differ from the linked process.
         if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
             entry.linked = true;
-            // Trust the member itself: a goodbye that others reported may be false.
+            // Trust the node itself: a goodbye that others reported may be false.
             entry.node.left = node.left;
-            // A false list of links would hide the member's own lists. A true one may have
-            // overtaken the handshake, so a newer list is deferred until the link is gone.
+            // A false list of links with a high version would hide the node's own lists, so the
+            // handshake's list replaces it. But a true list may have overtaken the handshake, so
+            // keep the newer one as a deferred report.
             if entry.node.links_version > node.links_version {
                 let relayed = entry.node.clone();
                 entry.defer_report(&relayed);
@@ -361,7 +371,7 @@ impl MembershipList {
     }
 
     /// Notes that the link to `id` went down. Returns true if deferred reports, such as that of a
-    /// successor, changed the member list.
+    /// successor, changed the node list.
     pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
         if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
@@ -380,8 +390,12 @@ impl MembershipList {
         self.version += 1;
     }
 
-    /// Forgets a member on all nodes, unless the member `is_up`. Its writes stay, and `seen` keeps
-    /// its component, because the member may return.
+    /// Forgets the node `name` in the entire cluster. Its writes stay, and `seen` keeps its
+    /// component, because the node may return.
+    ///
+    /// # Errors
+    ///
+    /// If the node is unknown, is this node, or `is_up`.
     pub fn forget(
         &mut self,
         name: &str,
@@ -415,10 +429,8 @@ impl MembershipList {
     }
 }
 
-// MERGED: The roster that follows from the members.
-
 impl MembershipList {
-    /// Returns the roster of the cluster. Takes time in proportion to the former members.
+    /// Returns the roster of the cluster. Takes time in proportion to the former nodes.
     pub fn roster(&self) -> Roster {
         let mut may_run = self.awaited();
         let nodes = may_run.len() + 1;
@@ -431,17 +443,16 @@ impl MembershipList {
     }
 }
 
-// MERGED: One entry of the member list, with the reports about it that are deferred.
-
-/// An entry of the member list.
+/// An entry of the membership list, with the reports about it that are deferred.
 #[derive(Clone, Debug)]
 pub struct NodeEntry {
-    /// The information about the member that nodes exchange.
+    /// The information about the node that nodes exchange.
     pub node: NodeInfo,
-    /// True while the member has a link to this node, so that only its own reports count.
+    /// True while the node has a link to this node, so that only its own reports count.
     linked: bool,
-    /// Reports that are deferred while the member is linked: its goodbye, a newer list of its
-    /// links, or newer processes of its name. Keyed by the start time of the process.
+    /// Reports of other nodes that are deferred while this process is linked: that it has left, a
+    /// newer list of its links, or newer processes of its name. Keyed by the start time of the
+    /// process.
     deferred: BTreeMap<u64, NodeEntry>,
 }
 
@@ -493,19 +504,19 @@ impl NodeEntry {
     }
 }
 
-// MERGED: Former members: processes that said goodbye, or were forgotten.
-
-/// The former members, by name.
+/// The processes that have left or were forgotten, by name. They are remembered so that stale
+/// gossip cannot add them again.
 #[derive(Default, Debug)]
 struct FormerNodes {
     nodes: BTreeMap<String, FormerNode>,
-    /// The names in the order of their last announcement to peers, keyed by [`FormerNode::announced`].
+    /// The names in the order of their last announcement to peers, keyed by
+    /// [`FormerNode::announced`].
     order: BTreeMap<u64, String>,
     /// The highest number in `order` so far.
     announced: u64,
 }
 
-/// The record of how the newest process of a name stopped being a member.
+/// How the newest process of a name dropped out of the membership list.
 #[derive(Clone, Copy, Debug)]
 struct FormerNode {
     started: u64,
@@ -516,24 +527,24 @@ struct FormerNode {
 }
 
 impl FormerNodes {
-    /// Returns true if there is no former member.
+    /// Returns true if there is no former node.
     fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Number of former members.
+    /// Number of former nodes.
     fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The former members that did not say goodbye.
+    /// The former nodes that were forgotten without leaving cleanly.
     fn forgotten(&self) -> impl Iterator<Item = Incarnation> {
         let forgotten = self.nodes.iter().filter(|(_, end)| !end.left);
         forgotten
             .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
     }
 
-    /// The newest process of that name, if it is a former member.
+    /// The newest process of that name, if it is a former node.
     fn find(&self, name: &str) -> Option<NodeId> {
         let end = self.nodes.get(name)?;
         Some(NodeId { name: name.into(), started: end.started })
@@ -616,27 +627,27 @@ impl FormerNodes {
         Some(returned)
     }
 
-    /// The most recent former members, as sent to other nodes.
+    /// The most recent former nodes, as sent to other nodes.
     fn to_gossip(&self) -> impl Iterator<Item = NodeInfo> + '_ {
         let newest = self.order.values().rev().take(MAX_ANNOUNCED_FORMER);
         newest.filter_map(|name| {
             let FormerNode { started, left, forgotten, .. } = *self.nodes.get(name)?;
             let id = NodeId { name: name.clone(), started };
-            // The address is empty, so that no node dials a former member because of this entry.
+            // The address is empty, so that no node dials a former node because of this entry.
             Some(NodeInfo { left, forgotten, ..NodeInfo::with_address(id, String::new()) })
         })
     }
 }
 
-/// The result of comparing a node's report with the entry of a former member.
+/// The result of comparing a node's report with the entry of a former node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReportCheck {
-    /// The report confirms that the process is a former member.
+    /// The report confirms that the process is a former node.
     Confirmed,
-    /// The reporting node has not learned yet that the process is no longer a member, or this node
-    /// had not learned that it was forgotten after its goodbye.
+    /// The reporting node has not learned yet that the process is gone. Or this node had not
+    /// learned that the process was forgotten after it left.
     Outdated,
-    /// The process has refuted being forgotten, and is a member again.
+    /// The process has refuted being forgotten, and belongs to the cluster again.
     Returned,
 }
 

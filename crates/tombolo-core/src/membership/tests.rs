@@ -104,7 +104,7 @@ fn of_a_linked_process_only_its_own_report_counts() {
     c.linked_to = alloc::vec![own_successor.id.incarnation()];
     c.links_version = 1;
     nodes.learn(&c);
-    // The liar speaks for the other peer, too.
+    // The faulty peer also makes reports about the other peer.
     let lie = NodeInfo { left: true, address: "liar:1".to_string(), links_version: 9, ..c };
     nodes.learn_from_others(&NodeInfo { id: b.id.clone(), ..lie });
     assert_eq!(nodes.superseded_by(), None);
@@ -180,14 +180,14 @@ fn a_node_that_is_down_is_awaited_until_it_is_forgotten_and_again_when_it_links(
     assert_eq!(nodes.awaited().len(), 1);
 }
 
-/// Has a node learn all that another tells.
+/// Lets one node learn everything that another gossips.
 fn gossip_to(report: &mut MembershipList, sender: &MembershipList) {
     for node in sender.to_gossip() {
         report.learn(&node);
     }
 }
 
-/// Passes on what `from` tells until there is nothing new for either.
+/// Exchanges gossip until neither node learns anything new.
 fn exchange(one: &mut MembershipList, other: &mut MembershipList) {
     for _ in 0..3 {
         gossip_to(other, one);

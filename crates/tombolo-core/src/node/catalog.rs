@@ -1,4 +1,19 @@
-//! The tables that are declared on this node, and the names that were dropped (rule 14).
+//! The catalog: the tables of this node with their configs, and the names that were dropped.
+//!
+//! The driver owns the tables themselves, each behind its lock. The catalog reaches them through
+//! the trait [`TableHost`].
+//!
+//! # Dropped tables
+//!
+//! Suppose that node A drops `carts` while node C is cut off. When C returns, it still declares
+//! `carts`, and A must not create the table again. So every node remembers how often each name was
+//! dropped, and the higher count wins (rule "Dropped tables"). That count is the table's
+//! *generation*, and is part of its id.
+//!
+//! Invariant: the id of each table in the catalog is that of its name's current generation.
+//!
+//! Strict tables are not in the catalog, because the Raft log owns them. [`StrictNames`] only keeps
+//! other tables from taking their names.
 
 use crate::config::{ConfigHistory, OwnerDown, TableConfig};
 use crate::error::{MAX_DROPPED_NAMES, TableConfigMismatch};
@@ -21,7 +36,7 @@ use core::ops::Index;
 /// exhausting the range.
 const LAST_GENERATION: u32 = FIRST_STRICT_GENERATION - 1;
 
-/// A declared table. Only the [`Catalog`] changes these fields.
+/// A table in the catalog. Only the [`Catalog`] changes these fields.
 #[derive(Debug)]
 pub(super) struct CatalogEntry {
     pub(super) name: String,
@@ -30,25 +45,24 @@ pub(super) struct CatalogEntry {
     pub(super) config: TableConfig,
     pub(super) history: ConfigHistory,
     pub(super) created: Millis,
-    /// True if the table was declared after this node had joined.
+    /// True if the table was created after this node had joined.
     pub(super) is_late: bool,
     pub(super) writable: bool,
-    /// The linked peers whose declaration cannot be altered into this one, nor this one into
-    /// theirs.
+    /// The linked peers whose config is incompatible: neither config can be altered into the other.
     pub(super) mismatches: BTreeMap<Incarnation, Mismatch>,
 }
 
-/// The incompatible declaration of a peer.
+/// The incompatible config of a peer.
 #[derive(Clone, Debug)]
 pub(super) struct Mismatch {
     pub(super) theirs: TableConfig,
-    /// True if the declaration is in use. Otherwise the peer is about to take over this node's.
+    /// True if the peer's config is in use. Otherwise the peer is about to adopt this node's.
     pub(super) lasts: bool,
 }
 
 impl CatalogEntry {
-    /// Returns true for a new zonal table, whose first client must not wait for other sites. Their
-    /// records follow, like all their writes (rule 21).
+    /// Returns true for a zonal table that was created while the node runs. Its first client must
+    /// not wait for other sites, whose records follow like all their writes (rule "Sites").
     pub(super) fn opens_in_its_site(&self) -> bool {
         self.is_late && self.config.is_zonal()
     }
@@ -62,7 +76,7 @@ impl CatalogEntry {
         }
     }
 
-    /// Describes that the node `peer` declares this table as `theirs`.
+    /// Builds the error which says that the node `peer` has the config `theirs` for this table.
     pub(super) fn mismatch(&self, peer: &str, theirs: &TableConfig) -> TableConfigMismatch {
         TableConfigMismatch {
             table: self.name.clone(),
@@ -73,13 +87,13 @@ impl CatalogEntry {
     }
 }
 
-/// The declared tables, and the host that holds their content.
+/// The tables of this node, and the host that owns their content.
 pub(super) struct Catalog<T> {
     host: T,
     tables: BTreeMap<TableId, CatalogEntry>,
-    /// By name of a table that was ever dropped: the number of drops.
+    /// The number of drops of each name that was ever dropped.
     dropped: BTreeMap<String, u32>,
-    /// The members that the tables were last told to wait for.
+    /// The other nodes, as last passed to the tables for their stability.
     awaited: BTreeSet<Incarnation>,
     roster: Arc<Roster>,
 }
@@ -107,7 +121,7 @@ impl<T: TableHost> Catalog<T> {
         &self.host
     }
 
-    /// Runs a short step on a table that is declared.
+    /// Locks a table of the catalog, and runs a short step on it.
     pub(super) fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<T::Store>) -> R) -> R {
         self.host.with(id, step)
     }
@@ -124,14 +138,14 @@ impl<T: TableHost> Catalog<T> {
         self.tables.contains_key(&id)
     }
 
-    /// The id of the table `name`, whether it is declared or not.
+    /// The id of the current generation of `name`, whether or not the table exists.
     pub(super) fn id_of(&self, name: &str) -> TableId {
         TableId::of_generation(name, self.generation(name))
     }
 
-    /// The id of the table `name`, if it is declared.
+    /// The id of the table `name`, if it exists.
     pub(super) fn find(&self, name: &str) -> Option<TableId> {
-        // The id is a hash, so two names may have the same.
+        // The id is a hash, so two names may have the same id.
         Some(self.id_of(name)).filter(|id| self.get(*id).is_some_and(|entry| entry.name == name))
     }
 
@@ -193,19 +207,19 @@ impl<T: TableHost> Catalog<T> {
         self.tables.get_mut(&id).expect("the table is declared")
     }
 
-    /// Gives a table a new declaration.
+    /// Gives a table a new config.
     pub(super) fn alter(&mut self, id: TableId, config: &TableConfig, history: &ConfigHistory) {
         let entry = self.of(id);
         entry.config.clone_from(config);
         entry.history.clone_from(history);
     }
 
-    /// Notes that the declaration of a table is in use, here or elsewhere.
+    /// Notes that the config of a table is in use, here or elsewhere.
     pub(super) fn settle(&mut self, id: TableId) {
         self.of(id).history.settle();
     }
 
-    /// Lets a table accept writes.
+    /// Opens a table: it accepts writes from now on.
     pub(super) fn open(&mut self, id: TableId) {
         let entry = self.of(id);
         assert!(!entry.writable, "a table opens once");
@@ -214,7 +228,7 @@ impl<T: TableHost> Catalog<T> {
         self.with(id, |table| table.open());
     }
 
-    /// Notes the incompatible declaration of `peer`, or that it has none.
+    /// Records the incompatible config of `peer`. `None` clears the mismatch.
     pub(super) fn set_mismatch(
         &mut self,
         id: TableId,
@@ -228,9 +242,10 @@ impl<T: TableHost> Catalog<T> {
         };
     }
 
-    /// Makes stability wait for the members `awaited`. Returns true if they have changed.
+    /// Passes to all tables the nodes that stability waits for. Returns true if they have changed.
     pub(super) fn set_nodes(&mut self, awaited: &BTreeSet<Incarnation>) -> bool {
-        // While many nodes link, most news concern only their links, which no table depends on.
+        // While many nodes link, most gossip only changes their lists of links, which no table
+        // depends on.
         if *awaited == self.awaited {
             return false;
         }
@@ -247,7 +262,7 @@ impl<T: TableHost> Catalog<T> {
         }
     }
 
-    /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
+    /// Passes to a table with `owner_down=hide` which owners are up, and which are superseded.
     pub(super) fn show_owners(&self, id: TableId, nodes: &MembershipList, liveness: &Liveness) {
         let hides = self[id].config.owner_down == OwnerDown::Hide;
         let up = hides.then(|| liveness.up());
@@ -288,9 +303,8 @@ impl<T: TableHost> Catalog<T> {
     }
 }
 
-// MERGED: The tables as the driver holds them.
-
-/// The tables, each behind its lock, as the driver gives them to the node machine.
+/// The driver's tables, each behind its own lock. The [`Node`](super::Node) reaches them through
+/// this trait.
 pub trait TableHost {
     /// The store of the tables' records.
     type Store: Store;
@@ -301,7 +315,8 @@ pub trait TableHost {
     /// Removes a table that was dropped, or that never opened.
     fn remove(&mut self, id: TableId);
 
-    /// Returns true if a table that the node machine does not know has this id.
+    /// Returns true if a table that the `Node` does not manage, such as a strict table, has this
+    /// id.
     fn is_taken(&self, _: TableId) -> bool {
         false
     }
@@ -333,18 +348,17 @@ pub struct NewTable<'a> {
     pub name: &'a str,
     /// Number of tables of this name that were dropped before this one.
     pub generation: u32,
-    /// The declaration of the table.
+    /// The config of the table.
     pub config: &'a TableConfig,
-    /// The earlier declarations of the table.
+    /// The earlier configs of the table.
     pub history: &'a ConfigHistory,
 }
 
-// MERGED: The names that strict tables have, and the peers' declarations that have given way to them.
-
-/// The latest declaration of each table, by its linked peer and its full name.
+/// The latest postponed config of each table, by the peer that sent it and the table's full name.
 type PostponedConfigs = BTreeMap<(Incarnation, String), (TableConfig, ConfigHistory)>;
 
-/// The node machine's knowledge of the log (rule 17).
+/// The names of the strict tables, and the configs of peers that were postponed because they use
+/// such a name (rule "Strict tables").
 #[derive(Default, Debug)]
 pub(super) struct StrictNames {
     names: BTreeSet<String>,
@@ -363,7 +377,7 @@ impl StrictNames {
         new
     }
 
-    /// Keeps a declaration until the names change. A peer sends it only once on a link.
+    /// Keeps a peer's config until the strict names change. The peer sends it only once on a link.
     pub(super) fn postpone(
         &mut self,
         peer: Incarnation,
@@ -378,7 +392,7 @@ impl StrictNames {
         core::mem::take(&mut self.postponed)
     }
 
-    /// Forgets the declarations of a peer whose link is gone.
+    /// Forgets the configs of a peer whose link is gone.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.postponed.retain(|(from, _), _| *from != peer);
     }

@@ -1,12 +1,13 @@
-//! Measuring the clocks of the peers, and naming those that are wrong.
+//! Measures the clocks of the peers, and reports those that are wrong.
 //!
-//! The node asks each linked peer for its wall clock at intervals. As in NTP, the answer is assumed
-//! to take half of the round trip. These messages are also the heartbeats of a link.
+//! The node regularly requests the wall clock of each linked peer. As in NTP, the reply is assumed
+//! to take half of the round trip. [`ClusterClock`] derives the cluster time from these
+//! measurements. The probes are also the heartbeats of a link.
 //!
-//! Heartbeats between all pairs of nodes would make an idle node cost more the larger its cluster
-//! is. So a node with many peers probes them in turn while nothing happens, at a constant rate. It
-//! returns to probing all of them as soon as a table is written, an answer is late, or a clock is
-//! wrong. A writer therefore never waits longer for a dead peer than in a small cluster.
+//! With 80 nodes, one heartbeat a second between all pairs would cost each idle node 79 probes a
+//! second. So an idle node with many peers probes them in turn, four in each interval. It returns
+//! to probing all of them as soon as a table is written, a reply is late, or a clock is wrong. A
+//! writer therefore never waits longer for a dead peer than in a small cluster.
 
 use super::event::{Effects, Notice};
 use super::links::Links;
@@ -25,11 +26,11 @@ const IDLE_PROBES_PER_INTERVAL: u64 = 4;
 /// Largest number of peers that an idle node probes in every interval.
 const MAX_PEERS_PROBED_ALL: usize = 2 * IDLE_PROBES_PER_INTERVAL as usize;
 
-/// The last question for the clock of one peer.
+/// The state of the clock probes to one peer.
 #[derive(Clone, Copy, Debug)]
 struct ClockProbe {
     sent: Millis,
-    /// Time of the oldest question that the peer has not answered.
+    /// The time of the oldest probe to which the peer has not replied.
     unanswered: Option<Millis>,
 }
 
@@ -40,12 +41,13 @@ pub(super) struct ClockMonitor {
     /// Milliseconds between two probes of a peer.
     interval: u64,
     time: ClusterClock,
-    /// One for each link.
+    /// Invariant: there is one entry for each link.
     probes: BTreeMap<Incarnation, ClockProbe>,
     last_checked: Millis,
-    /// The last of the [`IDLE_PROBES_PER_INTERVAL`] parts of an interval in which a peer had its turn.
+    /// The number of the last time slot in which a peer was probed in turn. An interval has
+    /// [`IDLE_PROBES_PER_INTERVAL`] slots.
     last_turn: u64,
-    /// The nodes that were named because their clocks are wrong.
+    /// The nodes whose clocks were reported as wrong.
     wrong: BTreeSet<NodeId>,
 }
 
@@ -66,7 +68,8 @@ impl ClockMonitor {
         &self.time
     }
 
-    /// Milliseconds by which this node's wall clock and each linked one are ahead.
+    /// Returns the offset of this node's wall clock, and of each linked peer's, from the cluster
+    /// time, in milliseconds.
     pub(super) fn errors(&self, links: &Links) -> Vec<(NodeId, i64)> {
         let peer = |peer| links.get(peer).map(|link| link.peer.clone());
         let peers = self.time.errors().filter_map(|(id, error)| Some((peer(id)?, error)));
@@ -89,8 +92,8 @@ impl ClockMonitor {
         self.time.retain_nodes(nodes);
     }
 
-    /// Notes that the process at `address` refused to link, because its time is `ahead` of the one
-    /// that had this `offset`.
+    /// Handles the process at `address`, which refused to link because its time is `ahead`
+    /// milliseconds ahead. `offset` is this node's clock offset when the attempt began.
     pub(super) fn on_refused(
         &mut self,
         now: Millis,
@@ -103,14 +106,14 @@ impl ClockMonitor {
         if offset != self.time.ahead() || self.time.refused(ahead) {
             return;
         }
-        // A process that has joined takes the other's time into account. Otherwise a process that
-        // began a cluster alone, with a wrong clock, would keep the others from joining.
+        // A node that has joined counts the other's time as a vote. Otherwise a node that
+        // bootstrapped a cluster alone, with a wrong clock, would keep the others from joining.
         if has_joined {
             self.time.count_refusal(address, ahead, now);
         }
     }
 
-    /// Takes in a reading of the wall clock, probes the peers that are due, and reports wrong
+    /// Applies a reading of the wall clock, probes the peers that are due, and reports wrong
     /// clocks.
     pub(super) fn tick(
         &mut self,
@@ -141,19 +144,19 @@ impl ClockMonitor {
         if core::mem::replace(&mut self.last_turn, turn) == turn {
             return Vec::new();
         }
-        // After a round of probes to all, the times are equal. Each node then begins behind its own
-        // id, or all nodes would probe the same peer.
+        // After all peers were probed at once, their times are equal. Each node then starts after
+        // its own id, or all nodes would probe the same peer.
         let me = self.me.incarnation();
         let next = due.min_by_key(|(peer, probe)| (probe.sent, peer.0.wrapping_sub(me.0)));
         next.map(|(peer, _)| *peer).into_iter().collect()
     }
 
-    /// Returns true if the node has many peers, and no reason to doubt any of them.
+    /// Returns true if the node has many peers, no wrong clock, and no late reply.
     fn trusts_many_peers(&self, now: Millis) -> bool {
         let is_late = |sent: Millis| 2 * now.since(sent) >= self.interval;
         self.probes.len() > MAX_PEERS_PROBED_ALL
             && self.wrong.is_empty()
-            // One silent peer may be the first sign of a split.
+            // One late reply may be the first sign of a partition.
             && !self.probes.values().any(|probe| probe.unanswered.is_some_and(is_late))
     }
 
@@ -177,7 +180,7 @@ impl ClockMonitor {
     ) {
         // The wall clock, not the cluster time: nodes would otherwise confirm each other's errors.
         effects.send(from, Message::ClockReply { sent_at, wall: self.time.wall(now) });
-        // The own question goes with the answer, so that three packets do for both directions.
+        // Send this node's own probe with the reply, so that three packets measure both directions.
         if 2 * now.since(self.probe(from).sent) >= self.interval {
             self.send_probe(now, from, effects);
         }
@@ -198,7 +201,8 @@ impl ClockMonitor {
         let errors = self.errors(links);
         for (node, ahead) in &errors {
             let known = self.wrong.contains(node);
-            // A clock at the limit is not named again and again: it must come half as close first.
+            // Hysteresis: a wrong clock counts as right again only within half of the tolerance. So
+            // a clock at the limit is not reported again and again.
             let wrong = self.time.is_wrong(if known { ahead.saturating_mul(2) } else { *ahead });
             if wrong {
                 self.wrong.insert(node.clone());
@@ -229,7 +233,7 @@ mod tests {
         let right = now.plus(3_000);
         clocks.time.tick(now, right);
         assert_eq!(clocks.time.time(now), now, "the last readings outvote its own clock");
-        // All refusals were on their way before the first arrived.
+        // All refusals were in flight before the first one arrived.
         for address in ["b:1", "c:1", "d:1"] {
             clocks.on_refused(now, address, 3_000, 0, true);
             assert_eq!(clocks.time.time(now), right);

@@ -1,4 +1,19 @@
-//! The parts that most steps of the node need, and the steps that must change several of them.
+//! The state that all parts of the [`Node`](super::Node) share, and the steps that change several
+//! pieces of it.
+//!
+//! The higher parts, such as anti-entropy and leadership, each own their state, and get a
+//! [`Context`] as an argument, called `cx`. Through it they read the links and the membership, lock
+//! a table, and emit effects.
+//!
+//! # Awake tables
+//!
+//! A node can have thousands of idle tables, which must cost next to nothing. So a tick visits only
+//! the tables that are *awake* ([`ActiveTables`]). For example, a write to `carts` wakes that
+//! table. Ticks then send its reports and watch its peers, until time alone can no longer change
+//! anything in it. Then the table sleeps, or is *at rest*. Any other event visits only the tables
+//! that it concerns.
+//!
+//! Invariant: a tick would do nothing for a table that is asleep. The simulator checks that.
 
 use super::bootstrap::JoinProgress;
 use super::catalog::{Catalog, TableHost};
@@ -17,11 +32,11 @@ use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Most tables that one tick looks at. A new link wakes all tables. If each tick looked at
+/// The most tables that one tick visits. A new link wakes all tables. If each tick visited
 /// thousands of them, no time would be left for their syncs.
 const MAX_TABLES_PER_TICK: usize = 512;
 
-/// The lower parts of a node. The higher parts get it as an argument.
+/// The shared state of a node, and the effects of the current step.
 pub(super) struct Context<T> {
     pub(super) settings: Settings,
     pub(super) nodes: MembershipList,
@@ -55,12 +70,13 @@ impl<T: TableHost> Context<T> {
         self.settings.id.incarnation()
     }
 
-    /// Returns true if this node may sync from the peer: at least one of the two has joined.
+    /// Returns true if this node may sync from `peer`: at least one of the two has joined. Two new
+    /// nodes must not take each other's empty tables for the cluster's.
     pub(super) fn may_sync_from(&self, peer: Incarnation) -> bool {
         self.join.has_joined() || self.links.get(peer).is_some_and(Link::has_joined)
     }
 
-    /// Returns true if `table` is zonal, and the linked `peer` is in another site (rule 21).
+    /// Returns true if `table` is zonal, and the linked `peer` is in another site (rule "Sites").
     pub(super) fn is_remote(&self, table: TableId, peer: Incarnation) -> bool {
         self.catalog[table].config.is_zonal() && self.links.is_remote(peer)
     }
@@ -75,14 +91,14 @@ impl<T: TableHost> Context<T> {
         joined.map(|(_, link)| &link.peer).filter(stays)
     }
 
-    /// Notes that something happened to a table.
+    /// Wakes a table, because an event concerns it.
     pub(super) fn wake(&mut self, id: TableId) {
         if self.catalog.has(id) {
             self.active_tables.wake(id);
         }
     }
 
-    /// Notes that something happened that concerns all tables.
+    /// Wakes all tables.
     pub(super) fn wake_all(&mut self) {
         self.active_tables.wake_all(self.catalog.ids());
     }
@@ -92,7 +108,7 @@ impl<T: TableHost> Context<T> {
         self.catalog.take_dirty().into_iter().for_each(|id| self.wake(id));
     }
 
-    /// Adds a link, and tells the peer of all tables.
+    /// Adds a link, and sends the peer the dropped tables and the configs of all tables.
     pub(super) fn link(&mut self, now: Millis, peer: NodeId, site: &str) {
         let to = peer.incarnation();
         let is_remote = site != self.settings.site;
@@ -107,7 +123,7 @@ impl<T: TableHost> Context<T> {
         if !dropped.is_empty() {
             self.effects.send(to, Message::Dropped(dropped));
         }
-        // `JoinProgress` follows these declarations. So the peer knows when it has heard of all tables.
+        // The message `Join` follows these configs, so the peer knows when it has all of them.
         self.catalog.iter().for_each(|(_, entry)| self.effects.send(to, entry.declare()));
         self.clocks.linked(now, to, &mut self.effects);
     }
@@ -138,23 +154,23 @@ impl<T: TableHost> Context<T> {
         if skipped != self.liveness.skipped_by_writers() {
             self.publish_skipped_peers();
         }
-        // Elections may skip an unresponsive peer, and must wait again for one that answers.
+        // Elections may skip an unresponsive peer, and must wait again for one that replies.
         if unresponsive != self.liveness.unresponsive() {
             self.wake_all();
         }
     }
 
-    /// Forgets a member on all nodes, unless it is up.
+    /// Forgets a node on all nodes, unless it is up.
     pub(super) fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
         self.nodes.forget(name, |node| self.liveness.report(node).state == NodeState::Up)
     }
 
-    /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
+    /// Passes to a table with `owner_down=hide` which owners are up, and which are superseded.
     pub(super) fn show_owners(&self, id: TableId) {
         self.catalog.show_owners(id, &self.nodes, &self.liveness);
     }
 
-    /// Tells all tables which peers no writer waits for.
+    /// Passes to all tables which peers writers do not wait for.
     pub(super) fn publish_skipped_peers(&self) {
         let skipped = self.liveness.skipped_by_writers();
         self.catalog.ids().for_each(|id| self.update_skipped_peers(id, skipped.clone()));
@@ -184,14 +200,15 @@ impl<T: TableHost> Context<T> {
         id
     }
 
-    /// Gives a table a new declaration. Every peer is informed before the first write of the new
-    /// epoch. That includes the peer that sent the declaration, which must learn that both nodes
-    /// now agree.
+    /// Gives a table a new config. Every peer gets the config before the first write of the new
+    /// config version. That includes the peer that sent it, which must learn that both nodes now
+    /// agree.
     pub(super) fn adopt(&mut self, table: TableId, config: &TableConfig, history: &ConfigHistory) {
         self.wake(table);
         self.catalog.alter(table, config, history);
         self.update_skipped_peers(table, self.liveness.skipped_by_writers());
-        // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
+        // Send this before `Effect::Adopt`: a peer must know a config version before it gets an op
+        // of that version.
         self.declare_to_all(table);
         let history = history.clone();
         self.effects.push(Effect::Adopt { table, config: config.clone(), history });
@@ -228,20 +245,22 @@ impl<T: TableHost> Context<T> {
     }
 }
 
-// MERGED: The choice between this node's declaration of a table and that of a peer.
-
-/// The result of comparing two declarations of a table.
+/// The result of comparing this node's config of a table with that of a peer.
 pub(super) enum Agreement {
-    /// The winning declaration was adopted here, or will be adopted by the peer.
+    /// The winning config was adopted here, or will be adopted by the peer.
     Reached,
-    /// The table was never in use here, and the cluster declares it as another kind. It must be
-    /// created anew, which loses nothing.
+    /// The table was never in use here, and the peer's winning config is incompatible. The table
+    /// must be created again, which loses nothing.
     Replace,
-    /// The declarations are incompatible.
+    /// The configs are incompatible.
     Mismatch,
 }
 
-/// Compares the declaration that the peer `from` has of the table `name` with this node's.
+/// Decides between this node's config of the table `name` and that of the peer `from`, and adopts
+/// the peer's if it wins.
+///
+/// For example, two nodes create `carts` at the same time with different policies. Each runs this
+/// function, and [`ConfigHistory::wins_over`] picks the same config on both.
 pub(super) fn agree(
     cx: &mut Context<impl TableHost>,
     from: Incarnation,
@@ -255,18 +274,18 @@ pub(super) fn agree(
     if !history.wins_over(config, &entry.history, &entry.config) {
         let may_be_replaced = fits || !history.is_settled();
         if entry.history.is_settled() && entry.config != *config && may_be_replaced {
-            // Declare again: the peer may have received our declaration before it was in use, and
-            // so believe that its own declaration wins.
+            // Declare the table again. The peer may have received this node's config before it was
+            // in use, and so believe that its own config wins.
             cx.effects.send(from, entry.declare());
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
     }
-    // The table was in use here, and its records do not fit the peer's declaration.
+    // The table was in use here, and its records do not fit the peer's config.
     if !fits && entry.history.is_settled() {
         return Agreement::Mismatch;
     }
     if entry.config == *config && entry.history.past() == history.past() {
-        // The declarations are equal. The only new fact is that the declaration is in use.
+        // The configs are equal. The only new fact is that the config is in use.
         cx.catalog.settle(id);
         return Agreement::Reached;
     }
@@ -280,23 +299,16 @@ pub(super) fn agree(
     Agreement::Reached
 }
 
-// MERGED: The tables that need attention. A node can have thousands of tables at rest, which must cost
-// next to nothing.
-//
-// A table is *awake* from any event that concerns it, until time alone can no longer change
-// anything in it. A tick looks only at tables that are awake. Any other event looks only at the
-// tables that it concerns.
-
-/// The tables that need attention.
+/// The tables that need work from ticks or from the current event.
 #[derive(Debug)]
 pub(super) struct ActiveTables {
-    /// The tables that ticks look at.
+    /// The tables that ticks visit.
     awake: BTreeSet<TableId>,
-    /// The tables that something happened to since the node last took steps that follow from it.
+    /// The tables that an event has concerned since [`ActiveTables::take_concerned`].
     concerned: BTreeSet<TableId>,
-    /// The id from which on tables have their turn, if more are awake than a tick looks at.
+    /// The id at which the next tick begins, if more tables are awake than one tick visits.
     turn: u64,
-    /// Time of the last round: a tick that also sends reports, and lets tables rest.
+    /// The time of the last *round*: a tick that also sends reports, and lets tables sleep.
     last_round: Millis,
 }
 
@@ -310,13 +322,13 @@ impl ActiveTables {
         }
     }
 
-    /// Notes that something happened to a table.
+    /// Wakes a table, because an event concerns it.
     pub(super) fn wake(&mut self, id: TableId) {
         self.awake.insert(id);
         self.concerned.insert(id);
     }
 
-    /// Notes that something happened that concerns `all` tables.
+    /// Wakes all tables.
     pub(super) fn wake_all(&mut self, all: impl Iterator<Item = TableId>) {
         self.awake = all.collect();
         self.concerned.clone_from(&self.awake);
@@ -331,7 +343,7 @@ impl ActiveTables {
         &self.awake
     }
 
-    /// Returns the tables that are awake and have their turn, for a tick.
+    /// Returns the awake tables that this tick visits. If there are too many, they take turns.
     pub(super) fn attend(&mut self) -> Vec<TableId> {
         let first = TableId(if self.awake.len() > MAX_TABLES_PER_TICK { self.turn } else { 0 });
         let in_turn = self.awake.range(first..).chain(self.awake.range(..first));
@@ -340,7 +352,7 @@ impl ActiveTables {
         attended
     }
 
-    /// Takes the tables that something happened to since the last call.
+    /// Takes the tables that an event has concerned since the last call.
     pub(super) fn take_concerned(&mut self) -> Vec<TableId> {
         core::mem::take(&mut self.concerned).into_iter().collect()
     }
@@ -358,7 +370,8 @@ impl ActiveTables {
         self.last_round
     }
 
-    /// Ends the turn of a table. It `rests` if a tick has nothing left to do for it.
+    /// Ends the turn of a table. If `rests` is true, ticks have nothing left to do for it, and it
+    /// goes to sleep.
     pub(super) fn end_turn(&mut self, id: TableId, rests: bool) {
         if rests {
             self.awake.remove(&id);

@@ -1,4 +1,9 @@
-//! The events that the node machine handles, and the effects that it returns.
+//! The interface of the [`Node`](super::Node): the events that it handles, the effects and notices
+//! that it returns, and the views of its state.
+//!
+//! The node performs no I/O. For example, it returns [`Effect::Dial`], and the driver later reports
+//! the result with [`Event::Dialled`]. The driver must carry out the effects of one step in their
+//! order.
 
 use crate::causality::VersionVector;
 use crate::config::{ConfigHistory, TableConfig, TableConfigError};
@@ -14,24 +19,24 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// An input to the node machine from the outside world.
+/// An input to the `Node` state machine from the outside world.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A link is up; its handshake brought the peer's members.
+    /// A link has come up.
     Linked {
         /// The peer.
         peer: NodeId,
         /// The [site](crate::Settings::site) of the peer.
         site: String,
-        /// The members that the peer knows, itself included.
+        /// The peer's membership list from the handshake, including the peer itself.
         nodes: Vec<NodeInfo>,
     },
     /// A link is gone.
     Unlinked {
         /// The peer.
         peer: NodeId,
-        /// True if the peer closed the link, as happens when a process ends; false if this node
-        /// gave the link up.
+        /// True if the peer closed the link, as happens when a process ends. False if this node
+        /// closed it.
         closed: bool,
     },
     /// A message came in on a link that is up.
@@ -41,7 +46,8 @@ pub enum Event {
         /// The message that arrived.
         message: Message,
     },
-    /// Messages of a peer are late but not lost: one is large, or one of the two nodes is busy.
+    /// Messages of a peer are late but not lost, because one is large or one of the two nodes is
+    /// busy. Open syncs with the peer must not time out.
     Arriving {
         /// The peer.
         from: Incarnation,
@@ -65,7 +71,7 @@ pub enum Event {
     Discovered {
         /// The addresses of other nodes.
         addresses: Vec<String>,
-        /// True once every back-end has answered. A back-end's old answer still counts if the
+        /// True once every back-end has replied. A back-end's old reply still counts if the
         /// back-end fails later.
         complete: bool,
     },
@@ -73,23 +79,24 @@ pub enum Event {
     Dialled {
         /// The address that was dialled.
         address: String,
-        /// The outcome of the attempt.
+        /// The result of an attempt to dial an address.
         met: DialResult,
     },
-    /// The ops of a table go to a peer again, after the link's full queue has dropped some.
+    /// A table's ops are sent to a peer again, after the link's full queue has dropped some.
     Resumed {
         /// The peer.
         peer: Incarnation,
         /// The table, whose requests may have been dropped too.
         table: TableId,
     },
-    /// This node, as leader of the table, has answered one of its own requests, or a relayed one.
+    /// This node, as the leader of the table, has executed or refused one of its own requests, or a
+    /// forwarded one.
     Replied {
         /// The table.
         table: TableId,
         /// The id of the request.
         id: RequestId,
-        /// The number of the attempt that is answered.
+        /// The number of the attempt that the reply is for.
         attempt: u32,
         /// The leader's reply.
         reply: Reply,
@@ -139,22 +146,22 @@ impl Event {
     }
 }
 
-/// The outcome of an attempt to dial an address.
+/// The result of an attempt to dial an address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DialResult {
-    /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
+    /// A Tombolo node replied, with or without a link. The node may be the dialling node itself.
     Node(NodeId),
     /// Something accepted the connection, but the handshake did not end. It may be a node that
     /// hangs, or a proxy that cannot reach the node behind it.
     Process,
-    /// A Tombolo node answered, and one side refused the other, for example because their secrets
+    /// A Tombolo node replied, and one side refused the other, for example because their secrets
     /// differ. So the network works, and the set-up is wrong.
     Refusal,
     /// A process that is not a Tombolo node.
     NotTombolo,
     /// A machine where no process listens at this port.
     Closed,
-    /// No answer. A process may still be there: packets may be lost, or the host name may not
+    /// No response. A process may still be there: packets may be lost, or the host name may not
     /// resolve yet.
     NoResponse,
 }
@@ -195,7 +202,7 @@ impl Effects {
 /// An effect that the driver must carry out.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
-    /// Send `message` on the link to `to`, on its lane.
+    /// Send `message` to the peer `to`.
     Send {
         /// The peer.
         to: Incarnation,
@@ -229,62 +236,63 @@ pub enum Effect {
         /// The table.
         table: TableId,
     },
-    /// The table has a new declaration: call [`Table::adopt`](crate::Table::adopt) before any
-    /// further write. Peers were told by the messages before this effect, so they know the epoch of
-    /// these writes.
+    /// The table has a new config: call [`Table::adopt`](crate::Table::adopt) before any further
+    /// write. The preceding effects send the config to the peers, so they know the config version
+    /// of those writes.
     Adopt {
         /// The table.
         table: TableId,
-        /// The new declaration.
+        /// The new config.
         config: TableConfig,
-        /// The earlier declarations of the table.
+        /// The earlier configs of the table.
         history: ConfigHistory,
     },
-    /// Some keys of the table hold siblings. Ask the policy about those that can be resolved
-    /// ([`Table::resolvable`](crate::Table::resolvable)). The node of rank 0 writes the outcome
+    /// Some keys of the table have siblings. Apply the conflict policy to those that are ready
+    /// ([`Table::resolvable`](crate::Table::resolvable)). The node of rank 0 writes the resolution
     /// ([`Table::resolve`](crate::Table::resolve)). Where the policy does not decide, every node
     /// raises an alarm ([`Table::alarm`](crate::Table::alarm)).
     ResolveConflicts {
         /// The table.
         table: TableId,
-        /// Number of linked nodes that come before this one as the writer of outcomes. `None` if
-        /// this node must write none.
+        /// The number of joined peers with a lower id, which come before this node as the writer of
+        /// resolutions. `None` if this node must write none.
         rank: Option<usize>,
     },
-    /// This island won for these keys. Override the writes that only the other island made
-    /// ([`Table::override_writes`](crate::Table::override_writes)).
+    /// This side has won a blocked merge. Override the writes that only the other side made to
+    /// these keys ([`Table::override_writes`](crate::Table::override_writes)).
     Override {
         /// The table.
         table: TableId,
-        /// The keys that only the peer's island wrote or deleted.
+        /// The keys that only the peer's side wrote or deleted.
         exclusive: Vec<ExclusiveWrite>,
     },
-    /// Evict keys of about `bytes` bytes to make room for a sync, even if another node leads the
-    /// table (rule 19).
+    /// Evict about `bytes` bytes of keys to free memory for a sync, even if another node leads the
+    /// table (rule "Memory for a sync").
     Evict {
         /// The table whose policy chooses the keys.
         table: TableId,
         /// Number of bytes to free.
         bytes: usize,
     },
-    /// Execute a request with the rules of the data types (`tombolo-data`), and wait for as many
-    /// nodes as it asks for. Then reply to the asker: to a peer by
-    /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by [`Event::Replied`].
+    /// Execute a request (see `tombolo-data`), and wait for as many acknowledgements as it
+    /// specifies. Then reply: to a peer with [`AtomicMessage::Reply`](crate::AtomicMessage::Reply),
+    /// and to this node with [`Event::Replied`].
     Serve {
         /// The table.
         table: TableId,
-        /// The process to reply to: the asker, or this node if the request was relayed.
+        /// The process to reply to: the requester, or this node if the request was relayed.
         to: Incarnation,
         /// The atomic request to execute.
         request: Request,
     },
-    /// A request of this node has ended. [`Reply::Retry`] means that no leader took it in time.
+    /// A request of this node has ended.
     Replied {
         /// The leader that may have executed the request.
         executor: Option<Incarnation>,
         /// The id of the request.
         id: RequestId,
-        /// The answer; never [`Reply::Retry`].
+        /// The reply. [`Reply::Retry`] means that no leader accepted the request in time, and that
+        /// nothing was done.
         reply: Reply,
     },
     /// A notice for the operator.
@@ -296,13 +304,14 @@ pub enum Effect {
 pub enum Notice {
     /// The node has joined the cluster, and its tables open.
     Joined {
-        /// True if the node has begun the cluster, since it found none.
+        /// True if the node has bootstrapped the cluster, because it found none.
         begun: bool,
     },
     /// The node has reached no running node of its cluster for the bootstrap timeout, and has
     /// restarted its site from its snapshots. It now counts as joined, and its tables open.
     SiteRestarted,
-    /// This node's cluster and the peer's shared no member, both have data, and they are merging.
+    /// This node's cluster and the peer's had no node in common, both have data, and they are
+    /// merging. That may be a mistake in the set-up.
     OtherCluster {
         /// The first node of the other cluster that was linked with this node.
         peer: NodeId,
@@ -319,24 +328,24 @@ pub enum Notice {
         /// The table.
         table: String,
     },
-    /// A peer sent an invalid declaration of a table. The two nodes do not replicate the table.
+    /// A peer sent an invalid config of a table. The two nodes do not replicate the table.
     Refused {
         /// The table.
         table: String,
         /// The peer.
         peer: String,
-        /// The error in the declaration.
+        /// The error in the config.
         error: TableConfigError,
     },
-    /// A peer declares a table differently, and neither declaration can be altered into the other.
-    /// The two nodes do not exchange the table.
+    /// A peer has an incompatible config for a table: neither config can be altered into the other.
+    /// The two nodes do not replicate the table.
     Mismatch(TableConfigMismatch),
-    /// A peer declared a table differently, without knowing of this node's declaration. The peer's
-    /// declaration is valid from now on.
+    /// A peer created or altered a table differently, without knowing this node's config. The
+    /// peer's config has won, and applies from now on.
     Overruled(TableConfigMismatch),
-    /// A peer has reported far more members than a cluster can have. Its link must end.
+    /// A peer has reported far more nodes than a cluster can have. Its link must end.
     Flood {
-        /// The peer that reported the members.
+        /// The peer that reported the nodes.
         peer: NodeId,
     },
     /// A newer process has this node's name. This process must stop.
@@ -353,8 +362,8 @@ pub enum Notice {
         /// The peer.
         peer: Incarnation,
     },
-    /// A table has stopped catching up without some writes, because no running process has them.
-    /// It may show parts of their transactions.
+    /// A table has stopped catching up without some writes, because no running process has them. It
+    /// may show parts of their transactions.
     Lost {
         /// The table.
         table: TableId,
@@ -370,14 +379,14 @@ pub enum Notice {
         /// True if the offset exceeds the tolerated drift.
         wrong: bool,
     },
-    /// A peer began to answer a sync.
+    /// A peer has begun its response to a sync.
     Syncing {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
     },
-    /// This node's table was empty, and a peer has sent its part of the records.
+    /// A peer has sent its part of an initial sync.
     PartReceived {
         /// The table.
         table: TableId,
@@ -395,43 +404,43 @@ pub enum Notice {
         /// The effect of the sync on the table.
         report: SyncReport,
     },
-    /// A member is up.
+    /// A node is up.
     Up {
         /// The process that is up.
         node: NodeId,
     },
-    /// A member is down: no node hears it any more, or it left the cluster.
+    /// A node is down: no other node reaches it any more, or it has left the cluster.
     Down {
         /// The process that is down.
         node: NodeId,
-        /// The reason why the member is down.
+        /// The reason why the node is down.
         cause: DownCause,
     },
-    /// A member was forgotten, because it was down for too long or left a while ago. Stability no
-    /// longer waits for the member. If it comes back, it is a member again.
+    /// A node was forgotten, because it was down for too long or left a while ago. Stability no
+    /// longer waits for the node. If it comes back, it joins again.
     Forgotten {
         /// The process that was forgotten.
         node: NodeId,
-        /// True if it had said goodbye. Any other may be running beyond a split.
+        /// True if the node had left cleanly. Any other node may be running behind a partition.
         has_left: bool,
     },
     /// A table was altered, here or elsewhere.
     Altered {
         /// The table.
         table: TableId,
-        /// The new declaration.
+        /// The new config.
         config: TableConfig,
     },
-    /// This node's island and the peer's island both wrote the table. The table is held apart until
-    /// an operator or the policy decides.
+    /// Both this node's side and the peer's side have written to the table. The merge is blocked
+    /// until an operator or the policy decides.
     MergeBlocked {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
     },
-    /// A table is held apart from the peer's, because the memory of one of the two nodes is too
-    /// small for both. They merge when there is room.
+    /// The merge of a table with the peer is blocked, because one of the two nodes has too little
+    /// memory for it. It continues when there is enough.
     NotEnoughMemory {
         /// The table.
         table: TableId,
@@ -440,7 +449,7 @@ pub enum Notice {
         /// The memory that is missing.
         shortfall: MemoryShortfall,
     },
-    /// A table that was held apart is merging with the peer's copy again.
+    /// A merge that was blocked is now under way.
     MergeUnblocked {
         /// The table.
         table: TableId,
@@ -448,8 +457,6 @@ pub enum Notice {
         peer: Incarnation,
     },
 }
-
-// MERGED: The state of the node, for status reports.
 
 /// A link that is up.
 #[derive(Clone, Debug)]
@@ -460,14 +467,14 @@ pub struct LinkView {
     pub since: Millis,
 }
 
-/// The node machine's view of a table. The table itself reports on its content.
+/// What the `Node` knows about a table. The table itself reports on its content.
 #[derive(Clone, Debug)]
 pub struct TableView {
     /// The id of the table.
     pub id: TableId,
     /// The name of the table.
     pub name: String,
-    /// The declaration of the table here.
+    /// The config of the table here.
     pub config: TableConfig,
     /// True if the table accepts writes.
     pub writable: bool,
@@ -476,9 +483,9 @@ pub struct TableView {
     /// The linked peers with an open copy that do not take part in the choice of the table's leader
     /// yet, because one end of the link has not caught up.
     pub merging: Vec<Incarnation>,
-    /// The linked peers that declare the table differently, with their declarations.
+    /// The linked peers that have an incompatible config, each with that config.
     pub mismatches: Vec<(Incarnation, TableConfig)>,
-    /// The linked peers that the table is held apart from.
+    /// The linked peers with which the merge is blocked.
     pub blocked: Vec<BlockedMergeView>,
     /// Number of alterations of the table.
     pub config_version: u8,
@@ -488,22 +495,23 @@ pub struct TableView {
     pub paused: bool,
 }
 
-/// A peer that a table is kept apart from.
+/// A peer with which the merge of a table is blocked.
 #[derive(Clone, Debug)]
 pub struct BlockedMergeView {
     /// The peer.
     pub peer: Incarnation,
-    /// The time at which the hold began.
+    /// The time at which the merge was blocked.
     pub since: Millis,
-    /// True if the two nodes are known to be in different islands.
+    /// True if the two nodes are known to be on different sides. False while they may still turn
+    /// out to have the same writes.
     pub is_diverged: bool,
-    /// The last preview of a join here, with its time.
+    /// The last preview of what the merge would change here, with its time.
     pub preview: Option<(Preview, Millis)>,
-    /// The memory that the merge lacks, if that is why the table is kept apart.
+    /// The memory that is missing, if that is why the merge is blocked.
     pub shortfall: Option<MemoryShortfall>,
 }
 
-/// The memory that a node lacks to merge a table (rule 19).
+/// The memory that a node lacks to merge a table (rule "Memory for a sync").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryShortfall {
     /// True if this node lacks it, and false if the peer does.
@@ -517,22 +525,22 @@ pub struct MemoryShortfall {
 pub enum UnreadyReason {
     /// A peer refuses this process because its node name is already in use.
     NameTaken,
-    /// A discovery back-end has not answered since the node started.
+    /// A discovery back-end has not replied since the node started.
     Discovery,
     /// A known address that is not linked, where a process may be.
     Address {
         /// The address, as `HOST:PORT`.
         address: String,
-        /// True if a process answered at the address.
+        /// True if a process replied at the address.
         met: bool,
     },
     /// A linked peer that is joining too, or has not said yet if it has joined.
     Peer(NodeId),
-    /// Fewer nodes are linked than are expected to begin a cluster.
+    /// Fewer nodes are linked than the bootstrap expects.
     Expected {
         /// Number of linked nodes, this one included.
         here: usize,
-        /// Number of nodes that are expected to begin the cluster.
+        /// Number of nodes that are expected to bootstrap the cluster.
         expected: usize,
     },
     /// The node will restart its site from its snapshots, whatever the other reasons say, once it
@@ -541,11 +549,11 @@ pub enum UnreadyReason {
         /// The bootstrap timeout, in milliseconds.
         timeout: u64,
     },
-    /// The table was not filled yet.
+    /// The table's initial sync is not complete.
     InitialSync(TableId),
     /// The table is paused.
     Paused(TableId),
-    /// Linked peers declare the table differently.
+    /// Linked peers have an incompatible config for the table.
     Mismatch(TableId),
 }
 

@@ -1,4 +1,4 @@
-//! The links that are up.
+//! The links that are up, with what each peer has said about joining and leaving.
 
 use crate::id::{Incarnation, NodeId};
 use crate::message::JoinState;
@@ -13,13 +13,13 @@ pub(super) struct Link {
     pub(super) since: Millis,
     /// True if the peer is in another site.
     pub(super) is_remote: bool,
-    /// The peer's progress in joining a cluster. It reports this after its declarations.
+    /// The peer's progress in joining a cluster. `None` until the peer has declared all its tables.
     pub(super) join: Option<JoinState>,
-    /// The time of the first such report. The peer had declared all its tables by then.
+    /// The time at which `join` was first set.
     pub(super) declared_all: Option<Millis>,
-    /// True from the peer's goodbye until this node has released the peer.
+    /// True from the peer's announcement that it leaves, until this node has sent it `Released`.
     is_leaving: bool,
-    /// True once the peer has released this node, which is leaving.
+    /// True once the peer has confirmed that it no longer needs this node, which is leaving.
     has_released: bool,
 }
 
@@ -125,7 +125,8 @@ impl Links {
         self.up.iter().map(|(peer, link)| (*peer, link))
     }
 
-    /// Returns true if a linked peer has joined, so that this node can be filled.
+    /// Returns true if a linked peer has joined, so that this node can get its tables from that
+    /// peer.
     pub(super) fn any_joined(&self) -> bool {
         self.up.values().any(Link::has_joined)
     }

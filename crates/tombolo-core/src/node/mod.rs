@@ -1,8 +1,38 @@
-//! The node: members, links, declared tables, and which sync to start and when.
+//! [`Node`]: the state machine for everything that concerns more than one step of one table.
 //!
-//! Everything here is slow path. Ops and acknowledgements go straight between a link and its table.
+//! It decides which addresses to dial, who belongs to the cluster, which tables exist, when to
+//! sync, and who leads. Ops and acknowledgements do not pass through it: they go straight from a
+//! link to their table.
 //!
-//! [`Node`] composes parts. Each part owns its fields, and uses only the groups above its own.
+//! # Driving it
+//!
+//! The driver keeps the `Node` behind one lock, passes each [`Event`] to [`Node::handle`], and
+//! carries out the returned [`Effect`]s in order. It also calls [`Node::respond_step`] when a link
+//! can take more data, and [`Node::finish_sync_step`] while that has work.
+//!
+//! For example, a new node B starts beside a running node A:
+//!
+//! 1. `Discovered` yields `Dial`. After the handshake, the driver reports `Linked`.
+//! 2. A declares its tables. B creates each, attaches A, and requests a sync.
+//! 3. When every table is synced, B has *joined*. Its tables *open*, which yields `Writable`.
+//! 4. A and B elect a leader for each table that needs one.
+//!
+//! # Parts
+//!
+//! | module | subject |
+//! |---|---|
+//! | `context` | the state that all parts share, such as `links`, `clocks` and the `catalog` |
+//! | `bootstrap` | dialling, and joining or bootstrapping a cluster |
+//! | `membership` | gossip, and the effects of nodes that come and go |
+//! | `anti_entropy` | when to sync with which peer, and the reports of `seen` |
+//! | `blocked_merge` | merges that wait for a decision or for memory |
+//! | `leadership` | elections, and requests to the leader |
+//!
+//! This file passes events and calls on to the parts, and has the decisions that need several of
+//! them. `status.rs` has the queries.
+//!
+//! Invariant: the parts only get ids of tables that are in the catalog. This file checks every id
+//! that comes from outside.
 
 mod anti_entropy;
 mod blocked_merge;
@@ -48,18 +78,15 @@ use leadership::Leaders;
 use links::Link;
 use membership::{ClusterEncounters, Membership};
 
-/// Number of admitted joins in a row that may merge nothing, before one that fits is forced. One is
-/// too few: a write on either side can make a survey disagree with the join before it.
+/// The number of admitted merges in a row that may make no progress, before a merge that fits is
+/// forced. One would be too few, because a write on either side can make an estimate disagree with
+/// the merge before it.
 const MAX_STALLS: u8 = 3;
 
-/// Number of tables up to which this node creates the tables of its peers.
+/// The number of tables up to which this node creates the tables that its peers declare.
 const MAX_PEER_TABLES: usize = 32_768;
 
-// MERGED: The node machine: composes the parts, and passes each event and call on to them.
-//
-// Ids of tables that come from outside are checked here. The parts rely on their being declared.
-
-/// One node of the cluster.
+/// The state machine of one node. `T` gives it access to the tables.
 pub struct Node<T> {
     cx: Context<T>,
     replication: Replication,
@@ -71,7 +98,7 @@ pub struct Node<T> {
 }
 
 impl<T: TableHost> Node<T> {
-    /// A node that knows nobody yet.
+    /// Creates a node that knows no other node and has no tables.
     pub fn new(settings: Settings, host: T, now: Millis) -> Node<T> {
         Node {
             replication: Replication::default(),
@@ -84,9 +111,10 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// The only way in: takes an event, returns what must happen outside, in this order.
+    /// Handles one event. `now` is the driver's monotonic time. Returns the effects that the driver
+    /// must carry out, in this order.
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Effect> {
-        // Requests and replies come in thousands, and nothing else follows from them.
+        // Fast path: requests and replies come in thousands, and trigger none of the steps below.
         if event.is_request_or_reply() {
             self.on_event(now, event);
             return self.cx.effects.take();
@@ -136,7 +164,7 @@ impl<T: TableHost> Node<T> {
             Event::Dialled { address, met } => {
                 membership.on_dialled(cx, replication, now, &address, met);
             }
-            // A table with an open sync or a request is always awake.
+            // A table with an open sync is always awake, so the others need no visit.
             Event::Arriving { from } => {
                 for id in cx.active_tables.awake() {
                     cx.catalog.with(*id, |table| table.note_activity(from, now));
@@ -169,13 +197,14 @@ impl<T: TableHost> Node<T> {
         self.replication.end_syncs(peer);
         self.strict_names.forget(peer);
         for table in self.cx.catalog.ids().collect::<Vec<_>>() {
-            // Another leader may answer the requests that the peer took with it.
+            // The requests that were sent through the peer may be lost. Another leader may know
+            // their results.
             self.leaders.resend_requests(now, peer, table);
             self.part_from(peer, table);
         }
     }
 
-    /// Makes every part forget that `peer` has the table.
+    /// Stops sharing `table` with `peer`, in every part of the node.
     fn part_from(&mut self, peer: Incarnation, table: TableId) {
         self.cx.catalog.set_mismatch(table, peer, None);
         self.replication.detach(&self.cx, peer, table);
@@ -183,7 +212,8 @@ impl<T: TableHost> Node<T> {
         self.leaders.forget(peer, table);
     }
 
-    /// Returns true if `peer` declares the table as this node does.
+    /// Returns true if `peer` has the table with a compatible config, whether or not their merge is
+    /// blocked.
     fn shares(&self, peer: Incarnation, table: TableId) -> bool {
         self.replication[table].has_peer(peer) || self.blocked_merges.has(peer, table)
     }
@@ -202,21 +232,22 @@ impl<T: TableHost> Node<T> {
             Message::Declare { name, config, history } => {
                 self.on_declare(now, from, &name, &config, &history);
             }
-            // The peer may declare a table differently, and then uses another id.
+            // The peer may have another generation of the table, and then uses an id that is
+            // unknown here.
             _ if message.table().is_some_and(|table| !cx.catalog.has(table)) => {}
             Message::Dropped(all) => all.iter().for_each(|one| self.learn_drop(Some(from), one)),
             Message::Attach { table, seq } => self.on_attach(now, from, table, seq),
             Message::Ack { table, seq } => cx.catalog.with(table, |it| it.on_ack(from, seq)),
             Message::Sync { table, session, body } => self.on_sync(now, from, table, session, body),
             Message::Report { table, about, seen, fingerprint } => {
-                // No link will bring these events, so only a sync with the peer that reported them
-                // can.
+                // The report shows writes whose origin sends no ops here. Only a sync with the
+                // sender can bring them.
                 if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
                     && !self.merge_control(now).is_rival(from, table)
                 {
                     self.replication.request_sync(&mut self.cx, now, from, table);
                 }
-                // Reports that are passed on say nothing of the peer itself.
+                // A forwarded report says nothing about its sender.
                 if about == from {
                     self.replication.on_own_report(&self.cx, table, from);
                     self.merge_control(now).on_own_seen(from, table);
@@ -234,7 +265,8 @@ impl<T: TableHost> Node<T> {
             Message::Join(state) => {
                 cx.links.set_join(now, from, state);
                 self.encounters.on_join_state(from, state);
-                // From now on tables may be filled from the peer, or need not wait for it.
+                // The peer has declared all its tables. So tables may now sync from it, or need not
+                // wait for it any longer.
                 cx.wake_all();
             }
             Message::Released => cx.links.on_released(from),
@@ -255,11 +287,12 @@ impl<T: TableHost> Node<T> {
         self.membership.advance(&mut self.cx, &mut self.replication, now);
         self.end_flapping(now);
         self.encounters.tick(&self.cx, &self.replication, now);
-        // Before the probes: a write is a reason to probe every peer.
+        // This comes before the heartbeats, because a node with recent writes sends them to every
+        // peer.
         self.cx.wake_dirty();
         let is_at_rest = self.is_at_rest();
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
-        // Before the reports, which may be about members that a peer has not heard of.
+        // Gossip comes before the reports, which may be about nodes that a peer does not know yet.
         self.membership.announce(&mut self.cx);
         let awake = self.cx.active_tables.attend();
         let rivals = self.merge_control(now).notify_rivals(&awake);
@@ -277,7 +310,8 @@ impl<T: TableHost> Node<T> {
         let Context { liveness, catalog, .. } = &mut self.cx;
         let has_caught_up = |peer| {
             catalog.iter().all(|(id, entry)| {
-                // Tables that are kept apart or declared differently send the peer nothing.
+                // A table with a blocked merge or a config mismatch sends the peer nothing, so it
+                // cannot lag.
                 entry.mismatches.contains_key(&peer)
                     || self.blocked_merges.has(peer, id)
                     || self.replication[id].has_peer(peer)
@@ -289,16 +323,16 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Asks the driver to apply the policy to a table with siblings, or lets a table rest if only
-    /// another event can make a tick do anything for it.
+    /// Ends a table's turn in a tick. If the table has siblings, tells the driver to apply the
+    /// conflict policy. If only a new event can give the table work, lets it sleep.
     fn end_turn(&mut self, table: TableId) {
         let cx = &mut self.cx;
         let entry = &cx.catalog[table];
         let has_siblings = cx.catalog.with(table, |table_state| table_state.has_siblings());
         if has_siblings {
             let rank = cx.joined_peers().filter(|peer| **peer < cx.settings.id).count();
-            // Tables that hide write no outcomes: siblings may have several owners, and an outcome
-            // has only one.
+            // A table with `owner_down=hide` writes no resolutions: siblings may have several
+            // owners, and a resolution has only one.
             let keeps = entry.config.owner_down == OwnerDown::Keep;
             cx.effects.push(Effect::ResolveConflicts {
                 table,
@@ -313,8 +347,6 @@ impl<T: TableHost> Node<T> {
         cx.active_tables.end_turn(table, rests);
     }
 }
-
-// MERGED: The moments at which tables are filled, the node joins, and tables open (rule 1).
 
 impl<T: TableHost> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
@@ -337,7 +369,8 @@ impl<T: TableHost> Node<T> {
         missing
     }
 
-    /// Lists the reasons against beginning a cluster; empty if the node has found one.
+    /// Lists the reasons why this node may not bootstrap a cluster. Empty if it may, or has found a
+    /// cluster.
     pub fn obstacles(&self, now: Millis) -> Vec<UnreadyReason> {
         if self.cx.join.has_joined() || self.cx.links.any_joined() {
             return Vec::new();
@@ -367,7 +400,8 @@ impl<T: TableHost> Node<T> {
             && (has_lost_link || self.cx.active_tables.awake().iter().any(is_waiting))
     }
 
-    /// Joins if that is allowed, and sends the new join state to the peers.
+    /// Completes the join if that is possible now, and sends the join state to the peers that do
+    /// not know it.
     fn drive_join(&mut self, now: Millis) {
         if self.cx.join.is_pending()
             && let Some(notice) = self.way_to_join(now)
@@ -379,12 +413,12 @@ impl<T: TableHost> Node<T> {
         self.cx.join.announce(&self.cx.links, &mut self.cx.effects);
     }
 
-    /// Returns the notice for the way in which the node may join now: a joined peer has filled
-    /// every table, the node may begin a cluster, or it may restart its site.
+    /// Returns the notice for the way in which the node may join now, if any: all tables are synced
+    /// with a joined peer, the node may bootstrap a cluster, or it may restart its site.
     fn way_to_join(&mut self, now: Millis) -> Option<Notice> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
-            // A node that joins half filled would serve reads that miss records.
+            // A node that joined during its initial sync would serve reads that miss records.
             return self.has_all_tables(now).then_some(Notice::Joined { begun: false });
         }
         if self.obstacles(now).is_empty() {
@@ -402,9 +436,10 @@ impl<T: TableHost> Node<T> {
         lacking.inspect(|id| self.cx.join.wait_for(*id)).is_none()
     }
 
-    /// Begins to fill the empty tables among `concerned`.
+    /// Begins the initial sync of the empty tables among `concerned`.
     fn begin_initial_syncs(&mut self, now: Millis, concerned: &[TableId]) {
-        // The old content of other tables may take the room that these need (rule 19).
+        // Wait for the tables that came from snapshots. Their syncs may free the memory that the
+        // empty tables need (rule "Memory for a sync").
         let waits =
             || self.replication.is_restoring(&self.cx) && self.cx.catalog.host().memory().is_some();
         if !self.cx.join.has_started() || waits() {
@@ -424,8 +459,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Opens the filled tables of a node that has joined. Each peer first gets the time to say if
-    /// it has the table.
+    /// Opens the tables among `concerned` whose initial sync is over, if the node has joined. Each
+    /// peer first gets time to say whether it has the table.
     fn open_tables(&mut self, now: Millis, concerned: &[TableId]) {
         if !self.cx.join.has_joined() {
             return;
@@ -441,14 +476,16 @@ impl<T: TableHost> Node<T> {
     fn may_open(&self, now: Millis, id: TableId) -> bool {
         let state = &self.replication[id];
         let awaits = self.awaits_config(now, id);
-        // No peer can fill the table: no peer was ever linked, all linked peers declare the table
-        // differently, or the link broke during the first sync and no peer came back.
+        // There is no peer to sync from: none was ever linked, all linked peers have an
+        // incompatible config, or the link broke during the first sync and no peer came back.
         let nobody = !state.has_peers()
             && !self.cx.links.were_lost_within(now, self.cx.settings.startup_timeout);
-        // The peer that does not fit into the memory may have the only open copy (rule 19).
+        // A peer whose merge is blocked for lack of memory may have the only open copy
+        // (rule "Memory for a sync").
         let lacks_memory =
             self.blocked_merges.peers(id).any(|peer| self.blocked_merges.lacks_memory(peer, id));
-        // It has a part of one island's records, and the peers may be of another (rule 8).
+        // The table has only a part of one side's records, and the blocked peers may belong to
+        // another side (rule "Siblings").
         let is_torn =
             self.blocked_merges.has_any(id) && self.blocked_merges.lacks_adopted(&self.cx, id);
         let is_complete =
@@ -469,14 +506,15 @@ impl<T: TableHost> Node<T> {
         let state = &self.replication[id];
         let counts = |link: &Link| !(link.is_remote && entry.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
-            // While a hold is unresolved, the peer may turn out to be the one that fills this
-            // table.
+            // A blocked peer counts only once it is known to be on another side, or the table has
+            // another source. It may still turn out to be the source of the initial sync.
             let has_declared = state.has_peer(peer)
-                // The first write must wait for a peer whose declaration gives way.
+                // A peer with an unused, incompatible config is about to adopt this node's, so the
+                // first write must wait for it.
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
-            // A peer sends its join state after all its declarations, so until then it may have the
+            // A peer sends its join state after all its configs, so until then it may have the
             // table. A peer that sends nothing at all loses its link.
             let since = link.since.max(entry.created);
             let may_declare = now.since(since) < self.cx.settings.startup_timeout
@@ -486,10 +524,8 @@ impl<T: TableHost> Node<T> {
     }
 }
 
-// MERGED: The messages and the steps of syncs.
-
 impl<T: TableHost> Node<T> {
-    /// Returns true if there is anything to do for [`Node::respond_step`] or [`Node::finish_sync_step`].
+    /// Returns true if there is work for [`Node::respond_step`] or [`Node::finish_sync_step`].
     pub fn has_syncs(&self) -> bool {
         self.replication.has_syncs()
     }
@@ -499,14 +535,15 @@ impl<T: TableHost> Node<T> {
         self.cx.links.peers().filter(|peer| self.replication.is_responding(*peer)).collect()
     }
 
-    /// Does a bounded step of the responses to `to`. The driver calls this when there is room to
-    /// send.
+    /// Does a bounded step of the sync responses to the peer `to`. The driver calls this when the
+    /// link can take more data.
     pub fn respond_step(&mut self, to: Incarnation) -> ResponseProgress {
         self.respond_step_within(to, SyncWindow::UNLIMITED, |_| true)
     }
 
-    /// Does the same, but only for a response that the link's `window` admits, and whose table
-    /// `has_free_memory` in the send queue. Returns [`ResponseProgress::Idle`] if there is no such response.
+    /// Does the same as [`Node::respond_step`], but only for a response that the link's `window`
+    /// admits, and for whose table `has_queue_space` is true. Returns [`ResponseProgress::Idle`] if
+    /// there is no such response.
     pub fn respond_step_within(
         &mut self,
         to: Incarnation,
@@ -574,8 +611,9 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Handles a peer that takes nothing in from this node. If the two part, writers here no longer
-    /// wait for the peer, and a first filling no longer waits for its part.
+    /// Handles a peer that says that it blocks the merge of a table which this node replicates with
+    /// it. If this node blocks the merge too, its writers and its initial sync no longer wait for
+    /// the peer.
     fn on_merge_blocked(&mut self, now: Millis, from: Incarnation, id: TableId, must_block: bool) {
         if !self.replication[id].has_peer(from) {
             return;
@@ -587,7 +625,8 @@ impl<T: TableHost> Node<T> {
             self.part_from(from, id);
             self.merge_control(now).block_rival(from, id);
         } else if !self.replication[id].has_sent_full_report(from) {
-            // The peer asks for no sync, and so may know only an old report.
+            // The peer requests no sync, whose response would be a full report. So it may know only
+            // an old one.
             self.replication.send_full_report(&mut self.cx, from, id);
         }
     }
@@ -603,7 +642,7 @@ impl<T: TableHost> Node<T> {
         if let SyncBody::OutOfMemory { missing } = body {
             return self.on_out_of_memory(now, from, table, missing);
         }
-        // A preview changes nothing, so a held peer gets a response to it.
+        // A preview changes nothing, so even a blocked peer gets a response to it.
         if matches!(&body, SyncBody::Request(request) if request.purpose != SyncPurpose::Preview) {
             self.merge_control(now).on_sync_request(from, table);
             if self.blocked_merges.withholds_content(from, table) {
@@ -626,17 +665,18 @@ impl<T: TableHost> Node<T> {
         }
         let is_begin = matches!(body, SyncBody::Begin(_));
         self.replication.on_sync(&mut self.cx, now, sync, body, is_open);
-        // The beginning has counted as a report, and changed no record.
+        // `Begin` has changed no record, and has counted as a report, so the response can be
+        // checked afterwards.
         if is_begin {
             self.merge_control(now).check_response(sync, core::iter::empty());
         }
     }
 }
 
-// MERGED: The decisions about a sync that does not fit into the memory as it comes (rule 19).
-
 impl<T: TableHost> Node<T> {
-    /// Lets the join with `peer` go on, or holds the peer apart, now that its `need` is known.
+    /// Decides what happens to the merge with `peer`, now that its memory `need` is known
+    /// (rule "Memory for a sync"). The node evicts keys, prunes and merges again, or blocks the
+    /// merge.
     fn on_estimated(&mut self, now: Millis, peer: Incarnation, id: TableId, need: MemoryNeed) {
         let memory = self.replication.memory_for(&self.cx, id);
         let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
@@ -646,7 +686,8 @@ impl<T: TableHost> Node<T> {
             Some(_) => 1,
             None => 0,
         };
-        // If the peer has all that is here, it has made the room already, or the limits differ.
+        // Evict only if this node has records that the peer lacks. Otherwise the peer has already
+        // evicted what was necessary, or the two have different limits.
         let must_evict = need.has_own_records && !has_free_memory;
         let cache = must_evict.then(|| self.cache_for(id, missing)).flatten();
         let is_open = |cache: &TableId| self.cx.catalog[*cache].writable;
@@ -661,7 +702,8 @@ impl<T: TableHost> Node<T> {
             return self.replication.admit(&self.cx, peer, id, admission, need.bytes);
         }
         self.cx.catalog.with(id, |table| table.abandon(peer));
-        // A node that starts evicts nothing. It asks again while the peer takes its records.
+        // A node that is starting evicts nothing. It requests the sync again, while the peer merges
+        // this node's records and evicts.
         let peer_evicts = cache.is_some_and(|cache| !self.cx.catalog[cache].writable);
         if is_blocked && (admission.is_some() || peer_evicts) {
             self.merge_control(now).on_enough_memory(peer, id);
@@ -671,7 +713,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Holds a table apart from `peer`, which lacks `missing` bytes to merge it.
+    /// Blocks the merge with `peer`, which lacks `missing` bytes for it. 0 means that the peer has
+    /// enough memory again.
     fn on_out_of_memory(&mut self, now: Millis, peer: Incarnation, id: TableId, missing: u64) {
         let is_news = missing > 0 || self.blocked_merges.lacks_memory(peer, id);
         if is_news && self.shares(peer, id) {
@@ -686,8 +729,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Returns the table that can free `missing` bytes for the table `id`. That is the table itself
-    /// if it can evict at all, because the keys that arrive count too.
+    /// Returns a table that can evict `missing` bytes for a merge of the table `id`. That is the
+    /// table itself if it can evict at all, because it can also evict the keys that arrive.
     fn cache_for(&self, id: TableId, missing: u64) -> Option<TableId> {
         let catalog = &self.cx.catalog;
         let largest = || catalog.iter().map(|(id, _)| (catalog.host().evictable(id), id)).max();
@@ -696,11 +739,14 @@ impl<T: TableHost> Node<T> {
     }
 }
 
-// MERGED: Tables that are created, restored, altered and dropped, here or by a peer.
-
 impl<T: TableHost> Node<T> {
-    /// Declares a table on this node, and so in the cluster. An existing table stays as it is if
-    /// its declaration, or one that it had before it was altered, is the same.
+    /// Creates a table on this node, and so in the cluster. If the table exists with this config,
+    /// or had it before an alteration, nothing changes.
+    ///
+    /// # Errors
+    ///
+    /// If the config is invalid or differs from that of the existing table, or if there are too
+    /// many tables.
     pub fn create(
         &mut self,
         now: Millis,
@@ -711,14 +757,14 @@ impl<T: TableHost> Node<T> {
         let id = self.id_of(name);
         if let Some(entry) = self.cx.catalog.get(id) {
             let agrees = entry.config == config || entry.history.contains_config(&config);
-            // The id is a hash, so two names may have the same.
+            // The id is a hash, so two names may have the same id.
             if entry.name != name || !agrees {
                 return Err(self.refuse(id, config));
             }
             return Ok((id, Vec::new()));
         }
-        // This limit applies only to local declarations. Peers' tables have a higher one, because
-        // all nodes need the same tables.
+        // This limit applies only to tables that are created here. Those of peers have a higher
+        // one, because all nodes need the same tables.
         if self.cx.catalog.len() >= CreateTableError::MAX_TABLES {
             return Err(CreateTableError::TooMany(name.into()));
         }
@@ -728,7 +774,7 @@ impl<T: TableHost> Node<T> {
         Ok((id, self.cx.effects.take()))
     }
 
-    /// The error for a caller whose declaration differs from that of the table `id`.
+    /// The error for a caller whose config differs from that of the table `id`.
     fn refuse(&self, id: TableId, ours: TableConfig) -> CreateTableError {
         let entry = &self.cx.catalog[id];
         CreateTableError::Mismatch(Box::new(TableConfigMismatch {
@@ -741,11 +787,11 @@ impl<T: TableHost> Node<T> {
 
     /// Creates a table as an earlier process had it. Its snapshot must be [replayed] before the
     /// node handles any event. The table syncs only the difference from each peer, and opens for
-    /// writes after the first sync, or when no peer is found (rule 1).
+    /// writes after the first sync, or when no peer is found (rule "Joining a cluster").
     ///
-    /// `nodes` are the members that the earlier process knew, itself included. They are treated
-    /// like a peer's gossip: processes that have been replaced since are superseded, and stability
-    /// waits for the others.
+    /// `nodes` are the nodes that the earlier process knew, itself included. They are treated like
+    /// a peer's gossip: processes that have been replaced since are superseded, and stability waits
+    /// for the others.
     ///
     /// [replayed]: crate::Table::replay
     pub fn restore(
@@ -763,13 +809,13 @@ impl<T: TableHost> Node<T> {
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
-        // A declaration that was never in use gives way, as it does to that of a peer.
+        // A config that was never in use is replaced, as it would be by that of a peer.
         let is_unused =
             |entry: &CatalogEntry| !entry.config.can_become(&config) && !entry.history.is_settled();
         if self.cx.catalog.get(id).is_some_and(is_unused) {
             self.remove_table(id);
         }
-        // The table may exist already, perhaps with an older declaration.
+        // The table may exist already, perhaps with an older config.
         if let Some(entry) = self.cx.catalog.get(id) {
             if !entry.config.can_become(&config) {
                 return Err(self.refuse(id, config));
@@ -779,7 +825,8 @@ impl<T: TableHost> Node<T> {
             }
             return Ok((id, self.cx.effects.take()));
         }
-        // Learn the members first: a table that hides refuses records of superseded processes.
+        // Learn the nodes first: a table with `owner_down=hide` must refuse the records of
+        // superseded processes.
         self.learn_nodes(now, nodes);
         self.add_table(now, base, &config, &history);
         self.cx.catalog.settle(id);
@@ -790,14 +837,14 @@ impl<T: TableHost> Node<T> {
         Ok((id, self.cx.effects.take()))
     }
 
-    /// Takes in the members that an earlier process knew, as [`Node::restore`] does.
+    /// Applies the nodes that an earlier process knew, as [`Node::restore`] does.
     pub fn restore_nodes(&mut self, now: Millis, nodes: &[NodeInfo]) -> Vec<Effect> {
         self.learn_nodes(now, nodes);
         self.cx.effects.take()
     }
 
-    /// Notes that all files are read, before the first event. The time in which the node looks for
-    /// its peers begins now.
+    /// Starts the timeouts of the search for peers. Call this when all snapshots are loaded, before
+    /// the first event.
     pub fn begin_search(&mut self, now: Millis) {
         self.cx.join.begin_search(now);
     }
@@ -807,9 +854,10 @@ impl<T: TableHost> Node<T> {
         membership.learn(cx, replication, now, Incarnation::NOBODY, nodes);
     }
 
-    /// Sets the names of the strict tables, which their log owns (rule 17). A table of such a name
-    /// that was never in use is removed, and is not taken from a peer. One that was in use stays,
-    /// and is replicated as before.
+    /// Sets the names of the strict tables, which the Raft log owns (rule "Strict tables").
+    ///
+    /// An ordinary table with such a name is removed if it was never in use, and is not created for
+    /// a peer. One that was in use stays, and is replicated as before.
     pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.strict_names.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
@@ -817,7 +865,8 @@ impl<T: TableHost> Node<T> {
                 self.remove_table(id);
                 continue;
             }
-            // The peers may have set it aside, before it was in use.
+            // The peers may have postponed the table, because it was not in use when they learned
+            // of it.
             self.cx.declare_to_all(id);
         }
         for ((from, name), (config, history)) in self.strict_names.take_postponed() {
@@ -826,10 +875,11 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Alters a table on this node, and announces the change to the cluster. A node's writes belong
-    /// to the new epoch once the node has learned of the alteration. Earlier events follow the old
-    /// rules, wherever and whenever they arrive. Islands that alter one table differently agree
-    /// when they meet.
+    /// Alters a table on this node, and announces the change to the cluster.
+    ///
+    /// A node's writes get the new config version once that node has learned of the alteration.
+    /// Earlier writes follow the old policy, wherever and whenever they arrive. If two sides of a
+    /// partition alter one table differently, the same config wins on both when they merge.
     ///
     /// # Errors
     ///
@@ -847,7 +897,8 @@ impl<T: TableHost> Node<T> {
             let history = entry.history.after(&entry.config);
             let history = history.ok_or_else(|| AdminError::TooOften(name.into()))?;
             self.cx.adopt(id, &config, &history);
-            // The leader of a site must not go on as that of an ordered table, even until a tick.
+            // Run the election at once. If a zonal table has become ordered, the leader of one site
+            // must not act as the leader of all, even until the next tick.
             self.leaders.drive(&mut self.cx, &self.replication, now, &[id]);
         }
         Ok(self.cx.effects.take())
@@ -875,8 +926,8 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Removes the generations that were dropped, and passes the news on: not every node is linked
-    /// with the one that dropped the table.
+    /// Removes the dropped generations of a table, and forwards the news, because not every node is
+    /// linked with the one that dropped the table.
     fn learn_drop(&mut self, from: Option<Incarnation>, dropped: &Dropped) {
         let Some(id) = self.cx.catalog.note_drop(dropped) else { return };
         for to in self.cx.links.peers().filter(|to| Some(*to) != from) {
@@ -933,7 +984,8 @@ impl<T: TableHost> Node<T> {
         let id = self.id_of(base);
         let is_new = !self.cx.catalog.has(id);
         if is_new && self.strict_names.has(base) && !history.is_settled() {
-            // The strict table may have been dropped already, further on in the log.
+            // The name belongs to a strict table. But that table may already be dropped further on
+            // in the log, so keep the config for later.
             return self.strict_names.postpone(from, name, config, history);
         }
         // Ids are hashes, so a hostile peer can choose a name that has the id of a strict table.
@@ -975,14 +1027,14 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.notify(Notice::Refused { table: table.into(), peer, error });
     }
 
-    /// Handles a peer whose declaration is incompatible with ours: the table is not replicated
-    /// between the two nodes, and no write here waits for the peer.
+    /// Handles a peer whose config is incompatible with ours: the table is not replicated between
+    /// the two nodes, and no write here waits for the peer.
     fn on_mismatch(&mut self, from: Incarnation, id: TableId, found: &Mismatch) {
         if self.shares(from, id) {
             self.part_from(from, id);
         }
         self.cx.catalog.set_mismatch(id, from, Some(found));
-        // Report only a declaration that is in use: an unused one is soon replaced by ours.
+        // Report only a config that is in use: an unused one is soon replaced by ours.
         if found.lasts {
             let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
@@ -990,11 +1042,11 @@ impl<T: TableHost> Node<T> {
     }
 }
 
-// MERGED: The calls of programs and operators that change no declaration.
-
 impl<T: TableHost> Node<T> {
-    /// Asks the leader of `table` to execute an operation. [`Effect::Replied`] follows once,
-    /// unless [`Node::cancel_request`] is called. By then this node has the write that the reply names.
+    /// Submits an operation to the leader of `table`.
+    ///
+    /// Exactly one [`Effect::Replied`] follows, unless [`Node::cancel_request`] is called. By then,
+    /// this node has applied the write that the reply names.
     pub fn request(
         &mut self,
         now: Millis,
@@ -1022,15 +1074,15 @@ impl<T: TableHost> Node<T> {
         self.leaders.rewrite_request(table, id, rewrite);
     }
 
-    /// Sends the leader of `table` a call that writes nothing, ahead of the requests that wait
-    /// here. It is sent once, or not at all if there is no leader, and gets no answer.
+    /// Sends the leader of `table` a call that writes nothing, ahead of the queued requests. It is
+    /// sent once, or not at all if there is no leader, and the caller gets no reply.
     pub fn send_unqueued(&mut self, table: TableId, call: Arc<[u8]>) -> Vec<Effect> {
         self.leaders.send_unqueued(&mut self.cx, table, call);
         self.cx.effects.take()
     }
 
-    /// Makes the nodes choose a leader of `table`. Without this call, they do so for an `eventual`
-    /// table only at its first request.
+    /// Starts the election of a leader for `table`. Without this call, an `eventual` table elects
+    /// one only at its first request.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
         if self.cx.catalog.has(table) {
             self.leaders.want(&mut self.cx, &self.replication, now, table);
@@ -1045,30 +1097,33 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Makes this node lead before all nodes that have not called this, whatever their names.
+    /// Gives this node priority as a leader over all nodes that have not called this, whatever
+    /// their names.
     pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
         self.leaders.prefer();
         self.lead_anew(now)
     }
 
-    /// Makes this node lead `table` only while no other can, or ends that.
+    /// Sets whether this node has overdue work on `table`. If so, it leads the table only while no
+    /// other node can.
     pub fn set_overdue(&mut self, now: Millis, table: TableId, is_overdue: bool) -> Vec<Effect> {
         self.leaders.set_overdue(table, is_overdue);
         self.lead_anew(now)
     }
 
-    /// Makes this node lead only while no other can, or ends that. The next event applies it.
+    /// Sets whether this node has stalled. If so, it leads only while no other node can. The next
+    /// event applies the change.
     ///
-    /// After a long pause the driver executes no request until all former peers have answered. If
-    /// one of them has died, that takes a silence timeout, for which another node should lead.
+    /// After a long pause, the driver executes no request until all former peers have replied. If
+    /// one of them has died, that takes a node timeout, during which another node should lead.
     pub fn set_stalled(&mut self, is_stalled: bool) {
         if self.leaders.set_stalled(is_stalled) {
             self.cx.wake_all();
         }
     }
 
-    /// Updates the leadership of all tables, and returns the effects. After a merge, the leader of
-    /// one island must not lead both, even briefly, before it holds the leases of the other.
+    /// Reruns the elections of all tables, and returns the effects. After a merge, the leader of
+    /// one side must not lead both, even briefly, before it has the leases of the other side.
     fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {
         self.cx.wake_all();
         let concerned = self.cx.active_tables.take_concerned();
@@ -1076,22 +1131,31 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Applies an operator's approval: the table merges with every peer that it is held apart from.
+    /// Approves the blocked merges of a table, for an operator. The conflict policy decides the
+    /// keys that both sides wrote.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such table, or it has no blocked merge.
     pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.merge_control(now).approve(name)?;
         Ok(self.lead_anew(now))
     }
 
-    /// Applies an operator's choice of this node's side. The content of this island replaces that
-    /// of every peer from which the table is held apart.
+    /// Chooses this node's side in the blocked merges of a table, for an operator. This side's
+    /// content replaces that of every blocked peer.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such table, it is not open, or it has no merge that waits for a decision.
     pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.merge_control(now).choose(name)?;
         Ok(self.cx.effects.take())
     }
 
-    /// Starts or ends a rehearsal. During a rehearsal, every table is held apart from islands that
-    /// return, whatever its declaration, so that operators can see what a join would do.
-    /// Afterwards, tables with `merge=auto` join.
+    /// Starts or ends a rehearsal. During a rehearsal, every table blocks its merge with a
+    /// returning side, whatever its config, so that operators can preview the merge. At the end,
+    /// the tables with `merge=auto` merge.
     pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
         self.merge_control(now).rehearse(on);
         self.lead_anew(now)
@@ -1115,7 +1179,7 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Forgets a member that is down, on all nodes.
+    /// Forgets a node that is down, on all nodes.
     ///
     /// # Errors
     ///
@@ -1123,7 +1187,8 @@ impl<T: TableHost> Node<T> {
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
         let was_node = self.cx.nodes.knows_name(name);
         match self.membership.forget(&mut self.cx, &mut self.replication, name) {
-            // A node that waits for its cluster may be waiting for a former member.
+            // A node that waits for its cluster may be waiting for a node that has already left or
+            // was forgotten.
             Err(AdminError::UnknownNode { .. }) if was_node && self.cx.join.is_pending() => {}
             forgotten => forgotten?,
         }
@@ -1142,12 +1207,13 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Returns true if this node has said goodbye, and no request of a peer depends on it any more.
+    /// Returns true if every linked peer has confirmed that its requests no longer depend on this
+    /// leaving node.
     pub fn is_released(&self) -> bool {
         self.cx.links.have_released()
     }
 
-    /// Wakes all tables. Returns those that were at rest. The simulator checks that a tick then
+    /// Wakes all tables, and returns those that were asleep. The simulator checks that a tick then
     /// finds nothing to do for them.
     pub fn wake_resting(&mut self) -> Vec<TableId> {
         self.cx.wake_dirty();

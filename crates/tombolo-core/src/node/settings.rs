@@ -1,52 +1,53 @@
-//! The settings of a node.
+//! The settings of a node: its identity, the intervals of its background work, and the conditions
+//! for a bootstrap.
 
 use crate::id::NodeId;
 use crate::timeouts::LivenessTimeouts;
 use alloc::string::String;
 
-/// Identity of a node, and its intervals and time limits in milliseconds.
+/// The identity of a node, and its intervals and timeouts. All times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This process.
     pub id: NodeId,
-    /// The address where others can dial it.
+    /// The address at which other nodes can dial this node.
     pub address: String,
-    /// The site in which it stands. Nodes without one have the empty name, and form one site.
+    /// The node's site. Nodes without one have the empty name, and form one site.
     pub site: String,
-    /// Interval of the reports of `seen` to the peers, if it changed.
+    /// The interval at which changes of `seen` are reported to the peers. Default: 100 ms.
     pub report_interval: u64,
-    /// Time for which a peer may be known to have an event that this node lacks, before a sync
-    /// although no gap was met. Tables that differ although they have seen the same are compared
-    /// after five times that.
+    /// The time for which a peer may have a write that this node lacks, before the node requests a
+    /// sync even without a gap. Tables whose fingerprints differ are synced after five times that.
+    /// Default: 1 s.
     pub sync_interval: u64,
-    /// After how much silence an open sync is asked for again.
+    /// The time without a message after which a sync is requested again. Default: 5 s.
     pub sync_timeout: u64,
-    /// Milliseconds for which a member may be down before it is forgotten.
+    /// The time for which a node may be down before it is forgotten. Default: 1 h.
     pub forget_after: u64,
-    /// The first and the longest pause between two attempts to dial an address.
+    /// The first and the longest pause between two dials of an address. Default: 100 ms and 3 s.
     pub redial: (u64, u64),
-    /// A fixed pause in place of `redial`, for the address of a peer whose link was lost. With
-    /// `u64::MAX` the address is not dialled.
+    /// A fixed pause that replaces `redial` for a peer whose link was lost. With `u64::MAX`, such a
+    /// peer is not dialled. Default: none.
     pub reconnect: Option<u64>,
-    /// The time in which a node that starts tries the addresses that it knows, before it is filled
-    /// by the peers that are linked by then. A new table waits as long for the declaration of each
-    /// linked peer.
+    /// The time for which a starting node tries its known addresses, before it begins its initial
+    /// syncs with the peers that are linked by then. A new table waits as long for each linked peer
+    /// to declare it. Default: 1.5 s.
     pub startup_timeout: u64,
-    /// Longest time for which writers do not wait for a peer whose links keep breaking, after it
-    /// has caught up. It ends early once a link has lasted as long.
+    /// The longest time for which writers skip a flapping peer that has caught up. A link that
+    /// lasts this long resets the count of breaks. Default: 1 min.
     pub flap_reset_after: u64,
-    /// The conditions on which the node begins a cluster if it finds none.
+    /// The conditions under which the node bootstraps a cluster if it finds none.
     pub begin: BootstrapRule,
-    /// By how much right clocks may differ.
+    /// The largest difference between two clocks that still counts as correct. Default: 1 s.
     pub max_drift: u64,
-    /// The pause between two measurements of a peer's clock.
+    /// The interval between two measurements of a peer's clock. Default: 1 s.
     pub clock_interval: u64,
     /// The timeouts of failure detection.
     pub timeouts: LivenessTimeouts,
 }
 
 impl Settings {
-    /// The defaults for a node that `id` names and `address` reaches.
+    /// Returns the default settings for the process `id`, which is reachable at `address`.
     pub fn new(id: NodeId, address: String) -> Settings {
         Settings {
             id,
@@ -68,19 +69,21 @@ impl Settings {
     }
 }
 
-/// The conditions on which a node that finds no cluster begins one. Times are in milliseconds.
+/// The conditions under which a node that finds no cluster bootstraps one. Times are in
+/// milliseconds.
 #[derive(Clone, Debug)]
 pub struct BootstrapRule {
-    /// Begins a cluster as soon as every known address was tried once, even without an answer. Does
-    /// not begin one if an address leads to a node that has joined.
+    /// If true, bootstraps as soon as every known address was tried once, even without a response,
+    /// unless an address leads to a node that has joined. Default: false.
     pub at_once: bool,
-    /// Begins a cluster only when this many nodes that have not joined are linked, this node
-    /// included. It does not hold up a site that restarts from its snapshots.
+    /// Bootstraps only when this many nodes that have not joined are linked, this node included. It
+    /// does not delay a site that restarts from its snapshots. Default: none.
     pub expect: Option<usize>,
-    /// Begins a cluster after no process has answered at any known address for this long; `None`
-    /// for never. This *bootstrap timeout* also applies to a site that restarts from its snapshots.
+    /// The *bootstrap timeout*: bootstraps after no process was found at any known address for this
+    /// long. `None` means never. It also applies to a site that restarts from its snapshots.
+    /// Default: 30 s.
     pub after: Option<u64>,
-    /// The waiting time before beginning a cluster, for addresses that refuse connections.
+    /// The shorter timeout for an address whose port is closed. Default: 3 s.
     pub after_closed: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Questions about the state of the node.
+//! The queries of [`Node`]: its state for status reports, health checks and the driver's decisions.
+//! None of them changes anything.
 
 use super::Node;
 use super::catalog::{CatalogEntry, TableHost};
@@ -19,12 +20,12 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.host()
     }
 
-    /// The members of the cluster.
+    /// The nodes of the cluster.
     pub fn nodes(&self) -> &MembershipList {
         &self.cx.nodes
     }
 
-    /// The failure detector, which knows the state of each member.
+    /// The failure detector, which knows the state of each node.
     pub fn liveness(&self) -> &Liveness {
         &self.cx.liveness
     }
@@ -39,8 +40,8 @@ impl<T: TableHost> Node<T> {
         self.cx.join.has_joined() || self.cx.join.has_started()
     }
 
-    /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member
-    /// is linked or is known to be gone.
+    /// Returns true if ticks may come at longer intervals: all tables are asleep, and each other
+    /// node is linked or known to be gone.
     pub fn is_at_rest(&self) -> bool {
         self.cx.join.has_joined()
             && self.cx.active_tables.awake().is_empty()
@@ -53,7 +54,7 @@ impl<T: TableHost> Node<T> {
         self.membership.dials().may_miss_nodes()
     }
 
-    /// Returns true during a rehearsal, in which every table is held apart from returning islands.
+    /// Returns true during a rehearsal, in which every table blocks its merge with returning sides.
     pub fn is_rehearsing(&self) -> bool {
         self.blocked_merges.is_rehearsal()
     }
@@ -112,8 +113,8 @@ impl<T: TableHost> Node<T> {
             .name
     }
 
-    /// Milliseconds for which this node has had a write that `node` has not reported, in any
-    /// table that merges. Only a node with a site keeps track of that.
+    /// Milliseconds for which this node has had a write that `node` has not reported, in any table
+    /// that merges. Only a node with a site keeps track of that.
     pub fn lag_of(&self, node: Incarnation, now: Millis) -> u64 {
         let lag = |id| self.replication[id].lag_of(&self.cx, id, node, now);
         self.cx.catalog.ids().map(lag).max().unwrap_or(0)
@@ -125,7 +126,7 @@ impl<T: TableHost> Node<T> {
         links.map(|(_, link)| LinkView { peer: link.peer.clone(), since: link.since }).collect()
     }
 
-    /// The time that the node goes by, and the clocks that it is derived from.
+    /// The cluster time, and the clocks from which it is derived.
     pub fn clock(&self) -> &ClusterClock {
         self.cx.clocks.time()
     }
@@ -136,9 +137,10 @@ impl<T: TableHost> Node<T> {
         self.cx.clocks.errors(&self.cx.links)
     }
 
-    /// The expired values that may be removed. A process that knows other nodes and the clock of
-    /// none of them leaves theirs where they are: it may have begun from a snapshot on a machine
-    /// whose clock is wrong.
+    /// Returns which expired values the tables may remove.
+    ///
+    /// A process that knows other nodes, but has measured none of their clocks, must not remove
+    /// their values. It may have started from a snapshot on a machine whose clock is wrong.
     pub fn may_sweep(&self, now: Millis) -> SweepScope {
         if self.clock().is_compared() {
             return SweepScope::All;
@@ -146,12 +148,13 @@ impl<T: TableHost> Node<T> {
         if !self.cx.nodes.awaited().is_empty() {
             return SweepScope::Nothing;
         }
-        // Nodes that said goodbye may be about to start again, when all were stopped in order.
+        // If the entire cluster was shut down cleanly, the nodes that left may be about to start
+        // again.
         let may_return = self.cx.join.age(now) < self.cx.settings.forget_after;
         if self.cx.nodes.had_others() && may_return { SweepScope::Own } else { SweepScope::All }
     }
 
-    /// The id of the table that users call `name`, if there is one.
+    /// The id of the current generation of the table `name`, whether or not the table exists.
     pub fn id_of(&self, name: &str) -> TableId {
         self.cx.catalog.id_of(name)
     }
@@ -166,7 +169,7 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.dropped()
     }
 
-    /// The `Declare` message of a table, with its current and earlier declarations.
+    /// The `Declare` message of a table, with its current and earlier configs.
     pub fn declared(&self, id: TableId) -> Option<Message> {
         self.cx.catalog.get(id).map(CatalogEntry::declare)
     }
@@ -212,8 +215,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// The linked peers that replicate a table or may do so soon: all but those with a mismatch or
-    /// on another island.
+    /// The linked peers that replicate a table or may do so soon: all except those with a config
+    /// mismatch, and those whose merge stays blocked.
     fn partners(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
         let mismatches = &self.cx.catalog[id].mismatches;
         let peers = self.cx.links.peers();
@@ -222,7 +225,7 @@ impl<T: TableHost> Node<T> {
         })
     }
 
-    /// Returns true if a table is held apart from that of a peer.
+    /// Returns true if the merge of `table` with `peer` is blocked.
     pub fn is_merge_blocked_with(&self, table: TableId, peer: Incarnation) -> bool {
         self.blocked_merges.has(peer, table)
     }
@@ -238,7 +241,7 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Returns true if every open table has the writes that the linked `peer` made before its
-    /// latest message. Tables that take nothing from the peer do not count, nor do zonal ones
+    /// latest message. Tables that accept nothing from the peer do not count, nor do zonal tables
     /// for a peer in another site.
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
         let mut near = self.cx.catalog.iter().filter(|(id, _)| !self.cx.is_remote(*id, peer));
@@ -276,8 +279,8 @@ impl<T: TableHost> Node<T> {
         has_report && self.replication[id].has_content_of(&self.cx, id, peer)
     }
 
-    /// The `seen` of every open table, for [`Node::drop_shared`]. After a split, a node that leaves
-    /// may have writes that no other node has.
+    /// Returns the `seen` of every open table, for [`Node::drop_shared`]. A node that leaves after
+    /// a partition may have writes that no other node has.
     ///
     /// Call this only once: while other nodes write, no peer's report ever covers the latest
     /// `seen`.

@@ -1,17 +1,33 @@
-//! The horizon: the writes that the records may reflect, although `seen` does not cover them yet
-//! (rule 16).
+//! The state that keeps transactions atomic across ops and syncs (rule "Catching up").
+//!
+//! # The high-water mark
+//!
+//! A sync copies keys, not transactions. Suppose that node A writes `x` and `y` in one transaction,
+//! as dots A.7 and A.8. During a large sync, node B may have received `x` but not `y`, so its
+//! readers see half of the transaction.
+//!
+//! B therefore tracks a [`HighWaterMark`]: the highest dots that its data may reflect, here A.8.
+//! The table is *consistent* while `seen` covers the mark, and is *catching up* otherwise. If the
+//! missing writes are lost for good, the mark is dropped.
+//!
+//! # The dependencies of a leader's ops
+//!
+//! Ops are applied in the order of their origin, but a leader's writes also depend on other
+//! origins. Suppose that B takes over from leader A, and overwrites what A.8 wrote. Node C must not
+//! apply B's op before A.8. So B's first op names A.8 in its field `after`. [`LeaderDependencies`]
+//! decides which dots an op has to name.
 
 use crate::causality::{Dot, Origins, VersionVector};
 use crate::id::Incarnation;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-/// The writes beyond `seen` that may have changed a record since the table began to catch up.
+/// The highest writes that the records may reflect, although `seen` did not cover them.
 #[derive(Default, Debug)]
 pub struct HighWaterMark {
     /// Empty unless the table is catching up.
     ahead: VersionVector,
-    /// The time since which `ahead` has not grown, and none of its writes can still arrive.
+    /// The time since which `ahead` has not grown, and none of its missing writes could arrive.
     calm_since: Option<Millis>,
 }
 
@@ -30,7 +46,7 @@ impl HighWaterMark {
         self.ahead.iter().filter(|(origin, seq)| *seq > origins.seen(*origin)).collect()
     }
 
-    /// Returns true from the first step that is not whole, until the horizon is dropped.
+    /// Returns true from the first inconsistent step until the mark is dropped.
     pub fn is_catching_up(&self) -> bool {
         !self.ahead.is_empty()
     }
@@ -45,32 +61,33 @@ impl HighWaterMark {
     }
 }
 
-// MERGED: The writes of other origins that the ops of a leader build on (rule 16).
-
-/// The part of `seen` that this process has named in its ops, and the part that is due.
+/// Tracks which writes of other origins a leader's next op must name as its dependencies. Each op
+/// names only what has changed since the last one.
 #[derive(Default, Debug)]
 pub(super) struct LeaderDependencies {
     leads: bool,
-    /// True if the next op must name what has changed in `seen`.
+    /// True if the next op must name the components of `seen` that have advanced beyond `named`.
     is_due: bool,
     named: VersionVector,
-    /// The dots that the last op names.
+    /// The dependencies of the last op.
     after: Vec<Dot>,
 }
 
 impl LeaderDependencies {
-    /// Notes that this process leads, or not. A new leader has the writes of the earlier one.
+    /// Records whether this process leads. The first op of a new leader depends on the writes of
+    /// the previous one.
     pub(super) fn set_leads(&mut self, leads: bool) {
         self.is_due = leads && (self.is_due || !self.leads);
         self.leads = leads;
     }
 
-    /// Notes that `seen` has advanced by writes that the peers may not get as ops.
+    /// Records that `seen` has advanced by writes that the followers may not get as ops, for
+    /// example by a sync.
     pub(super) fn on_claim(&mut self) {
         self.is_due = self.leads;
     }
 
-    /// Chooses the dots that the next op of `me` names.
+    /// Computes the dependencies of the next op of the process `me`.
     #[inline]
     pub(super) fn on_write(&mut self, me: Incarnation, origins: &Origins) {
         self.after.clear();

@@ -1,4 +1,16 @@
-//! The effect of one change on one key.
+//! Changes one record in the store, and describes that change.
+//!
+//! The live dots, the fingerprint and the feed must follow every version that the store loses. So a
+//! [`KeyWriter`] lists each such version in the replica's [`Delta`]. For example, a write of `x`
+//! removes the version B.3 from the store, and adds A.7. The delta then has B.3 with its share of
+//! the fingerprint, and the replica updates its derived state from the delta.
+//!
+//! Most changes can decide about each version by itself, and need one pass: [`KeyWriter::take`].
+//! Others must see all versions first. They [choose](KeyWriter::choose) the versions to remove, and
+//! then [replace](KeyWriter::replace) those.
+//!
+//! Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
+//! Local writes, ops of peers, syncs, eviction and garbage collection all end here.
 
 use crate::causality::Dot;
 use crate::entry::{Entry, EntryRef, OriginalWrite, fingerprint_of};
@@ -13,9 +25,10 @@ use alloc::vec::Vec;
 /// The replica reuses one delta, because a new one would cost each write an allocation.
 #[derive(Default, Debug)]
 pub struct Delta {
-    /// The dots that were removed, or that an outcome supersedes.
+    /// The dots that were removed. After a resolution, all dots that it replaces, even those that
+    /// were not stored here.
     removed: Vec<Dot>,
-    /// The events that were removed.
+    /// The versions that were removed.
     versions: Vec<RemovedVersion>,
     discarded: Vec<Discarded>,
     values_before: usize,
@@ -24,7 +37,7 @@ pub struct Delta {
     recorded: Option<(Vec<Entry>, Vec<Entry>)>,
 }
 
-/// An event that a change removes, as far as the replica counts it.
+/// What the derived state needs to know about a removed version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
@@ -48,27 +61,28 @@ impl RemovedVersion {
         }
     }
 
-    /// Returns the owner of the event, unless the event is a tombstone.
+    /// Returns the owner of the version, unless the version is a tombstone.
     #[inline]
     pub(super) fn owner_of_value(&self) -> Option<Incarnation> {
         self.fingerprint.map(|_| self.owner.unwrap_or(self.dot.origin))
     }
 }
 
-/// Events that a change removed in a conflict: the writer had not seen them, or the change is an
-/// outcome.
+/// Versions that lost a conflict: the write that removed them had not seen them, or is a
+/// resolution.
 #[derive(Debug)]
 pub struct Discarded {
-    /// The event that replaced the discarded events. `None` for a delete.
+    /// The version that replaced the discarded versions. `None` for a delete.
     pub kept: Option<Entry>,
-    /// The events that were discarded.
+    /// The versions that were discarded.
     pub lost: Vec<Entry>,
-    /// True if the discarded events were siblings that an outcome replaced.
+    /// True if the discarded versions were siblings that a resolution replaced.
     pub by_resolution: bool,
 }
 
 impl Discarded {
-    /// Returns the events of `lost` whose content differs from `kept`.
+    /// Builds the entry for the conflict log from the versions of `lost` whose value differs from
+    /// `kept`. `None` if there are none.
     pub fn new(
         kept: Option<EntryRef<'_>>,
         mut lost: Vec<Entry>,
@@ -88,7 +102,7 @@ impl Discarded {
 }
 
 impl Delta {
-    /// The dots that the change superseded, as the op of a local write names them.
+    /// The dots that the change has replaced. The op of a local write carries them.
     pub fn removed(&self) -> &[Dot] {
         &self.removed
     }
@@ -113,7 +127,7 @@ impl Delta {
         self.values_before > 0 && self.values_after == 0
     }
 
-    /// Number of values that the key holds after the change.
+    /// Number of values that the key has after the change.
     pub fn values_after(&self) -> usize {
         self.values_after
     }
@@ -130,7 +144,7 @@ impl Delta {
         self.recorded.get_or_insert_default();
     }
 
-    /// Takes the events that the change discarded.
+    /// Takes the versions that the change discarded.
     pub fn take_discarded(&mut self) -> impl Iterator<Item = Discarded> + '_ {
         self.discarded.drain(..)
     }
@@ -165,13 +179,13 @@ impl Delta {
         &self.versions
     }
 
-    /// Swaps the removed events with `other`, for a caller that cannot borrow the delta.
+    /// Swaps the removed versions with `other`, for a caller that cannot borrow the delta.
     #[inline]
     pub(super) fn swap_removed_versions(&mut self, other: &mut Vec<RemovedVersion>) {
         core::mem::swap(&mut self.versions, other);
     }
 
-    /// Sets all dots that an outcome supersedes, including those that this replica does not hold.
+    /// Sets all dots that a resolution replaces, including those that this replica does not store.
     pub(super) fn supersede(&mut self, dots: Vec<Dot>) {
         self.removed = dots;
     }
@@ -187,17 +201,17 @@ impl Delta {
         self.recorded.is_some()
     }
 
-    /// Records the values `before` the change, and those after it.
+    /// Records the key's values `before` the change, and computes those after it, for the feed.
     pub(super) fn record(&mut self, before: Vec<Entry>, new: Option<EntryRef<'_>>) {
         let mut after = before.clone();
         after.retain(|entry| !self.removes(entry.dot));
         after.extend(new.filter(|entry| entry.value.is_some()).map(|entry| entry.to_entry()));
-        // The new value is not always the newest: a sibling that stays may have a higher stamp.
+        // The new value is not always the newest: a sibling that stays may have a higher timestamp.
         after.sort_by_key(|entry| entry.as_ref().recency());
         self.recorded = Some((before, after));
     }
 
-    /// Notes discarded events. See [`Discarded::new`].
+    /// Notes discarded versions. See [`Discarded::new`].
     pub(super) fn discard(
         &mut self,
         kept: Option<EntryRef<'_>>,
@@ -207,20 +221,6 @@ impl Delta {
         self.discarded.extend(Discarded::new(kept, lost, by_resolution));
     }
 }
-
-// MERGED: The core's only way to change the store.
-//
-// The live dots, the fingerprint and the feed must follow every version that the store loses. So
-// a [`KeyWriter`] notes each such version in the replica's [`Delta`]. For example, a write of `x`
-// takes the version B.3 from the store, and adds A.7. The delta then has B.3 with its share of the
-// fingerprint, and the replica counts that delta.
-//
-// Most changes can decide about each version by itself, and need one pass: [`KeyWriter::take`].
-// Others must see all versions first. They [choose](KeyWriter::choose) the versions to remove, and
-// then [replace](KeyWriter::replace) those.
-//
-// Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
-// Local writes, ops of peers, syncs, eviction and garbage collection all end here.
 
 /// Changes one record of an open key, and describes the change in a delta.
 pub(super) struct KeyWriter<'w, C> {
@@ -247,7 +247,8 @@ pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRec
 }
 
 impl<C: KeyCursor> KeyWriter<'_, C> {
-    /// Removes the versions that `should_remove` chooses, and adds `new`. The table must have no watchers.
+    /// Removes the versions for which `should_remove` is true, and adds `new`, in one pass. The
+    /// table must have no watchers.
     #[inline(always)]
     pub(super) fn take(
         &mut self,
@@ -264,7 +265,8 @@ impl<C: KeyCursor> KeyWriter<'_, C> {
         cursor.exchange(record, should_remove, new);
     }
 
-    /// Notes the versions that `should_remove` chooses as removed, but leaves them in the store.
+    /// Lists the versions for which `should_remove` is true in the delta, but leaves them in the
+    /// store until [`KeyWriter::replace`].
     #[inline]
     pub(super) fn choose(&mut self, mut should_remove: impl FnMut(&EntryRef<'_>) -> bool) {
         let KeyWriter { cursor, record, delta } = self;
@@ -275,7 +277,7 @@ impl<C: KeyCursor> KeyWriter<'_, C> {
         });
     }
 
-    /// Removes the versions that the delta has as removed, and adds `new`.
+    /// Removes the versions that the delta lists, and adds `new`.
     pub(super) fn replace(&mut self, new: Option<EntryRef<'_>>) {
         let KeyWriter { cursor, record, delta } = self;
         if delta.is_recording() {

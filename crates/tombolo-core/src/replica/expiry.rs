@@ -1,4 +1,31 @@
-//! Removal of expired values, and of records whose owner was superseded (rules 9 and 10).
+//! Removes expired values, and defers expiry while a node may have missed TTL updates
+//! (rule "Expiry and clocks").
+//!
+//! # Sweeps
+//!
+//! Readers stop seeing a value at its deadline. A *sweep* walks the table in short steps, and
+//! removes the values that expired more than `max_drift` ago. Each node sweeps by itself, and sends
+//! no op. The sweep also removes the records of owners that a newer process has superseded
+//! (rule "Hidden owners").
+//!
+//! # Deferral
+//!
+//! Suppose that `k` expires at second 5, and node B is suspended from second 1 to 8. A client
+//! extends the TTL of `k` on node A every second. When B wakes, its clock says that `k` has
+//! expired, while the TTL updates still wait in its socket. B must not publish an expiry, remove
+//! `k`, or end a client lease, before it has applied those updates.
+//!
+//! So the driver defers expiries until B has caught up. Meanwhile the [expiry
+//! time](Deferral::expiry_time) stays at second 1. When the deferral ends, the expiry time jumps to
+//! the present, and each key whose deadline is still in the past expires once.
+//!
+//! A key may also have expired at second 5, and have been written again at second 6. Watchers must
+//! get the expiry before that write. So a write advances the [time for its own
+//! key](Deferral::change_time) to the moment at which it was made, provided that no earlier write
+//! of the key can be missing.
+//!
+//! Invariant: a deferral changes only what watchers get, and when garbage is collected and client
+//! leases end. Readers and writers compare deadlines with the cluster time, as always.
 
 use super::{RemovedVersion, Replica, delta};
 use crate::causality::{Dot, Origins};
@@ -9,7 +36,8 @@ use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-/// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
+/// Says which expired values a node may remove. Syncs spread a removal to other nodes, so a node
+/// that cannot trust its clock must not remove their values (rule "Expiry and clocks").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SweepScope {
     /// No expired value may be removed.
@@ -23,7 +51,7 @@ pub enum SweepScope {
 /// The result of one step of a sweep.
 #[derive(Debug)]
 pub struct SweepStep {
-    /// The events to remove, each with its key and the reason.
+    /// The versions to remove, each with its key and the reason.
     pub found: Vec<(Box<[u8]>, Dot, SweepCause)>,
     /// The start of the next step; none at the end of the store.
     pub next: Option<WalkCursor>,
@@ -31,7 +59,7 @@ pub struct SweepStep {
     pub examined: usize,
 }
 
-/// The reason why a sweep removes an event.
+/// The reason why a sweep removes a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SweepCause {
     /// The value expired.
@@ -40,16 +68,17 @@ pub enum SweepCause {
     Purged,
 }
 
-/// Tracks the earliest expiry that the table may hold. Sweeps rest until then.
+/// A lower bound for the expiry times in the table. No sweep is needed before that time.
 #[derive(Default, Debug)]
 pub(super) struct EarliestExpiry {
     earliest: Option<Millis>,
-    /// The earliest expiry that was added or left behind since the sweep began.
+    /// The earliest expiry that was added, or that the sweep has skipped, since the sweep began. It
+    /// replaces `earliest` when the sweep ends.
     earliest_in_sweep: Option<Millis>,
 }
 
 impl EarliestExpiry {
-    /// Notes an entry that is added, or that a sweep leaves behind.
+    /// Accounts for a version that is added, or that a sweep leaves in the table.
     #[inline]
     pub(super) fn note(&mut self, entry: &EntryRef<'_>) {
         let Some(at) = entry.expires.filter(|_| entry.value.is_some()) else { return };
@@ -72,8 +101,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
-    /// owners, in the step of a walk that begins at `from`. `which` limits only the expired
-    /// values: no clock is needed to tell that an owner is superseded.
+    /// owners, in the step of a walk that begins at `from`. `which` limits only the expired values:
+    /// no clock is needed to tell that an owner is superseded.
     pub fn sweep(
         &mut self,
         from: &WalkCursor,
@@ -85,12 +114,12 @@ impl<S: Store> Replica<S> {
         let mut examined = 0;
         let me = self.me();
         let Replica { store, owners, expiring, .. } = self;
-        // A sweep starts at position 0, and has then found no expiring value yet.
+        // A new sweep has not met any expiring value yet.
         expiring.earliest_in_sweep.take_if(|_| *from == WalkCursor::START);
         let next = store.walk(from, &mut |key, entry| {
             examined += 1;
             // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
-            // value (rule 9).
+            // value (rule "Expiry and clocks").
             let is_over = entry.expires.is_some_and(|at| time >= at.plus(max_drift))
                 && (which == SweepScope::All || which == SweepScope::Own && entry.dot.origin == me);
             if entry.value.is_some() && owners.purges(entry.owner()) {
@@ -109,15 +138,15 @@ impl<S: Store> Replica<S> {
 
     /// Removes the value `dot` of `key`, which has expired.
     ///
-    /// Under last-writer-wins the value becomes a tombstone with the same dot and stamp, so that no
-    /// older value can reappear. Under other policies the value is removed.
+    /// Under last-writer-wins the value becomes a tombstone with the same dot and timestamp, so
+    /// that no older value can reappear. Under other policies the value is removed.
     pub fn expire(&mut self, key: &[u8], dot: Dot) {
         self.delta.clear();
         let mut expired = None;
         let mut values = 0;
         self.store.entries(key, &mut |entry| {
             values += usize::from(entry.value.is_some());
-            // A tombstone has no fingerprint, so no event expires twice.
+            // A tombstone has no fingerprint, so no version expires twice.
             if let Some(fingerprint) = fingerprint_of(key, &entry).filter(|_| entry.dot == dot) {
                 expired = Some((EntryRef { value: None, ..entry }.to_entry(), fingerprint));
             }
@@ -150,7 +179,7 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Deferring the effects of expiry while renewals may be missing. See `deferral.rs`.
+/// Deferring the effects of expiry. See the overview of this module.
 impl<S: Store> Replica<S> {
     /// Begins or ends a deferral. Call this before [`Replica::set_time`], because a deferral begins
     /// at the previous time.
@@ -165,8 +194,8 @@ impl<S: Store> Replica<S> {
         self.deferral.is_some()
     }
 
-    /// Returns the time up to which a deadline is known to have passed without a renewal. Outside
-    /// of a deferral that is the cluster time.
+    /// Returns the time up to which a deadline is known to have passed without a TTL update.
+    /// Outside of a deferral that is the cluster time.
     #[inline]
     pub fn expiry_time(&self) -> Millis {
         self.deferral.map_or(self.time, Deferral::expiry_time)
@@ -178,7 +207,8 @@ impl<S: Store> Replica<S> {
         self.deferral.map_or(self.time, Deferral::change_time)
     }
 
-    /// Sets the time at which the next write was made. Call [`Replica::end_change`] after it.
+    /// Sets the time at which the write that is applied next was made. Call [`Replica::end_change`]
+    /// after applying it.
     #[inline]
     pub fn begin_change(&mut self, written: Millis) {
         if let Some(deferral) = &mut self.deferral {
@@ -194,8 +224,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns the time up to which `op` proves that its key was not renewed. Outside of a deferral
-    /// that is the time of the op.
+    /// Returns the time up to which `op` proves that its key's TTL was not extended. Outside of a
+    /// deferral, that is the time of the op.
     #[inline]
     pub fn time_proved_by(&self, op: &OpRef<'_>) -> Millis {
         match self.deferral {
@@ -204,9 +234,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Counts a [skip](Replica::skips) if a sync brings the value `new`, and the present value of
-    /// `key` had a deferred deadline before `new` was written. A sync does not show whether the key
-    /// was renewed or has expired in between, so watchers may miss an expiry.
+    /// Counts a [skip](Replica::skips) if a sync brings the value `new`, and the current value of
+    /// `key` has a deferred deadline before `new` was written. A sync does not show whether the TTL
+    /// was extended or the key expired in between, so watchers may miss an expiry.
     pub fn note_unproved_expiry(&mut self, key: &[u8], new: &EntryRef<'_>) {
         let Some(deferral) = self.deferral else { return };
         let mut is_unproved = false;
@@ -215,26 +245,7 @@ impl<S: Store> Replica<S> {
     }
 }
 
-// MERGED: Defers the effects of expiry while the node may lack writes that renew keys.
-//
-// Suppose that `k` expires at second 5, and node B is suspended from second 1 to 8. A client
-// renews `k` on node A every second. When B wakes, its clock says that `k` has expired, and the
-// renewals still wait in its socket. B must not tell its watchers of an expiry, remove `k`, or end
-// a client lease, before it has applied those renewals.
-//
-// So the driver defers expiries until B has caught up. Meanwhile the
-// [expiry time](Deferral::expiry_time) stays at second 1. When the deferral ends, the expiry time
-// jumps to the present, and each key whose deadline still lies in the past expires once.
-//
-// A key may also have expired at second 5, and have been written anew at second 6. Watchers must
-// get the expiry before that write. So a write is judged at the [time at which it was
-// made](Deferral::change_time), but only for its own key, and only if no earlier write of the key
-// can be missing.
-//
-// Invariant: a deferral changes only what watchers are told, and when garbage is collected and
-// client leases end. Readers and writers compare deadlines with the cluster time, as always.
-
-/// The times that stand in for the cluster time while expiries are deferred.
+/// The times that replace the cluster time while expiries are deferred.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deferral {
     /// The cluster time of the last step before the deferral.
@@ -250,12 +261,12 @@ impl Deferral {
         Deferral { since, change: since }
     }
 
-    /// The time up to which a deadline is known to have passed without a renewal.
+    /// The time up to which a deadline has certainly passed without a TTL update.
     pub(super) fn expiry_time(self) -> Millis {
         self.since
     }
 
-    /// The same for the key that is being changed.
+    /// The same as [`Deferral::expiry_time`], but for the key that is being changed.
     pub(super) fn change_time(self) -> Millis {
         self.change
     }
@@ -268,8 +279,8 @@ impl Deferral {
         self.change = self.since;
     }
 
-    /// Returns the time up to which `op` proves that its key was not renewed. That is the time of
-    /// the op, unless `origins` lacks a write that came before the op.
+    /// Returns the time up to which `op` proves that its key's TTL was not extended. That is the
+    /// time of the op, unless this node lacks a write that came before the op.
     pub(super) fn time_proved_by(self, op: &OpRef<'_>, origins: &Origins) -> Millis {
         let written = op.entry.timestamp.millis();
         let Dot { origin, seq } = op.entry.dot;
@@ -278,7 +289,7 @@ impl Deferral {
         if follows_known_writes { written } else { written.min(self.since) }
     }
 
-    /// Returns true if the value `old` has a deferred deadline before `new` was written.
+    /// Returns true if the deadline of `old` is deferred, and precedes the write `new`.
     fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
         let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)

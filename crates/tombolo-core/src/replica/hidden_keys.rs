@@ -11,8 +11,8 @@
 //!
 //! Leases are too many to form groups. A key with a value of a live lease is in no group, and the
 //! values of other leases are ignored. So a key that only ended leases have written is in the empty
-//! group, which is always hidden. When a lease ends or returns, `leases/visibility.rs` moves its
-//! keys one by one.
+//! group, which is always hidden. When a lease ends or returns, `leases/mod.rs` moves its keys one
+//! by one.
 
 use super::{RemovedVersion, Replica};
 use crate::client_lease::LeaseId;
@@ -36,8 +36,9 @@ pub(super) fn is_counted(key: &[u8]) -> bool {
 }
 
 impl<S: Store> Replica<S> {
-    /// Moves the settled `key` to its new group, after the store has replaced the events `removed`
-    /// by `new`. `kept` is the number of the key's values that have stayed.
+    /// Moves `key` to its new group, after the store has replaced the versions `removed` by `new`.
+    /// `kept` is the number of the key's values that have stayed. The key must be settled: its
+    /// group reflects the current state of its leases.
     #[inline(always)]
     pub(super) fn regroup_key(
         &mut self,

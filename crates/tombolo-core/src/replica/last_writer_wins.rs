@@ -1,4 +1,14 @@
-//! The rules by which one event of a key removes another (rule 7).
+//! The policy `last_writer_wins`: which version removes another, and the tombstones that this needs
+//! (rule "Last writer wins").
+//!
+//! Under this policy a record keeps only its latest version. Suppose that node A deletes `x` at
+//! second 5, while an older `SET x` of node B from second 4 is still in flight. The delete must win
+//! when that write arrives. So A stores the delete as a *tombstone*, until every node has it and no
+//! older write can arrive. An expired value becomes a tombstone too.
+//!
+//! Other policies keep concurrent versions as siblings, and need no tombstones. A table can be
+//! altered from one policy to another, so [`Precedence`] decides by the config versions of the two
+//! writes. [`Tombstones`] is the index by which garbage collection finds the stable tombstones.
 
 use crate::causality::{Dot, DotSet, Dots};
 use crate::config::{ConfigHistory, TableConfig};
@@ -8,11 +18,11 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// The order of events, with the epochs in which the last writer wins.
+/// Decides whether one version removes another, from the policies of all config versions.
 #[derive(Debug)]
 pub(super) struct Precedence {
     history: ConfigHistory,
-    /// True if the last writer wins in the current epoch.
+    /// True if the last writer wins in the current config version.
     last_writer_wins: bool,
 }
 
@@ -21,13 +31,13 @@ impl Precedence {
         Precedence { history, last_writer_wins: config.policy.is_last_writer_wins() }
     }
 
-    /// The epoch that events written now belong to.
+    /// The config version that local writes get now.
     #[inline]
     pub(super) fn config_version(&self) -> u8 {
         self.history.current()
     }
 
-    /// Returns true if the last writer wins in the current epoch.
+    /// Returns true if the last writer wins in the current config version.
     #[inline]
     pub(super) fn last_writer_wins(&self) -> bool {
         self.last_writer_wins
@@ -35,24 +45,24 @@ impl Precedence {
 
     /// Returns true if `one` removes `other`.
     pub(super) fn beats(&self, one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
-        // A higher rank alone removes nothing: siblings stay side by side (rule 8).
+        // A higher rank alone removes nothing: siblings stay side by side (rule "Siblings").
         one.wins_over(other)
             && self.last_writer_won(other.meta.config_version, one.meta.config_version)
     }
 
-    /// Returns true if an event written now removes the events of `config_version`, even those that its
-    /// writer has not seen.
+    /// Returns true if a write that is made now removes the versions of `config_version`, even
+    /// those that its writer has not seen.
     pub(super) fn removes_unseen(&self, config_version: u8) -> bool {
         self.last_writer_won(config_version, self.history.current())
     }
 
-    /// Returns true if events of `config_version` remove older events.
+    /// Returns true if the writes of `config_version` remove older versions.
     pub(super) fn removes_older(&self, config_version: u8) -> bool {
         self.last_writer_won(0, config_version)
     }
 
-    /// Returns the event if a replica must store it. A delete is stored only where it must remove
-    /// older events that arrive later.
+    /// Returns `version` if it must be stored. A delete is stored, as a tombstone, only if it has
+    /// to remove older versions that arrive later.
     pub(super) fn to_keep<'a>(&self, version: EntryRef<'a>) -> Option<EntryRef<'a>> {
         let keeps = version.value.is_some() || self.removes_older(version.meta.config_version);
         keeps.then_some(version)
@@ -63,10 +73,9 @@ impl Precedence {
     }
 }
 
-// MERGED: Tombstones: the deletes and expired values that a table remembers until they are stable
-// (rule 7).
-
-/// The tombstones of a table.
+/// The index of a table's tombstones.
+///
+/// Invariant: `keys` and `all` have the same dots, and `expired` is a subset of them.
 #[derive(Default, Debug)]
 pub struct Tombstones {
     /// The key of each tombstone, to find the tombstone in the store once it is stable.

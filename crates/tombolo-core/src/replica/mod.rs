@@ -1,9 +1,21 @@
-//! The replica: the records of one table, and all state that is derived from them.
+//! The replica: the records of one table on this node, and all state that is derived from them.
 //!
-//! The replica holds the store, the causal context ([`Origins`]), the clock, the tombstones, the
-//! owners and the rules of each epoch, which one function changes together. No other module changes
-//! the store. Each change of a key goes through `key_writer.rs`, and leaves a [`Delta`], from which
-//! the ledger and the feed learn of the change.
+//! The store has the versions, but replication needs more: the live dots and the fingerprint
+//! ([`Origins`]), the tombstones, the counts of keys and owners, and the index of leases. If one of
+//! these missed a change, two nodes would disagree about what is deleted. So [`Replica`] owns the
+//! store, and no other type changes a record.
+//!
+//! Every change has two halves. For example, an op A.7 overwrites `x`, which had the version B.3:
+//!
+//! 1. A `KeyWriter` removes B.3 from the store, adds A.7, and lists B.3 in the [`Delta`].
+//! 2. `count_change` updates the derived state: A.7 becomes live, B.3 becomes dead, and the
+//!    fingerprint changes.
+//!
+//! The caller then reads the delta, to update the conflict log and the change feed.
+//!
+//! This file merges the versions of other nodes ([`Replica::merge`]). `write.rs` has local writes,
+//! `expiry.rs` and `reclaiming.rs` the removal of expired records, `owners.rs` and `leases/` hidden
+//! records, and `catch_up.rs` the state for rule "Catching up".
 
 mod catch_up;
 mod delta;
@@ -46,6 +58,9 @@ use owners::{KeyGroups, Owners};
 use pending::PendingWrites;
 
 /// The records of one table, and the counters and sets that are derived from them.
+///
+/// Invariant: outside of a direct transaction, a dot is live in `origins` exactly if `store` has
+/// its version, and `keys` is the number of records with a value.
 pub struct Replica<S> {
     me: Incarnation,
     store: S,
@@ -56,35 +71,37 @@ pub struct Replica<S> {
     owners: Owners,
     key_groups: KeyGroups,
     precedence: Precedence,
-    /// False if no key has a special meaning, even if it looks like that of a clear marker.
+    /// True if the config allows collections. Otherwise no record key has a special meaning, even
+    /// if it looks like that of a range tombstone.
     has_collections: bool,
     /// See [`Replica::set_small_key_entries`].
     small_key_entries: usize,
     is_bag: bool,
-    /// True if the declaration has `owner_down=hide`.
+    /// True if the config has `owner_down=hide`.
     allows_leases: bool,
     high_water_mark: HighWaterMark,
     dependencies: LeaderDependencies,
     /// The cluster time that was passed to the last step.
     time: Millis,
-    /// `Some` while the effects of expiry are deferred.
+    /// `Some` while the effects of expiry are deferred, after a pause of the process.
     deferral: Option<Deferral>,
-    /// Number of keys that hold a value.
+    /// Number of keys that have a value.
     keys: usize,
     /// Bytes of the key and the value of the largest record that this replica has ever stored.
     largest_record: usize,
-    /// Values with an expiry. Without any, a sweep has nothing to find.
+    /// The earliest expiry of any value. A sweep has nothing to find before that time.
     expiring: EarliestExpiry,
     /// Number of expired values that this process has removed.
     expired: u64,
     /// Number of times that a sync has advanced `seen`.
     claims: u64,
-    /// Number of those times at which a write may never have been applied here.
+    /// The number of times that a sync may have skipped a write, because it was overwritten before
+    /// it got here.
     skips: u64,
-    /// True if records, their owners or `seen` changed.
+    /// True if records, their owners or `seen` have changed since [`Replica::take_dirty`].
     is_dirty: bool,
     delta: Delta,
-    /// The open batch. The local writes of a direct one are `pending` until its commit.
+    /// The kind of the open batch. The writes of a direct batch stay in `pending` until its commit.
     batch: Option<BatchKind>,
     pending: PendingWrites,
 }
@@ -128,14 +145,14 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Applies an altered declaration: events written from now on belong to the new epoch.
+    /// Applies an altered config. Later writes get the new config version.
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.precedence = Precedence::new(config, history);
         self.has_collections = config.takes_collections();
         self.allows_leases = config.owner_down == OwnerDown::Hide;
     }
 
-    /// The epoch that events written now belong to.
+    /// The config version that local writes get now.
     pub fn config_version(&self) -> u8 {
         self.precedence.config_version()
     }
@@ -145,7 +162,6 @@ impl<S: Store> Replica<S> {
         self.me
     }
 
-    /// The store that holds the records.
     pub fn store(&self) -> &S {
         &self.store
     }
@@ -155,7 +171,7 @@ impl<S: Store> Replica<S> {
         &mut self.store
     }
 
-    /// The causal context: `seen`, live dots and dots removed ahead, by origin.
+    /// The causal context: `seen`, live dots and pending removals, by origin.
     pub fn origins(&self) -> &Origins {
         &self.origins
     }
@@ -170,28 +186,29 @@ impl<S: Store> Replica<S> {
         &self.tombstones
     }
 
-    /// Sets the number of entries up to which a sync changes a key of clients in one step.
+    /// Sets the number of entries up to which a sync changes a client key in one step.
     pub(crate) fn set_small_key_entries(&mut self, entries: usize) {
         self.small_key_entries = entries;
     }
 
-    /// Returns that number. It is 0 in a table without collections, whose keys are single records.
+    /// Returns the number of versions up to which a sync changes a client key in one step. It is 0
+    /// in a table without collections, whose keys are single records.
     pub(crate) fn small_key_entries(&self) -> usize {
         if self.has_collections { self.small_key_entries } else { 0 }
     }
 
-    /// The keys of the clear markers (rule 15).
+    /// The keys of the range tombstones (rule "Range tombstones").
     pub fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
         if self.has_collections { self.store.range_tombstones() } else { NO_KEYS }
     }
 
-    /// Returns true if `key` is a clear marker whose members may still arrive.
+    /// Returns true if `key` is a range tombstone that covers writes which have not arrived yet.
     pub fn awaits_elements(&self, key: &[u8]) -> bool {
         self.range_tombstones().contains(key)
             && !self.origins().covers_all(&self.store.tombstone_range(key))
     }
 
-    /// The events of `key` that a clear marker deletes.
+    /// The versions of `key` that a range tombstone deletes.
     pub fn cleared(&self, key: &[u8]) -> Vec<Dot> {
         let mut dots = Vec::new();
         if !self.range_tombstones().is_empty() {
@@ -207,7 +224,7 @@ impl<S: Store> Replica<S> {
         self.origins.seen(self.me)
     }
 
-    /// Number of keys that hold a value. An expired value counts until a sweep removes it.
+    /// Number of keys that have a value. An expired value counts until a sweep removes it.
     pub fn keys(&self) -> usize {
         self.keys
     }
@@ -227,12 +244,12 @@ impl<S: Store> Replica<S> {
         self.time = time;
     }
 
-    /// The highest stamp given out or observed.
+    /// The highest timestamp given out or observed.
     pub fn last_timestamp(&self) -> Timestamp {
         self.clock.last()
     }
 
-    /// Makes the stamps of later writes higher than `timestamp`.
+    /// Makes the timestamps of later writes higher than `timestamp`.
     pub fn observe(&mut self, timestamp: Timestamp) {
         self.clock.observe(timestamp);
     }
@@ -248,7 +265,8 @@ impl<S: Store> Replica<S> {
         self.origins.advance(origin, seq);
     }
 
-    /// Forgets the clock, and which writes of `origin` were seen. Those that are live stay.
+    /// Resets the clock and the `seen` of `origin`, so that a strict table can install a snapshot.
+    /// Live versions stay.
     pub fn rewind(&mut self, origin: Incarnation) {
         self.clock = Default::default();
         self.origins.rewind(origin);
@@ -264,7 +282,7 @@ impl<S: Store> Replica<S> {
         self.advance(origin, seq);
     }
 
-    /// Returns true if all writes of `origin` between `seen` and `last` are known to be live.
+    /// Returns true if all writes of `origin` after `seen` and up to `last` are known to be live.
     fn are_all_live(&self, origin: Incarnation, last: u64) -> bool {
         /// Largest number of writes that one step looks up.
         const MAX_LOOKUPS: u64 = 1 << 16;
@@ -273,13 +291,15 @@ impl<S: Store> Replica<S> {
             && (seen + 1..=last).all(|seq| self.origins.is_live(Dot { origin, seq }))
     }
 
-    /// Number of times that [`Replica::claim`] may have passed over a write that was never here.
+    /// The number of times that a sync may have skipped a write. Watchers have then missed an
+    /// intermediate value.
     pub fn skips(&self) -> u64 {
         self.skips
     }
 
-    /// Notes that the records reflect some of `writes`: of each origin, those up to the sequence
-    /// number. The table is catching up, unless `seen` covers them (rule 16).
+    /// Records that the data may already reflect some of `writes`: of each origin, those up to the
+    /// sequence number. Unless `seen` covers them, the table is catching up from now on
+    /// (rule "Catching up").
     pub fn raise_high_water_mark(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
         for (origin, seq) in writes {
             // Only a faulty peer names writes that this process has not made.
@@ -296,24 +316,23 @@ impl<S: Store> Replica<S> {
         self.high_water_mark.is_covered(&self.origins)
     }
 
-    /// The components of the horizon that `seen` does not cover.
+    /// The components of the high-water mark that `seen` does not cover.
     pub fn ahead(&self) -> VersionVector {
         self.high_water_mark.beyond(&self.origins)
     }
 
-    /// The writes that the records may reflect beyond `seen`.
     pub fn high_water_mark(&self) -> &HighWaterMark {
         &self.high_water_mark
     }
 
-    /// Drops the horizon, and so ends catching up.
+    /// Drops the high-water mark, and so ends catching up.
     pub fn drop_high_water_mark(&mut self) {
         self.high_water_mark = HighWaterMark::default();
         self.store.show_catching_up(false);
     }
 
-    /// Drops the horizon once `expects_more` has been false for `calm` milliseconds. Returns true
-    /// if it is dropped now.
+    /// Ends catching up once `expects_more` has been false for `calm` milliseconds. Returns true if
+    /// this call has ended it.
     pub fn drop_high_water_mark_when_calm(
         &mut self,
         expects_more: bool,
@@ -332,7 +351,7 @@ impl<S: Store> Replica<S> {
         self.claims
     }
 
-    /// Has the node look at the table at its next tick.
+    /// Makes the `Node` visit the table at its next tick.
     pub fn mark_dirty(&mut self) {
         self.is_dirty = true;
     }
@@ -342,7 +361,7 @@ impl<S: Store> Replica<S> {
         self.origins.take_news()
     }
 
-    /// Stores those origins compactly that are not `present` and have no live dots.
+    /// Compacts the state of the origins that are not in `present` and have no live dots.
     pub fn deactivate_origins(&mut self, present: &BTreeSet<Incarnation>) {
         self.origins.deactivate(present);
     }
@@ -356,7 +375,8 @@ impl<S: Store> Replica<S> {
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
         self.batch = Some(kind);
-        // Readers of a table without collections never wait, and it has nothing to clone.
+        // A short batch blocks readers while it edits collections in place. A table without
+        // collections has nothing to clone, so a long batch is just as cheap and blocks nobody.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }
@@ -378,7 +398,7 @@ impl<S: Store> Replica<S> {
         &self.delta
     }
 
-    /// The last change of a key, to take its discarded events or to switch its recording on.
+    /// The last change of a key, to take its discarded versions or to switch its recording on.
     pub fn delta_mut(&mut self) -> &mut Delta {
         &mut self.delta
     }
@@ -414,35 +434,38 @@ impl<S: Store> Replica<S> {
         self.is_bag
     }
 
-    /// Returns true if deletes written now are kept until they are stable (rule 7).
+    /// Returns true if a delete that is written now leaves a tombstone (rule "Last writer wins").
     pub fn remembers_deletes(&self) -> bool {
         self.remembers_deletes_of(self.config_version())
     }
 
-    /// Returns true if the deletes of `config_version` are kept until they are stable.
+    /// Returns true if the deletes of `config_version` leave tombstones.
     pub(crate) fn remembers_deletes_of(&self, config_version: u8) -> bool {
         self.precedence.removes_older(config_version)
     }
 
-    /// Returns true if an event that `key` holds would remove `new` (rule 7).
+    /// Returns true if a stored version of `key` would remove `new` under `last_writer_wins`
+    /// (rule "Last writer wins").
     pub fn is_beaten(&self, key: &[u8], new: &EntryRef<'_>) -> bool {
         let mut beaten = false;
         self.store.entries(key, &mut |entry| beaten |= self.precedence.beats(&entry, new));
         beaten
     }
 
-    /// Removes the events `replaces` from `key` and adds `new`, unless the replica refuses it.
-    /// Readers see both in one step.
+    /// Removes the versions `replaces` from `key`, and adds `new` unless it is stored already or
+    /// dead. Readers see both changes in one step.
     ///
-    /// `exact` says that `replaces` are exactly the dots that the writer of `new` superseded.
+    /// `exact` is true if `replaces` are exactly the dots that the writer of `new` had seen, as in
+    /// an op. Only then can a resolution be recognised for the conflict log.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.admit(key, replaces, new.filter(|version| !self.origins.refuses(version.dot)), exact);
     }
 
-    /// Does the same as [`Replica::merge`] for a `new` event whose dot is not dead.
+    /// Does the same as [`Replica::merge`], without checking whether the dot of `new` is dead.
     fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
-        // A tombstone outlasts its owner, because older writes may still be on their way.
+        // Refuse the values of a superseded owner, but not its tombstones: older writes may still
+        // be in flight.
         let value = new.filter(|version| version.value.is_some());
         let banned = value.filter(|version| self.owners.refuses(version.owner()));
         if let Some(version) = banned {
@@ -456,9 +479,10 @@ impl<S: Store> Replica<S> {
         let mut kept = 0;
         let mut beaten_by = None;
         let mut lost: Vec<Entry> = Vec::new();
-        // The sibling that stays, if the outcome only deletes the others.
+        // For the conflict log: the sibling that stays, if a resolution only deletes the others.
         let mut left: Option<Entry> = None;
-        // If no entry can beat the event, and none is recorded, the key is looked up once.
+        // Fast path: if no version can beat the new one and there are no watchers, one lookup is
+        // enough.
         let is_plain = !self.remembers_deletes() && !self.delta.is_recording();
         let Replica { store, delta, precedence, .. } = self;
         let record = &S::locate(key);
@@ -466,8 +490,8 @@ impl<S: Store> Replica<S> {
             let replaced = replaces.contains(&entry.dot);
             let loses = put.is_some_and(|version| precedence.beats(&version, entry));
             if replaced || loses {
-                // An event that the writer had seen is simply overwritten. The ledger gets only
-                // unseen events, and those that an outcome replaces.
+                // A version that the writer had seen is simply overwritten. The conflict log gets
+                // only unseen versions, and those that a resolution replaces.
                 if !replaced || by_resolution {
                     lost.push(entry.to_entry());
                 }
@@ -486,7 +510,8 @@ impl<S: Store> Replica<S> {
             true => delta::open(store, delta, record).take(should_remove, put),
             false => delta::open(store, delta, record).choose(should_remove),
         }
-        // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
+        // Remember replaced dots that have not arrived yet, to refuse them when they do
+        // (rule "Applying ops").
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
             self.origins.remember_removed(*dot);
             if self.reclaimed.remove(*dot) && LeaseId::of_grant(key).is_some() {
@@ -494,7 +519,7 @@ impl<S: Store> Replica<S> {
             }
         }
         if let (Some(by), Some(version)) = (&beaten_by, put) {
-            // The event that arrived is the older one, so rule 7 removes it at once.
+            // The new version is older than a stored one, so it loses at once.
             self.origins.remember_removed(version.dot);
             self.delta.discard(Some(by.as_ref()), vec![version.to_entry()], false);
         }
@@ -509,8 +534,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Does [`Replica::merge`] for all `records` of `page`, if each is new here, and replaces
-    /// nothing. Otherwise returns false, and changes nothing.
+    /// Adds all `records` of `page` at once, if each is new here and replaces nothing. Otherwise
+    /// returns false, and changes nothing.
     pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         let is_new = |(_, entry): (_, EntryRef<'_>)| {
             entry.value.is_some()
@@ -528,8 +553,8 @@ impl<S: Store> Replica<S> {
         true
     }
 
-    /// Removes the dots of the delta from `record` and adds `new`, in the store and in all derived
-    /// state. `kept` is the number of the record's values that stay.
+    /// Removes the versions that the delta lists from `record`, and adds `new`, in the store and in
+    /// all derived state. `kept` is the number of the record's values that stay.
     fn substitute(&mut self, record: &RecordKey<'_>, kept: usize, new: Option<EntryRef<'_>>) {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
@@ -538,7 +563,7 @@ impl<S: Store> Replica<S> {
         self.count(record.encoded, kept, new);
     }
 
-    /// Does the same as [`Replica::substitute`] for a store that has changed already.
+    /// Updates the derived state for the change in the delta, which the store has made already.
     fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
         self.with_removed_versions(|this, gone| this.count_change(key, kept, gone, new.as_ref()));
         debug_assert_eq!(
@@ -548,7 +573,8 @@ impl<S: Store> Replica<S> {
         );
     }
 
-    /// Calls `then` with the events that the delta has as removed. The delta lacks them meanwhile.
+    /// Calls `then` with the delta's removed versions. They are moved out of the delta meanwhile,
+    /// so that `then` can borrow the replica mutably.
     #[inline]
     fn with_removed_versions(&mut self, then: impl FnOnce(&mut Self, &[RemovedVersion])) {
         let mut removed = Vec::new();
@@ -557,9 +583,10 @@ impl<S: Store> Replica<S> {
         self.delta.swap_removed_versions(&mut removed);
     }
 
-    /// Updates the derived state for a change of `key` that has replaced the events `removed` by
+    /// Updates the derived state for a change of `key` that has replaced the versions `removed` by
     /// `new`, and has left `kept` values.
-    // Inlined, because a direct write replaces one event at most, and so needs little of this.
+    // Inlined, because a direct write replaces at most one version, so most of this code folds
+    // away.
     #[inline(always)]
     fn count_change(
         &mut self,
@@ -572,7 +599,7 @@ impl<S: Store> Replica<S> {
         self.owners.count_change(removed, new);
         let mut before = kept;
         for &RemovedVersion { dot, fingerprint, .. } in removed {
-            // A hostile peer can forge a dot of this process, which then stands for two events.
+            // A hostile peer can forge a dot of this process, which then stands for two versions.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
             if fingerprint.is_none() {
@@ -588,7 +615,7 @@ impl<S: Store> Replica<S> {
                 "a dot is stored once"
             );
             self.origins.insert(entry.dot, fingerprint_of(key, entry));
-            // The next local write must win over this event.
+            // The next local write must win over this version.
             self.clock.observe(entry.timestamp);
             if let Some(value) = entry.value {
                 after += 1;
@@ -618,7 +645,7 @@ impl<S: Store> Replica<S> {
         self.delta.count_values(before, after);
     }
 
-    /// Removes the events of `key` that lose against its other events under the current rules.
+    /// Removes the versions of `key` that lose against its other versions under the current policy.
     pub fn reapply_policy(&mut self, key: &[u8]) {
         self.delta.clear();
         let mut entries: Vec<Entry> = Vec::new();
@@ -627,7 +654,7 @@ impl<S: Store> Replica<S> {
         let is_beaten = |one: &&Entry| {
             entries.iter().any(|by| self.precedence.beats(&by.as_ref(), &one.as_ref()))
         };
-        // The last entry has the highest rank, so no other event beats it.
+        // The last entry has the highest rank, so no other version beats it.
         let lost: Vec<Entry> = entries.iter().filter(is_beaten).cloned().collect();
         if !lost.is_empty() {
             let dots: Vec<Dot> = lost.iter().map(|entry| entry.dot).collect();
@@ -637,8 +664,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Repairs an event whose content differs between two nodes. The greater content wins on both,
-    /// so `theirs` replaces the local event if it is greater.
+    /// Repairs a version whose content differs between two nodes, which only faulty memory can
+    /// cause. Both nodes keep the greater content, so `theirs` replaces the local version if it is
+    /// greater.
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
         self.delta.clear();
         let mut kept = 0;

@@ -1,4 +1,13 @@
-//! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
+//! The owners of records, in tables with `owner_down=hide` (rule "Hidden owners").
+//!
+//! Such a table is for data that is valid only while its node runs. For example, node A writes
+//! `ada` when that user connects to A. While A is down, every node hides `ada`, but keeps and
+//! replicates the record, because A may only be cut off. When a new process named A starts, the old
+//! process is *superseded*: its records are removed, and are refused if they arrive later.
+//!
+//! The owner of a record is usually the origin of its dot, so the live dots already count the
+//! records of each owner. [`Owners`] only counts the exceptions, such as a record that the leader
+//! wrote for a follower.
 
 use super::leases::LeaseIndex;
 use super::{RemovedVersion, Replica};
@@ -10,10 +19,8 @@ use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The owners of a table's records.
-///
-/// Usually a record belongs to the process that wrote it. If a process wrote it for another one,
-/// the record carries its owner, and is counted here.
+/// The state of a table's owners: which are up, which are superseded, and how many records each
+/// has.
 #[derive(Default, Debug)]
 pub(super) struct Owners {
     /// The owners that are up, in a table that hides the records of all others.
@@ -42,8 +49,9 @@ impl Owners {
         self.up.is_some() && !self.leases.visible.contains(owner)
     }
 
-    /// Returns true if writers do not see the records of `owner`. Only the writes of a lease reach
-    /// its grant and its term, and they see both.
+    /// Returns true if a write keeps the versions of `owner`, because the writer does not see them.
+    /// The grant and the term of a lease are hidden from readers, but their writers must replace
+    /// them.
     pub(super) fn hides_from_writers(&self, owner: Incarnation) -> bool {
         self.hides(owner) && LeaseId::of_keeper(owner).is_none()
     }
@@ -64,7 +72,7 @@ impl Owners {
         !self.purged.is_empty()
     }
 
-    /// Counts a change that has replaced the events `removed` by `new`.
+    /// Counts a change that has replaced the versions `removed` by `new`.
     #[inline]
     pub(super) fn count_change(&mut self, removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
         // A client that overwrites its own records through the same leader changes no count.
@@ -83,7 +91,8 @@ impl Owners {
         }
     }
 
-    /// Counts the event `dot` as added or removed. Its `owner` is not its origin.
+    /// Counts the version `dot`, whose `owner` is not its origin, as added (`by` is 1) or removed
+    /// (`by` is -1).
     fn count_written_for_other(&mut self, dot: Dot, owner: Incarnation, by: i64) {
         debug_assert!(by > 0 || self.written_for_others > 0, "a lent record that goes was counted");
         self.written_for_others = self.written_for_others.saturating_add_signed(by as isize);
@@ -120,7 +129,7 @@ impl<S: Store> Replica<S> {
         self.owners.leases.visible.set_processes(up.iter().flatten().copied());
         self.owners.up = up;
         self.sum_hidden_groups();
-        // Watchers are told only about owners whose visibility changed.
+        // Watchers get events only for the owners whose visibility has changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
         let mut turned: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
         if is_switched {
@@ -154,7 +163,7 @@ impl<S: Store> Replica<S> {
         self.owners.refuses(owner)
     }
 
-    /// The owner of a copy of `entry`, when the value is written again unchanged: its present
+    /// Returns the owner to use when the value of `entry` is written again unchanged: its current
     /// owner, if that owner's records are visible. `None` stands for this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         Some(entry.as_ref().owner()).filter(|owner| !self.owners.hides(*owner))
@@ -176,8 +185,8 @@ impl<S: Store> Replica<S> {
         self.hidden_processes().values().sum::<u64>() + of_leases as u64
     }
 
-    /// The hidden processes that have entries, each with their number. Takes time in proportion to
-    /// the origins, in a table that hides.
+    /// Returns the hidden processes that have versions, each with their number. Takes time in
+    /// proportion to the number of origins.
     pub fn hidden_processes(&self) -> BTreeMap<Incarnation, u64> {
         if !self.hides_owners() {
             return BTreeMap::new();
@@ -193,8 +202,8 @@ impl<S: Store> Replica<S> {
         self.owners.purged = purged;
     }
 
-    /// Returns the number of records whose owner is not in `up`: those that the table would hide
-    /// if it had `owner_down=hide`. An expired record counts until it is removed.
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide if
+    /// it had `owner_down=hide`. An expired record counts until it is removed.
     pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
         let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
         let absent: BTreeSet<Incarnation> = known.filter(|owner| !up.contains(owner)).collect();
@@ -221,9 +230,8 @@ impl<S: Store> Replica<S> {
     }
 }
 
-// MERGED: The counts of keys by the processes that own their values. `hidden_keys.rs` maintains them.
-
-/// The number of keys in each group, and in all hidden groups together.
+/// The number of keys for each set of owning processes. `hidden_keys.rs` explains and maintains
+/// these groups.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
     /// By the processes of the group, in ascending order. Empty counts are left out.
@@ -233,7 +241,8 @@ pub(super) struct KeyGroups {
 }
 
 impl KeyGroups {
-    /// Returns the number of hidden keys. A lease counts as it was when its key was last settled.
+    /// Returns the number of hidden keys. A key whose lease has just ended or returned may not be
+    /// counted yet.
     pub(super) fn hidden(&self) -> usize {
         self.hidden
     }

@@ -22,14 +22,14 @@ const KEPT_WRITES: usize = 64;
 /// Bytes of keys and values for which the list keeps its memory after a transaction.
 const KEPT_BYTES: usize = 16 << 10;
 
-/// A local write that the store has, and that the derived state does not count yet. The replica's
-/// delta has the events that the write has removed.
+/// A local write that is in the store, but not in the derived state yet. The replica's delta has
+/// the versions that the write has removed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edit<'c> {
     pub(super) version: EntryRef<'c>,
     /// False for a delete that leaves no tombstone.
     pub(super) is_stored: bool,
-    /// Number of the key's values that stay beside the event.
+    /// Number of the key's values that stay beside the version.
     pub(super) kept: usize,
 }
 
@@ -44,11 +44,11 @@ pub(super) struct PendingWrites {
 /// One of the [`PendingWrites`], without its key and its value.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
-    /// Its value is empty, and stands for the one in `bytes`.
+    /// Its value is an empty placeholder. The real value is in `bytes`.
     pub(super) version: EntryRef<'static>,
     /// See [`Edit::is_stored`].
     pub(super) is_stored: bool,
-    /// The event that the write has replaced.
+    /// The version that the write has replaced.
     pub(super) removed: Option<RemovedVersion>,
     key_length: usize,
     /// The offset in `bytes` at which the next write begins.
@@ -66,12 +66,12 @@ impl PendingWrites {
         self.writes.len()
     }
 
-    /// Appends the write `edit` of `key`, which has replaced the events `removed`.
+    /// Appends the write `edit` of `key`, which has replaced the versions `removed`.
     ///
     /// # Errors
     ///
     /// [`NeedsStaging`] if the key had siblings, because the conflict log must follow that at once.
-    /// Also if the event's HLC timestamp is after `now`. An element could then escape a deadline
+    /// Also if the version's HLC timestamp is after `now`. An element could then escape a deadline
     /// that has not passed at `now`.
     #[inline(always)]
     pub(super) fn push(
@@ -96,7 +96,7 @@ impl PendingWrites {
         Ok(())
     }
 
-    /// Returns each write after its key and its value.
+    /// Returns the key, the value and the other data of each write.
     #[inline(always)]
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>, &PendingWrite)> {
         let mut start = 0;

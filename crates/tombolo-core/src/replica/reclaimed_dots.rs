@@ -1,5 +1,14 @@
-//! The dots of expired records that were freed, and that another node may have kept alive
-//! (rule 18).
+//! The set of reclaimed dots, and how long each stays in it (rule "Expired collections").
+//!
+//! A node *reclaims* an expired record: it frees the record, but keeps the dot in this set. If
+//! another node has extended the TTL concurrently, a sync restores the record. A dot that leaves
+//! the set is dead, and its record can no longer return.
+//!
+//! The set must not grow for ever, so the dots age in generations. For example, node A reclaims
+//! A.7. The dot is `fresh`, becomes `aging` at the next rotation, and is dropped at the one after,
+//! about a minute later. But if node C had A.7 when its link broke, C may still extend the TTL, so
+//! the dot moves to `kept`. When `kept` exceeds its budget, its dots become `retiring`. They are
+//! dropped once a later write was reclaimed and is stable.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::id::Incarnation;
@@ -8,19 +17,20 @@ use core::mem;
 /// The reclaimed dots of a table. Each is in one of four generations.
 #[derive(Default, Debug)]
 pub struct ReclaimedDots {
-    /// The dots since the last rotation.
+    /// The dots that were reclaimed since the last rotation.
     fresh: Dots,
-    /// The dots of the period before.
+    /// The dots that were reclaimed in the period before that.
     aging: Dots,
     /// Older dots that a node without a link may have.
     kept: Dots,
-    /// Kept dots that have outgrown their budget.
+    /// Dots that were in `kept` when it exceeded its budget.
     retiring: Dots,
-    /// `seen` when they did so.
+    /// `seen` at the time when `retiring` was filled.
     retired_at: VersionVector,
-    /// The writes that a node without a link may have, whether or not it is still a member.
+    /// The writes that a node without a link may have, whether or not that node is forgotten.
     shared: VersionVector,
-    /// True if such a node may have any write that this node has now.
+    /// True if a node without a link may have any write that this node has now. The next rotation
+    /// then raises `shared`.
     is_possibly_shared: bool,
     /// See [`ReclaimedDots::take_news`].
     news: Dots,
@@ -82,13 +92,13 @@ impl ReclaimedDots {
         }
     }
 
-    /// Returns true if `dot` was reclaimed.
+    /// Removes `dot`. Returns true if it was in the set.
     pub(super) fn remove(&mut self, dot: Dot) -> bool {
         self.change(dot.origin, |dots| dots.remove(dot.seq))
     }
 
-    /// Calls `change` with each generation's dots of `origin`. It may only remove some, and
-    /// returns true if it has. Returns true if any call did.
+    /// Calls `change` with each generation's dots of `origin`. It may only remove some, and returns
+    /// true if it has. Returns true if any call did.
     pub(super) fn change(
         &mut self,
         origin: Incarnation,
@@ -105,27 +115,30 @@ impl ReclaimedDots {
         has_removed
     }
 
-    /// Notes that a node which has no link may have all writes up to now.
+    /// Records that a node without a link may have all writes so far, for example because a link
+    /// has just broken. Those writes stay restorable for long if they are reclaimed.
     pub fn note_possibly_shared(&mut self) {
         self.is_possibly_shared = true;
     }
 
-    /// Ends a period: the dots of the one before are kept if another node may have them, and are
-    /// dead otherwise. Returns the number of kept dots that were dropped because they took more
-    /// than `budget` bytes.
+    /// Ends a period. The dots of the previous period move to `kept` if a node without a link may
+    /// have them, and become dead otherwise. Returns the number of kept dots that were dropped
+    /// because they took more than `budget` bytes.
     pub fn rotate(&mut self, seen: VersionVector, stable: &VersionVector, budget: usize) -> u64 {
         if mem::take(&mut self.is_possibly_shared) {
             self.shared.clone_from(&seen);
         }
         let aged = mem::replace(&mut self.aging, mem::take(&mut self.fresh));
-        // Only a client's write can follow the retirement, so a node without clients drops nothing.
+        // Drop the retiring dots only after a later write, so that a node without clients drops
+        // nothing.
         let follows = |(origin, dots): (&Incarnation, &DotSet)| {
             dots.rank(stable.seq_of(*origin)) > dots.rank(self.retired_at.seq_of(*origin))
         };
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
-            // A dot beyond `seen` came with a sync that broke off, so its peer has lost the link.
+            // Keep the shared dots, and those beyond `seen`: they came with a sync that broke off,
+            // so their sender has lost its link.
             let shared = self.shared.seq_of(origin);
             let seen = seen.seq_of(origin);
             if shared < seen {

@@ -1,4 +1,17 @@
-//! The decision between a record that one node holds and another has reclaimed (rule 18).
+//! Decides the fate of a record that one node has reclaimed and another still has
+//! (rule "Expired collections").
+//!
+//! All elements of a collection expire by one *TTL record*, and `EXPIRE` rewrites only that record.
+//! Suppose that the hash `h` expires at second 10. During a partition, node B extends its TTL,
+//! while node A frees the fields at second 11. If A's removal counted as a delete, the merge would
+//! leave B with an empty hash.
+//!
+//! So A *reclaims* the fields: it frees them, and lists their dots as neither live nor dead. When
+//! the nodes sync, [`Replica::keeps`] decides for each field. B keeps a field that its TTL record
+//! still shows, and A restores it. Without such a TTL record, B reclaims the field too.
+//!
+//! The hidden records of absent owners, and the entries of client leases, are reclaimed in the same
+//! way.
 
 use super::{LeasePhase, ReclaimedDots, Replica};
 use crate::causality::{Dot, Dots, Origins, VersionVector};
@@ -8,30 +21,30 @@ use crate::message::SyncEnd;
 use crate::store::Store;
 use crate::time::Millis;
 
-/// The knowledge of the node that has reclaimed a dot.
+/// The node that has reclaimed a dot, with what is known about the writes that it has seen.
 #[derive(Clone, Copy)]
 pub enum Reclaimer<'a> {
-    /// Nothing: the dot came in an op.
+    /// Nothing is known, because the reclaim came as an op.
     Unknown,
     /// This node has reclaimed the dot, and a sync brings the record back. Every write in `seen`
     /// counts as known, also one that a client has made since the sync began.
     ThisNode,
-    /// The node asks for a sync, and has seen these writes.
+    /// The requester of a sync, which has seen these writes.
     Requester(&'a VersionVector),
-    /// The node has answered a sync: its `seen`, and the end of its response.
+    /// The responder of a sync, with its `seen` and the end of its response.
     Responder(&'a VersionVector, &'a SyncEnd),
 }
 
 impl Reclaimer<'_> {
-    /// Returns true if the write `ttl_record` may have kept `element` alive while the reclaimer let it
-    /// expire. `here` is the causal context of this node.
+    /// Returns true if the version `ttl_record` may have kept `element` alive while the reclaiming
+    /// node let it expire. `here` is the causal context of this node.
     fn is_covered(
         self,
         element: &EntryRef<'_>,
         (ttl_record, creation_time): (Dot, OriginalWrite),
         here: &Origins,
     ) -> bool {
-        // A lifetime that was born later belongs to a new collection under the same key.
+        // A TTL record with a later creation time belongs to a new collection under the same key.
         let is_its_own = creation_time.timestamp.millis() <= element.original().timestamp.millis();
         match self {
             Reclaimer::Unknown => true,
@@ -45,22 +58,24 @@ impl Reclaimer<'_> {
 }
 
 impl<S: Store> Replica<S> {
-    /// The dots that were freed because they had expired.
+    /// The dots of records that were freed as expired, and that a sync may still restore
+    /// (rule "Expired collections").
     pub fn reclaimed(&self) -> &ReclaimedDots {
         &self.reclaimed
     }
 
-    /// The same, to age them.
     pub fn reclaimed_mut(&mut self) -> &mut ReclaimedDots {
         &mut self.reclaimed
     }
 
-    /// Returns true if the table reclaims records. In any other a reclaim is a delete.
+    /// Returns true if the table reclaims expired collections. In other tables, a reclaim acts as a
+    /// delete.
     pub fn reclaims(&self) -> bool {
         self.has_collections && !self.remembers_deletes()
     }
 
-    /// Returns true if `entry` of `key` is alive here at `time`, although `by` has reclaimed it.
+    /// Returns true if `entry` of `key` is alive here at `time`, although the node `by` has
+    /// reclaimed it.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if let Some(id) = LeaseId::of_entry(entry) {
             // A lease may time out and be renewed during one sync, so its term does not count.
@@ -75,7 +90,8 @@ impl<S: Store> Replica<S> {
             return !self.hides(entry.owner());
         }
         if self.store.may_hide_others(key) {
-            // Without the winner, a sibling that has lost would count.
+            // A TTL record stays while it hides elements. The winner among siblings stays too, or a
+            // losing sibling would take effect.
             return self.store.hides_elements(key, time)
                 || self.store.winner_of(key) == Some(entry.dot);
         }
@@ -90,7 +106,8 @@ impl<S: Store> Replica<S> {
             || self.store.range_tombstones().contains(key)
     }
 
-    /// Does [`Replica::keeps`] for the event `dot`. Returns `None` if `key` does not hold it.
+    /// Applies [`Replica::keeps`] to the stored version `dot` of `key`. Returns `None` if there is
+    /// no such version.
     pub fn keeps_stored(
         &self,
         key: &[u8],
@@ -105,7 +122,7 @@ impl<S: Store> Replica<S> {
         keeps
     }
 
-    /// Removes the event `dot` of `key`, which need not have arrived, and notes it as reclaimed.
+    /// Removes the version `dot` of `key`, which need not have arrived, and notes it as reclaimed.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot) {
         self.merge(key, &[dot], None, false);
         self.reclaimed.insert(dot);
@@ -119,9 +136,11 @@ impl<S: Store> Replica<S> {
         self.admit(key, &[], Some(entry), false);
     }
 
-    /// Takes in the end of a response whose answerer has `seen`: its removed-ahead dots, those that
-    /// it has reclaimed, and those that are reclaimed here and dead there. Returns true if a
-    /// reclaimed dot was new to this replica.
+    /// Applies the sets of dots at the end of a sync response, whose responder has `seen`.
+    ///
+    /// This adopts the responder's pending removals and reclaimed dots, and drops the dots that are
+    /// reclaimed here but dead there. Returns true if one of the responder's reclaimed dots was new
+    /// to this replica.
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) -> bool {
         let mut has_dead = false;
         for theirs in &end.live {
@@ -139,8 +158,9 @@ impl<S: Store> Replica<S> {
             if !dot.is_in(&end.reclaimed) {
                 has_dead |= self.reclaimed.remove(dot);
             }
-            // A value that is still live was reclaimed there, and is kept here. A tombstone stays
-            // too, but an asker that still has its value must learn of the removal.
+            // A value that is still live here was only reclaimed there, and stays. A tombstone
+            // stays too, but is recorded as removed, because a later requester may still have its
+            // value.
             let is_tombstone =
                 self.tombstones.of(dot.origin).is_some_and(|it| it.contains(dot.seq));
             if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {
@@ -156,8 +176,8 @@ impl<S: Store> Replica<S> {
         has_adopted
     }
 
-    /// Notes those of `theirs` as reclaimed that this replica has never taken in. Returns true if
-    /// there are any.
+    /// Marks those dots of `theirs` as reclaimed that this replica has never applied. Returns true
+    /// if there are any.
     fn adopt_unknown(&mut self, theirs: &Dots) -> bool {
         let mut has_adopted = false;
         let pending_removals = self.origins.pending_removals();

@@ -1,8 +1,16 @@
-//! Local writes (rule 2) and the outcomes of conflicts (rule 8).
+//! Local writes (rule "Local writes"), and the writes that resolve conflicts (rule "Siblings").
 //!
-//! A write has two halves. The first changes the store, and the second counts that change in the
-//! derived state. Usually the second half follows at once. In a direct transaction it waits for the
-//! commit, so that a rollback has nothing to undo there (`pending.rs`).
+//! A write gets the next dot of this process and a new timestamp, and replaces the versions that
+//! the writer can see. For example, `x` has the siblings B.3 and C.5, and node A runs `SET x 1`. A
+//! stores the version A.7, and its op says that A.7 replaces B.3 and C.5. A peer removes exactly
+//! those two, so a concurrent B.4 would survive.
+//!
+//! A write has two halves. The first changes the store, and the second updates the derived state.
+//! Usually the second half follows at once. In a direct transaction it waits for the commit, so
+//! that a rollback has only the store to undo (see `pending.rs`).
+//!
+//! Invariant: the dots of this process have no gaps, so its own component of `seen` is its last
+//! write.
 
 use super::last_writer_wins::Precedence;
 use super::pending::{Edit, NeedsStaging};
@@ -19,25 +27,25 @@ use crate::time::{Millis, Timestamp};
 use alloc::vec::Vec;
 use core::{mem, slice};
 
-/// A local write, with the fields that its op carries to the peers.
+/// A local write, with the fields that its op needs.
 #[derive(Debug)]
 pub struct LocalWrite<'a> {
     /// The identity of the write.
     pub dot: Dot,
-    /// The stamp of the write.
+    /// The timestamp of the write.
     pub timestamp: Timestamp,
-    /// Properties of the write: epoch, owner, original, and the outcome flag.
+    /// The config version, owner and other metadata of the write.
     pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
     /// The dots that the write supersedes.
     pub replaces: &'a [Dot],
-    /// The writes of other origins that the write follows. See [`OpRef::after`].
+    /// The writes of other origins that this write depends on. See [`OpRef::after`].
     pub after: &'a [Dot],
 }
 
 impl<'a> LocalWrite<'a> {
-    /// Returns the op that tells the peers of this write of `value` under `key`.
+    /// Builds the op for this write of `value` under `key`.
     #[inline]
     pub fn op(
         &self,
@@ -56,8 +64,9 @@ impl<'a> LocalWrite<'a> {
     }
 }
 
-/// Returns true if `change` adds or renews an object of a bag, and `entry` is another owner's copy
-/// of it. Each owner that adds an object has a copy, so the object outlasts all but the last.
+/// Returns true if `change` adds a value to a bag or updates its TTL, and `entry` is another
+/// owner's copy of the same value. Each owner has its own copy, so the value stays visible while
+/// any of them is up.
 fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation) -> bool {
     let owner = match change {
         Change::Put { owner, .. } => owner.unwrap_or(me),
@@ -67,7 +76,7 @@ fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation)
     entry.value == change.value() && entry.owner() != owner
 }
 
-/// Creates the event of the next local write.
+/// Creates the version of the next local write.
 struct VersionSource<'r> {
     dot: Dot,
     now: Millis,
@@ -84,8 +93,8 @@ impl VersionSource<'_> {
         meta: WriteMeta,
     ) -> EntryRef<'_> {
         let VersionSource { dot, now, clock, precedence } = self;
-        // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
-        // after a stamp from the far future.
+        // In a table with siblings, only the dots say what a write replaces. So the clock may
+        // return to the present after it has seen a timestamp from the far future.
         if !precedence.last_writer_wins() {
             clock.rewind_to(now);
         }
@@ -102,8 +111,8 @@ impl VersionSource<'_> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Writes `record` (rule 2) outside of a direct transaction, and returns the event. Returns
-    /// `None` for a delete of a record without a value, which does nothing.
+    /// Writes `record` (rule "Local writes") outside of a direct transaction, and returns the
+    /// version. Returns `None` for a delete of a record without a value, which does nothing.
     #[inline(always)]
     pub fn write<'c>(
         &mut self,
@@ -118,7 +127,7 @@ impl<S: Store> Replica<S> {
         if version.value.is_none() && version.expires.is_some() {
             self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
         }
-        // A dot that is covered and not live counts as dead, so `seen` advances last.
+        // A dot that `seen` covers and that is not live counts as dead, so `seen` advances last.
         self.origins.advance(self.me, version.dot.seq);
         debug_assert_eq!(self.last_written(), version.dot.seq, "own dots have no gap");
         Some(version)
@@ -168,15 +177,16 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns true if a write can remove each entry as it meets it: no entry outlasts the write,
-    /// and no watcher needs the old values.
+    /// Returns true if a write can remove each version as it meets it: no version is hidden, and no
+    /// watcher needs the old values.
     #[inline]
     fn needs_one_pass(&self) -> bool {
         !self.owners.are_watched() && !self.delta.is_recording()
     }
 
-    /// Returns true if no derived state has to see a key right before it changes, as the feed and
-    /// the index of leases do.
+    /// Returns true if direct transactions are possible. They update derived state only at the
+    /// commit, so nothing may need to see a key right before it changes, as the feed and the index
+    /// of leases do.
     #[inline]
     pub fn allows_direct(&self) -> bool {
         !self.delta.is_recording()
@@ -205,15 +215,16 @@ impl<S: Store> Replica<S> {
         self.pending.truncate(count);
     }
 
-    /// Counts each pending write in the derived state, and then passes its op to `follow`. Of the
-    /// replica's delta, only the numbers of values describe that write meanwhile.
+    /// Updates the derived state for each pending write, and then passes its op to `follow`. During
+    /// that call, the delta has the write's numbers of values, but not its removed versions.
     #[inline]
     pub fn count_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
         if self.pending_writes() == 0 {
             return;
         }
-        // `seen` advances first, or a write that replaces an earlier one of the same transaction
-        // would remember that as removed ahead. Nobody asks for dead dots before the loop ends.
+        // Advance `seen` first. Otherwise a write that replaces an earlier write of the same
+        // transaction would record that as a pending removal. Nothing tests for dead dots before
+        // the loop ends.
         self.origins.advance(self.me, self.next_dot().seq - 1);
         let mut pending = mem::take(&mut self.pending);
         for (key, value, write) in pending.iter() {
@@ -257,12 +268,13 @@ impl<S: Store> Replica<S> {
         })
     }
 
-    /// Returns true if a write of the entry's key does not see the entry, and so keeps it.
+    /// Returns true if a write of the entry's key keeps `entry`, because its owner is hidden.
     pub fn hides_from_writers(&self, entry: &EntryRef<'_>) -> bool {
         self.owners.hides_from_writers(entry.owner())
     }
 
-    /// Makes a write that depends on the entries of `record`.
+    /// Makes a write in the general case, which must inspect all versions of `record` before it
+    /// removes any.
     #[inline(never)]
     fn write_over_entries<'c>(
         &mut self,
@@ -275,7 +287,7 @@ impl<S: Store> Replica<S> {
         let mut meant = None;
         let protected = match change {
             Change::Reclaim { .. } => self.store.winner_of(record.encoded),
-            // A reset must not expire with the increments that it has not seen.
+            // A counter's reset must not expire together with increments that it has not seen.
             Change::UpdateTtl { value, .. } => self.store.reset_beside(record.encoded, value),
             _ => None,
         };
@@ -297,13 +309,13 @@ impl<S: Store> Replica<S> {
                 return false;
             }
             visible |= !stays && entry.is_visible(now);
-            // A sibling that has expired is not the value that the writer means.
+            // The write refers to the newest value, and prefers one that has not expired.
             meant = meant.max(Some((entry.is_visible(now), entry.original(), written_in)));
             true
         });
         let newest = meant.map(|(_, original, _)| original);
         let config_version = match (change, meant) {
-            // In a later epoch, these would rank above the writes that have replaced the value.
+            // With a later config version, these would beat the writes that replaced the value.
             (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., of_value))) => of_value,
             _ => precedence.config_version(),
         };
@@ -321,7 +333,7 @@ impl<S: Store> Replica<S> {
             Change::Reclaim { deadline } => {
                 ((reclaims && protected.is_none()).then_some(deadline), None, None)
             }
-            // x
+            // A tombstone beats TTL updates by its timestamp, and needs no original.
             Change::Delete | Change::DeleteOwned { .. } => {
                 (None, None, newest.filter(|_| !precedence.removes_older(config_version)))
             }
@@ -329,19 +341,20 @@ impl<S: Store> Replica<S> {
         let meta = WriteMeta { config_version, owner, original, is_resolution: false };
         let version =
             VersionSource { dot, now, clock, precedence }.version(change.value(), expires, meta);
-        // No need for `merge`: no event of the key has a higher stamp.
+        // No need for `merge`: no version of the key has a higher timestamp.
         let stored = precedence.to_keep(version);
         writer.replace(stored);
         Some(Edit { version, is_stored: stored.is_some(), kept })
     }
 
-    /// Returns true if `change` leaves the record `key` restorable. Otherwise it acts as a delete.
+    /// Returns true if `change` is a reclaim that leaves the record `key` restorable. Any other
+    /// reclaim acts as a delete.
     fn is_reclaim(&self, change: Change<'_>, key: &[u8]) -> bool {
         matches!(change, Change::Reclaim { .. }) && self.reclaims() && self.is_of_collection(key)
     }
 
-    /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `meta` supplies the
-    /// epoch, the owner and the original.
+    /// Writes a resolution: `value`, or a delete, that replaces the siblings `dots` of `key`.
+    /// `meta` supplies the config version, the owner and the original.
     pub fn write_resolution<'v>(
         &mut self,
         now: Millis,
@@ -367,7 +380,7 @@ impl<S: Store> Replica<S> {
         version
     }
 
-    /// The last local write, `version`, with the fields that its op carries to the peers.
+    /// Describes the last local write, which created `version`, for its op.
     pub fn written(&self, version: &EntryRef<'_>) -> LocalWrite<'_> {
         let EntryRef { dot, timestamp, meta, expires, .. } = *version;
         LocalWrite {
@@ -380,13 +393,14 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Notes that this process executes the requests of its island from now on, or not.
+    /// Records whether this process executes requests as the leader.
     pub fn set_leads(&mut self, leads: bool) {
         self.dependencies.set_leads(leads);
     }
 
-    /// Notes that a leader has applied an op that its peers may lack: one of another site that it
-    /// has not passed on (rule 21), or one that has arrived during a merge (rule 12).
+    /// Records that the leader has applied an op which its followers may lack, so that its next op
+    /// names it as a dependency. Such an op comes from another site and was not forwarded
+    /// (rule "Sites"), or has arrived during a merge (rule "Requests to the leader").
     pub fn note_unrelayed(&mut self) {
         self.dependencies.on_claim();
     }
@@ -404,21 +418,17 @@ impl<S: Store> Replica<S> {
     }
 }
 
-// MERGED: Local writes whose rows were packed into pages before the table was locked.
-//
-// Writing a record costs a search and an edit of a page, under the table's lock. An import adds
-// millions of elements to collections, and should not pay that for each of them. A row stores its
-// dot and its timestamp only as distances from its page's, so the store can build pages without
-// knowing either.
-//
-// For example, node A restores a list, and its last write was A.7. The transaction brings a page
-// with 150 elements. The core has the store give the first row the dot A.8, and adopts the page as
-// it would in a sync. It then returns an ordinary op for each of A.8 to A.157.
-//
-// Invariant: the table and the ops are the same as if each record had been written by itself. The
-// pages are only an optimisation, so the caller writes the records of a refused page one by one.
-
-/// Pages that the local store has built, with new values of many records of one collection.
+/// Pages that the local store has built before the table was locked, with new elements of one
+/// collection.
+///
+/// Writing a record costs a search and an edit of a page, under the table's lock. An import adds
+/// millions of elements, and should not pay that for each. A row stores its dot and its timestamp
+/// only as distances from those of its page, so the store can build pages without knowing either.
+///
+/// For example, node A restores a list, and its last write was A.7. The transaction brings a page
+/// with 150 elements. The core gives the first row the dot A.8, and adopts the page as it would in
+/// a sync. It then returns an ordinary op for each of A.8 to A.157. The table and the ops are the
+/// same as if each record had been written by itself.
 ///
 /// Invariant: no row has an expiry, and the rows of a page have consecutive dots and consecutive
 /// timestamps. Any other row would depend on the millisecond of its page.
@@ -426,14 +436,14 @@ impl<S: Store> Replica<S> {
 pub struct PrebuiltPages {
     /// The origin of the dots in the rows.
     pub origin: Incarnation,
-    /// The mark in the rows.
+    /// The metadata in the rows.
     pub meta: WriteMeta,
     /// The pages, in the order in which their records are written.
     pub pages: Vec<ChunkPage>,
 }
 
 impl<S: Store> Replica<S> {
-    /// Does [`Table::write_pages`](crate::Table::write_pages).
+    /// See [`Table::write_pages`](crate::Table::write_pages).
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,
@@ -465,7 +475,8 @@ impl<S: Store> Replica<S> {
             if !has_timestamps || !self.adopt_page(&page, &of_page) {
                 break;
             }
-            // A dot that is covered and not live counts as dead, so `seen` advances last.
+            // A dot that `seen` covers and that is not live counts as dead, so `seen` advances
+            // last.
             self.origins.advance(self.me, self.last_written() + u64::from(page.records));
             for (key, entry) in of_page.iter() {
                 debug_assert_eq!(self.values(key), [entry.to_entry()], "the page has the record");

@@ -1,4 +1,20 @@
-//! The store of a table's records.
+//! The interface between the core and the in-memory store of a table.
+//!
+//! The core replicates *records*, and knows each only by its encoded key. The store groups records
+//! by *client key*. For example, the field `f` of the hash `h` is one record, which the store keeps
+//! with the other records of `h`. To change the field, the core [opens](Store::open_key) `h`, and
+//! names the record by its role (a field) and its name (`f`).
+//!
+//! The core does not interpret records, but two kinds of them affect others. The store answers the
+//! core's questions about those:
+//!
+//! - A *TTL record* has the expiry of a collection, and hides the elements once that has passed
+//!   (rule "Expired collections").
+//! - A *range tombstone* deletes all elements of a large collection with one write
+//!   (rule "Range tombstones").
+//!
+//! The default methods of [`Store`] describe a store without collections. [`BTreeStore`] is such a
+//! store, for tests. The real one is in the crate `tombolo-store`.
 
 pub(crate) mod page;
 pub(crate) mod visible_owners;
@@ -17,7 +33,7 @@ use visible_owners::VisibleOwners;
 
 pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
-/// Bytes that a record which lies by itself takes at least, beside its key and value.
+/// The least bytes that a record outside of a collection takes, beside its key and value.
 const SINGLE_RECORD_OVERHEAD: usize = 48;
 
 /// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
@@ -33,19 +49,20 @@ const MAX_SHORT_BATCH_BYTES: usize = 1 << 20;
 /// Number of steps of a walk over the reference store: few, so that a simulated walk ends soon.
 const REFERENCE_STEPS: u64 = 4;
 
-/// A change of one key that a sync would make.
+/// A change of one record that a sync would make. It is used to estimate memory.
 #[derive(Debug)]
 pub struct Replacement<'a> {
     /// The key of the record.
     pub key: &'a [u8],
-    /// The entries that go.
+    /// The dots of the versions that would be removed.
     pub gone: Vec<Dot>,
-    /// The entries that come.
+    /// The versions that would be added.
     pub new: Vec<EntryRef<'a>>,
 }
 
 impl Replacement<'_> {
-    /// Returns about the bytes that `store` gains, if each entry of the key lies by itself.
+    /// Estimates the bytes by which `store` would grow, if each version is stored by itself rather
+    /// than in a collection's page.
     pub fn growth_as_record<S: Store + ?Sized>(&self, store: &S) -> i64 {
         let size = |entry: &EntryRef<'_>| {
             let indexed = LeaseId::of_entry(entry).map_or(0, |_| self.key.len() + LEASE_OVERHEAD);
@@ -60,12 +77,12 @@ impl Replacement<'_> {
     }
 }
 
-/// The place at which a walk over a store goes on. The default is the beginning.
+/// The position at which a walk over a store continues. The default is the beginning.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WalkCursor {
-    /// A number that never falls during a walk. Only the store knows its meaning.
+    /// A number that never decreases during a walk. Only the store knows its meaning.
     pub position: u64,
-    /// The last key that was visited at that place, if more may follow there.
+    /// The last key that was visited at `position`, if more keys may follow at the same position.
     pub after: Option<Box<[u8]>>,
 }
 
@@ -87,7 +104,7 @@ pub enum BatchKind {
     Short,
     /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
     Long,
-    /// A short batch that can be rolled back. It must not write a clear marker.
+    /// A short batch that can be rolled back. It must not write a range tombstone.
     Direct,
 }
 
@@ -109,7 +126,7 @@ impl BatchKind {
     }
 }
 
-/// A function that gets the key of a record and one of its entries, and may end the walk.
+/// A callback for a record's key and one of its versions. It can end the walk.
 pub type EntryVisitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
 
 /// The in-memory store of one table, with a single writer.
@@ -117,10 +134,10 @@ pub type EntryVisitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 
 /// A walk over all records is made of steps that are short however many records there are, and the
 /// store may change between two of them.
 pub trait Store {
-    /// Calls `visit` for every entry of `key`.
+    /// Calls `visit` for every version of the record `key`.
     fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Splits the encoded key of a record into the key of clients, a role and a name.
+    /// Splits the encoded key of a record into the client key, a role and a name.
     fn locate(encoded: &[u8]) -> RecordKey<'_>
     where
         Self: Sized,
@@ -128,8 +145,8 @@ pub trait Store {
         RecordKey::string(encoded)
     }
 
-    /// Opens a key of clients, to change its records. Within a batch, opening the same key again
-    /// needs no lookup.
+    /// Opens a client key, to change its records. Within a batch, opening the same key again needs
+    /// no lookup.
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's
     where
         Self: Sized;
@@ -156,12 +173,12 @@ pub trait Store {
     /// all of them from then on.
     fn commit(&mut self) {}
 
-    /// Notes that `key` has got `value`, or else has lost an entry, and that no rollback can undo
-    /// this any more. The store wakes the clients that wait for the key.
+    /// Reports a committed change of the record `key`: it has got `value`, or has lost a version if
+    /// that is `None`. The store wakes the clients that are blocked on the key.
     fn note_change(&mut self, _key: &[u8], _value: Option<&[u8]>) {}
 
-    /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries of
-    /// a key in a row. Returns the start of the next step, or `None` at the end.
+    /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries
+    /// of a key in a row. Returns the start of the next step, or `None` at the end.
     ///
     /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
     /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
@@ -171,8 +188,9 @@ pub trait Store {
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<WalkCursor>;
 
-    /// Does [`Store::walk`], but first passes some pages of collections to `offer`, which chooses
-    /// if `visit` gets their records too. No record of such a page has a sibling.
+    /// Does the same as [`Store::walk`], but first passes some pages of collections to `offer`,
+    /// which decides whether `visit` gets their records too. No record of an offered page has a
+    /// sibling.
     fn walk_pages(
         &self,
         from: &WalkCursor,
@@ -211,7 +229,7 @@ pub trait Store {
         }
     }
 
-    /// Calls `visit` for the entries of all records of the clients' key `key`, until it breaks. The
+    /// Calls `visit` for the entries of all records of the client key `key`, until it breaks. The
     /// entries of one record come in a row, and a TTL record comes before the elements.
     fn walk_key(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         let mut flow = ControlFlow::Continue(());
@@ -223,55 +241,59 @@ pub trait Store {
         flow
     }
 
-    /// Returns the bytes that the store would gain by `changes`, which are in the order of a walk.
-    /// That is less than 0 if it would shrink. Takes about as long as the changes themselves.
+    /// Estimates the bytes by which the store would grow if `changes` were made, which must be in
+    /// the order of a walk. The result is negative if the store would shrink. This takes about as
+    /// long as making the changes.
     ///
-    /// `structure` gets the key of each collection that they concern, with the bytes that it would
-    /// gain beside its members. These are not in the result: other changes may save or share them.
+    /// `structure` is called for each affected collection, with the bytes that it would need beside
+    /// its elements, for example to become a tree. Those bytes are not in the result, because other
+    /// changes may share or save them.
     fn growth(&self, changes: &[Replacement<'_>], _structure: &mut dyn FnMut(&[u8], i64)) -> i64 {
         changes.iter().map(|change| change.growth_as_record(self)).sum()
     }
 
-    /// The keys of the clear markers: records that delete the events of other records (rule 15).
-    /// The store knows which events those are, and hides them from readers.
+    /// The keys of all range tombstones (rule "Range tombstones"). The store knows which elements
+    /// each of them deletes, and hides those from readers.
     fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
         NO_KEYS
     }
 
-    /// For each origin, the last dot that the clear marker with this key deletes.
+    /// Returns the range of a range tombstone: for each origin, the last dot that it deletes.
     fn tombstone_range(&self, _range_tombstone: &[u8]) -> VersionVector {
         VersionVector::default()
     }
 
-    /// Returns true if a clear marker deletes this entry of `key`.
+    /// Returns true if a range tombstone deletes this entry of `key`.
     fn is_cleared(&self, _key: &[u8], _entry: &EntryRef<'_>) -> bool {
         false
     }
 
-    /// Takes the next key that may hold a cleared entry. Every key that does is returned.
+    /// Takes the next record that may have a version which a range tombstone has deleted. Every
+    /// such record is returned eventually.
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
         None
     }
 
-    /// Returns true if the record with this key may hide others from readers, as the expiry of a
-    /// collection does. A sync removes such a record after all others (rule 4d).
+    /// Returns true if the record `key` can hide other records from readers, as a TTL record does.
+    /// A sync removes such a record last, so that the hidden ones do not reappear.
     fn may_hide_others(&self, _key: &[u8]) -> bool {
         false
     }
 
-    /// The key of clients that gains something when the record `key` gets `value`. `None` if no
-    /// client that watches a key would count that as a write.
+    /// Returns the client key to which a write of `value` under the record `key` adds something.
+    /// `None` if `WATCH` would not count that write as a change.
     fn key_gaining_from<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
         Some(key)
     }
 
-    /// The key of the record that may hide the member with this key. `None` if it is no member.
+    /// Returns the key of the TTL record that can hide the element `key`. `None` if `key` is not an
+    /// element of a collection.
     fn ttl_record_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None
     }
 
-    /// Returns the entry that counts among those of the record `ttl_record`, as its dot and original.
-    /// `None` if that has expired at `time`, or hides `element`.
+    /// Returns the dot and the original of the winning version of `ttl_record`, if that version
+    /// keeps `element` visible at `time`. `None` if it has expired, or hides the element.
     fn ttl_record_showing(
         &self,
         _ttl_record: &[u8],
@@ -281,35 +303,37 @@ pub trait Store {
         None
     }
 
-    /// Returns the entry that counts among those of the record `ttl_record`, if it has siblings.
+    /// Returns the dot of the winning version of `ttl_record`, if the record has siblings.
     fn winner_of(&self, _ttl_record: &[u8]) -> Option<Dot> {
         None
     }
 
-    /// Returns the latest reset among the entries of `key`, if `value` is a sum that its writer
-    /// may still extend.
+    /// Returns the latest counter reset among the versions of `key`, if `value` is a counter shard
+    /// that its writer may still increment.
     fn reset_beside(&self, _key: &[u8], _value: &[u8]) -> Option<Dot> {
         None
     }
 
-    /// Returns true if the record `ttl_record` hides a member at `time`, or will at its deadline.
+    /// Returns true if `ttl_record` hides an element at `time`, or will hide one at its deadline.
     fn hides_elements(&self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
 
-    /// Returns the record with the lifetime of the collection that a write of `key` may replace.
+    /// Returns the TTL record of the collection that a write of the record `key` may replace.
     fn ttl_record_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None
     }
 
-    /// Stops counting the collection of the record `ttl_record` as a key, if it has expired at
-    /// `time`. Returns true only once for each expiry, and only if the collection had members and
-    /// no string lasted as long, which has an expiry of its own.
+    /// Stops counting the collection of `ttl_record` as a key, if it has expired at `time`.
+    ///
+    /// Returns true if watchers need an event for that. This happens once for each expiry, and only
+    /// if the collection had elements. It does not happen if a string under the same key lasted as
+    /// long, because the string has its own expiry event.
     fn note_expiry(&mut self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
 
-    /// The key of clients that `record` belongs to.
+    /// The client key that `record` belongs to.
     fn key_of(record: &[u8]) -> &[u8]
     where
         Self: Sized,
@@ -325,7 +349,7 @@ pub trait Store {
         false
     }
 
-    /// The keys of clients that the announcements of a transaction name.
+    /// Returns the client keys that the encoded keyspace notifications of a transaction name.
     fn announced_keys(_announcements: &[u8]) -> Vec<&[u8]>
     where
         Self: Sized,
@@ -333,9 +357,11 @@ pub trait Store {
         Vec::new()
     }
 
-    /// Returns the announcement that fields of `hash` have expired by `time`, which also says if
-    /// that has deleted the key. It is empty if readers did not see these `records` anyway, and
-    /// `None` if they still see all their fields.
+    /// Encodes the keyspace notification that fields of `hash` have expired by `time`, which also
+    /// says whether that has deleted the key.
+    ///
+    /// The result is empty if readers did not see these `records` anyway, and `None` if readers
+    /// still see all those fields.
     fn announce_expiry(&self, _hash: &[u8], _records: &[&[u8]], _time: Millis) -> Option<Vec<u8>> {
         None
     }
@@ -347,12 +373,12 @@ pub trait Store {
     /// change takes effect at the commit.
     fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
 
-    /// Tells concurrent readers the number of keys whose values all belong to hidden owners:
-    /// processes that are down, and leases that are not live. `None` while the table has not
-    /// counted the keys of a lease that has ended or returned.
+    /// Publishes to concurrent readers the number of keys whose values all have hidden owners:
+    /// processes that are down, and leases that are not live. `None` while the table is still
+    /// counting the keys of a lease that has ended or returned.
     fn show_hidden_keys(&mut self, _count: Option<usize>) {}
 
-    /// Tells concurrent readers if the table is catching up (rule 16).
+    /// Publishes to concurrent readers whether the table is catching up (rule "Catching up").
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 
     /// Updates the store's own indexes for up to `limit` records whose owners were hidden or shown.
@@ -362,7 +388,8 @@ pub trait Store {
     }
 }
 
-/// The reference store: ordered, single-threaded, obviously right.
+/// A simple single-threaded store without collections. It is the reference for tests and
+/// simulators.
 #[derive(Default, Debug)]
 pub struct BTreeStore {
     keys: BTreeMap<Box<[u8]>, Vec<Entry>>,
@@ -421,13 +448,6 @@ impl Store for BTreeStore {
     }
 }
 
-// MERGED: The interface through which the core changes the records of one key.
-//
-// The core replicates *records*, and knows each by its encoded key. A store groups them by the
-// key of clients. For example, the field `f` of the hash `h` is one record, and the store keeps it
-// with the other records of `h`. To change the field, the core [opens](crate::Store::open_key)
-// `h`, and names the record by its role (a field) and its name (`f`).
-
 /// The key of a record, both encoded and split into its parts.
 ///
 /// Invariant: it equals the result of [`Store::locate`](crate::Store::locate) for `encoded`.
@@ -435,7 +455,7 @@ impl Store for BTreeStore {
 pub struct RecordKey<'a> {
     /// The form that ops, syncs and fingerprints use.
     pub encoded: &'a [u8],
-    /// The key of clients that the record belongs to.
+    /// The client key that the record belongs to.
     pub key: &'a [u8],
     /// The role of the record in the collection under `key`, and its name there. Only the store
     /// knows what a role means. `None` for the string under `key`.
@@ -457,8 +477,9 @@ pub trait KeyCursor {
     /// Calls `visit` for every version of `record`.
     fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Removes the versions of `record` that `should_remove` chooses and adds `new`, atomically: readers
-    /// see either the old versions or the new ones. `should_remove` gets each version once.
+    /// Atomically removes the versions of `record` for which `should_remove` is true, and adds
+    /// `new`. Readers see either the old versions or the new ones. `should_remove` is called once
+    /// for each version.
     fn exchange(
         &mut self,
         record: &RecordKey<'_>,

@@ -1,5 +1,4 @@
-//! Pages in syncs and snapshots: many records of one collection, in the bytes that a store has
-//! them.
+//! Pages in syncs and snapshots: many records of one collection, in the store's own format.
 //!
 //! Every element of a collection is a record with its own dot. Sent one by one, each element would
 //! be unpacked, encoded, decoded, looked up and packed again, which takes twenty times as long as
@@ -27,7 +26,7 @@ use crate::entry::EntryRef;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-/// Estimate of the bytes that a record takes in a chunk beside its key and its values.
+/// Estimate of the bytes that a record applies a chunk beside its key and its values.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// A page of a collection, as a sync or a snapshot carries it.
@@ -100,7 +99,7 @@ pub struct PageRecords {
 
 #[derive(Debug)]
 struct UnpackedRecord {
-    /// Its value is empty, and stands for the one in `bytes`.
+    /// Its value is an empty placeholder. The real value is in `bytes`.
     entry: EntryRef<'static>,
     /// The offsets in `bytes` at which the key and the value end.
     key_end: usize,

@@ -85,17 +85,15 @@ impl FromIterator<Incarnation> for VisibleOwners {
     }
 }
 
-// MERGED: A persistent map with `u64` keys: a clone takes constant time, and shares its memory.
-//
-// The table publishes the set of live leases to its readers after each grant and revocation. A
-// copy of the entire set would make 100,000 grants cost 100,000² steps. This map is a trie that
-// copies only the path to the changed key
-// ([path copying](https://en.wikipedia.org/wiki/Persistent_data_structure#Path_copying)). With
-// 100,000 keys, that is three branches and one leaf, or about 1 KB.
-//
-// Each level of the trie uses four bits of the key, the lowest first. So the depth is at most 16.
-
-/// A map whose clones do not see later changes.
+/// A persistent map with `u64` keys: a clone takes constant time, and does not see later changes.
+///
+/// The table publishes the live leases after each grant and revocation. If it copied the entire
+/// set, 100,000 grants would cost 100,000² steps. This map is a trie that copies only the path to
+/// the changed key ([path
+/// copying](https://en.wikipedia.org/wiki/Persistent_data_structure#Path_copying)). With 100,000
+/// keys, that is three branches and one leaf, or about 1 KB.
+///
+/// Each level uses four bits of the key, the lowest first, so the depth is at most 16.
 #[derive(Clone, Debug)]
 pub(crate) struct RadixMap<V>(Subtree<V>);
 

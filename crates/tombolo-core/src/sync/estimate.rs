@@ -1,7 +1,16 @@
-//! The sink that measures a response which may not fit into the memory (rule 19).
+//! The sink that measures a sync response which may not fit into memory (rule "Memory for a sync").
 //!
-//! A join removes dead records last. So it needs room for the old and the new ones together. A
-//! survey finds what the merged table needs, and can then remove the dead records first.
+//! A merge adds new records first, and removes dead ones last, so it needs memory for both. Suppose
+//! that node B has 800 MB of a limit of 1 GB, and that node A has replaced all those keys during a
+//! partition. The merged table fits, but an ordinary merge would need 1.6 GB.
+//!
+//! 1. During every merge, [`Growth`] extrapolates the size of the response from the chunks so far.
+//! 2. If that does not fit, the merge becomes a [`SizeEstimate`]. It stores nothing, and adds up
+//!    the new records less the replaced and the dead ones.
+//! 3. If the result fits, the estimate *prunes*: it removes the dead records first. The node then
+//!    requests the merge again.
+//!
+//! Otherwise the node evicts keys, or blocks the merge. `Node::on_estimated` makes that decision.
 
 use super::merge;
 use super::removals::{self, DeadVersion, KeyRemovals, Removals};
@@ -24,7 +33,8 @@ const MAX_RECORD_OVERHEAD: u64 = 512;
 /// Further bytes to allow for a record that turns the page of its collection into a tree.
 const NEW_TREE_BYTES: u64 = 2_048;
 
-/// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
+/// The bytes that any sync may add without a check, as ops do. Below a memory limit of 128 MiB, a
+/// 128th of the limit applies instead.
 const SMALL_SYNC_BYTES: u64 = 1 << 20;
 
 /// The memory of a node that has a limit.
@@ -32,12 +42,12 @@ const SMALL_SYNC_BYTES: u64 = 1 << 20;
 pub struct MemoryUse {
     /// Bytes that the data takes.
     pub used: u64,
-    /// Bytes from which on the node refuses writes.
+    /// The bytes at which the node begins to refuse writes.
     pub limit: u64,
 }
 
 impl MemoryUse {
-    /// Returns the bytes that are left until `beyond` 32nds of the limit are used above it.
+    /// Returns the bytes that are free, if the node may exceed its limit by `beyond` 32nds.
     fn free_bytes(self, beyond: u64) -> u64 {
         self.limit.saturating_add(self.limit / 32 * beyond).saturating_sub(self.used)
     }
@@ -46,25 +56,25 @@ impl MemoryUse {
         bytes <= SMALL_SYNC_BYTES.min(self.limit / 128)
     }
 
-    /// Returns true if `bytes` more stay within the limit itself, so that no key needs to go.
+    /// Returns true if `bytes` more fit within the limit itself, so that no key has to be evicted.
     pub(crate) fn has_space_for(self, bytes: u64) -> bool {
         bytes <= self.free_bytes(0)
     }
 
-    /// Returns true if a join that evicts must do so now. Writes begin to evict at the same level.
+    /// Returns true if a merge that evicts must do so now. Writes begin to evict at the same level.
     pub(crate) fn is_under_pressure(self) -> bool {
         self.used >= self.limit - self.limit / 32
     }
 
-    /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
-    /// the join goes at most a 16th above the limit.
+    /// Returns by how many bytes the limit is too low for a merge that adds `bytes`. That is 0 if
+    /// the merge goes at most a 16th above the limit.
     pub(crate) fn missing(self, bytes: u64) -> u64 {
         let fits = bytes <= self.free_bytes(2) || self.is_small(bytes);
         if fits { 0 } else { self.used.saturating_add(bytes).saturating_sub(self.limit) }
     }
 }
 
-/// The growth of a table by the keys of a response.
+/// A running estimate of how much a merge makes the table grow, from the chunks that were measured.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Growth {
     bytes: i64,
@@ -72,8 +82,8 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Returns true if a join may merge the entries of `chunk`, after which `later` ones follow.
-    /// The rest of the response must fit too, unless the join `is_admitted`.
+    /// Returns true if there is enough memory to merge `chunk`, after which `later` versions
+    /// follow. The rest of the response must fit too, unless the merge `is_admitted`.
     pub(super) fn allows<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -94,7 +104,7 @@ impl Growth {
         if surely_fits && (self.entries > 0 || later == 0) {
             return true;
         }
-        // The join finds a malformed page too, and ends.
+        // The merge will find the malformed page too, and abandon the sync.
         let Ok(chunk) = chunk.without_pages::<S>() else { return true };
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
@@ -120,9 +130,9 @@ impl Growth {
     }
 }
 
-/// Returns true if a survey could free at most a 16th of the memory limit. A responder that has
-/// `seen` can have deleted only the records that it knows. Their sizes are unknown without a walk,
-/// so each counts as much as the largest record.
+/// Returns true if a size estimate could free at most a 16th of the memory limit. A responder that
+/// has `seen` can have deleted only the records that it knows. Their sizes are unknown without a
+/// walk, so each counts as much as the largest record.
 pub(super) fn has_little_to_prune<S: Store>(
     replica: &Replica<S>,
     seen: &VersionVector,
@@ -137,14 +147,14 @@ pub(super) fn has_little_to_prune<S: Store>(
     unknown_count > 0 && (all - unknown_count).saturating_mul(record_bytes) <= memory.limit / 16
 }
 
-/// The result of a survey.
+/// The result of a size estimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryNeed {
-    /// Bytes by which the rest of the join would make the table grow at its peak, at least.
+    /// Bytes by which the rest of the merge would make the table grow at its peak, at least.
     pub bytes: u64,
     /// True if this table holds records that the peer has not seen.
     pub has_own_records: bool,
-    /// True if the join had merged a part of the response before the memory was full.
+    /// True if the merge had merged a part of the response before the memory was full.
     pub has_merged: bool,
 }
 
@@ -152,19 +162,20 @@ pub struct MemoryNeed {
 #[derive(Default)]
 pub(super) struct SizeEstimate {
     bytes: i64,
-    /// Bytes that the chunks after the peak of the growth free. The join needs them until then.
+    /// The bytes that the chunks after the peak of the growth free again. The merge needs that
+    /// memory until those chunks arrive.
     freed_late: i64,
-    /// Further bytes for the structure of collections, by a hash of their keys. Each chunk is
-    /// measured as if it were the only one, so only the first of a collection counts. None does if
-    /// the collection has dead members, whose room the new ones may take.
+    /// The extra bytes for the structure of each collection, such as a tree, by a hash of its key.
+    /// Each chunk is measured as if it were the only one, so only the first chunk of a collection
+    /// counts. None counts if the collection has dead elements, whose space the new ones may take.
     structures: BTreeMap<u64, i64>,
     /// The dots that the chunks have named as reclaimed. No new entry replaces them.
     reclaimed: Dots,
-    /// The other events of the records and small keys that the response has new entries for. They
-    /// must stay until these arrive.
+    /// The local versions of the records and small keys for which the response has new versions.
+    /// Pruning keeps them, so that readers never find such a key missing.
     protected: Dots,
-    /// The dots that were live at the first chunk. All others stay too: another peer may have
-    /// brought them after the chunk of their key.
+    /// The dots that were live at the first chunk. Pruning keeps all others, because another peer
+    /// may have brought them after the chunk of their key.
     present: Option<Dots>,
     /// All writes that the response may reflect.
     high_water_mark: VersionVector,
@@ -174,19 +185,19 @@ pub(super) struct SizeEstimate {
     pass: EstimatePass,
 }
 
-/// A walk over the records that are dead at the responder.
+/// What the walk over the dead records does with them.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum EstimatePass {
     #[default]
     Counting,
-    /// Removes all but lifetimes.
+    /// Removes all dead records except TTL records.
     Pruning,
-    /// Removes the lifetimes that hide nothing any more.
+    /// Removes the TTL records that hide nothing any more.
     PruningTtlRecords,
 }
 
 impl SizeEstimate {
-    /// Continues a join whose response reflects `high_water_mark`, and has named dots as `reclaimed`.
+    /// Creates the estimate that replaces a merge, from the state of that merge.
     pub(super) fn after(
         high_water_mark: VersionVector,
         reclaimed: Dots,
@@ -243,9 +254,9 @@ impl SizeEstimate {
         }
     }
 
-    /// Returns true if the join would not restore `found`, the next record of the response, because
-    /// no TTL record keeps it alive. A peer sends all collections that this node has evicted, until
-    /// the peer has learned that their TTL records are deleted.
+    /// Returns true if the merge would not restore the next record of the response, because no TTL
+    /// record keeps it alive. A peer sends all collections that this node has evicted, until the
+    /// peer has learned that their TTL records are deleted.
     fn is_refused<S: Store>(&mut self, replica: &Replica<S>, chunk_key: &ChunkKey) -> bool {
         let store = replica.store();
         if store.may_hide_others(&chunk_key.key) {
@@ -343,10 +354,10 @@ impl SizeEstimate {
     }
 }
 
-/// Returns the removals that pruning may make among `found`.
+/// Returns the removals among `found` that pruning may make.
 ///
-/// A lifetime goes only after its members, so it counts if some of them do. If others stay, the
-/// survey after the pruning finds it alone.
+/// A TTL record is removed only after its elements, so it counts if some of them are removed. If
+/// other elements stay, the estimate after the pruning corrects the result.
 fn prunable<'a, S: Store>(
     replica: &Replica<S>,
     found: impl Iterator<Item = &'a DeadVersion>,
@@ -369,8 +380,8 @@ fn prunable<'a, S: Store>(
     counted.map(|(it, _)| Replacement { key: &it.key, gone: vec![it.dot], new: vec![] }).collect()
 }
 
-/// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not
-/// replaced, and the `refused` keys add nothing.
+/// Calls [`Store::growth`] for the `keys` of a responder that has `seen`. A version for which
+/// `stays` is true is not replaced, and the `refused` keys add nothing.
 fn growth<S: Store>(
     replica: &Replica<S>,
     keys: &[ChunkKey],
@@ -456,7 +467,7 @@ mod tests {
             let mut estimate = SizeEstimate::default();
             estimate.on_chunk(&replica, &chunk, &seen);
             assert_eq!(estimate.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
-            // Only pruning can make that room.
+            // Only pruning can free that memory.
             assert_eq!(old.dot.is_in(&estimate.protected), !is_reclaimed);
         }
     }

@@ -1,8 +1,20 @@
-//! The sink that merges a response into the table.
+//! The sink that merges a sync response into the table.
 //!
-//! A piece of a response may hold a part of a transaction. So the pieces of a small response wait,
-//! and are merged in one step at its end. Those of a large one are merged as they come, while the
-//! table is catching up (rule 16).
+//! A response is ordered by key, so one chunk may have half of a transaction. [`MergeSink`] has two
+//! modes (rule "Catching up"):
+//!
+//! - **Buffered.** A small response is kept in memory, and merged in one step at its end. Readers
+//!   never see part of a transaction.
+//! - **Streaming.** Once the response exceeds the buffer, the sink raises the table's high-water
+//!   mark, and merges each chunk as it arrives. The table is then catching up.
+//!
+//! For example, a link was down for a second, and node B lacks 100 writes: B buffers the response.
+//! After an hour, B lacks a gigabyte, and streams it.
+//!
+//! A *piece* of a response is either a chunk, or a list of local versions that are dead on the
+//! responder. In both modes, [`claim`] advances `seen` after the last piece.
+//!
+//! The end of this file repairs damaged records: see [`DamagedOrigins`].
 
 use super::estimate::{Growth, SizeEstimate};
 use super::removals::{self, DeadVersion, KeyRemovals};
@@ -21,7 +33,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-/// Number of reclaimed leases that one step of a join restores.
+/// The number of reclaimed leases that one step of a merge restores.
 const GRANTS_PER_STEP: usize = 64;
 
 const PAGES_ARE_VALID: &str = "pages are validated before they wait";
@@ -41,7 +53,8 @@ pub struct SyncReport {
 /// A sync response that is being merged.
 #[derive(Default)]
 pub(super) struct MergeSink {
-    /// True if the response also contains records that this table has, to repair damaged ones.
+    /// True if the response also has records that this table already has, in order to repair
+    /// damaged ones.
     repairs: bool,
     /// [`Replica::lease_reclaims`] at the request.
     lease_reclaims: u64,
@@ -49,27 +62,29 @@ pub(super) struct MergeSink {
     grants: Vec<(LeaseId, Entry)>,
     /// The dots that the chunks have named as reclaimed.
     pub(super) reclaimed: Dots,
-    /// True if a reclaimed member was sent, and is not alive here.
+    /// True if the responder sent an element that is reclaimed here, and it was not restored.
     pub(super) has_refused: bool,
-    /// True if an entry was new. Every response brings those again that were removed ahead.
+    /// True if the response has brought a new version. Versions that are refused here do not count,
+    /// because every response brings those again.
     has_merged: bool,
     report: SyncReport,
     pub(super) growth: Growth,
     /// All writes that the response may reflect so far.
     high_water_mark: VersionVector,
-    /// The pieces that are not merged yet, the oldest first.
+    /// The buffered pieces, the oldest first.
     waiting: VecDeque<BufferedPiece>,
-    /// Memory of the waiting pieces.
+    /// The memory of the buffered pieces, in bytes.
     bytes: usize,
-    /// The dead clear markers that must keep their members away until `seen` advances (rule 15).
+    /// Range tombstones that are dead on the responder, but must stay until `seen` advances,
+    /// because their elements may still arrive (rule "Range tombstones").
     range_tombstones: Vec<DeadVersion>,
-    /// True once the response is complete, and waits for writes that it reflects.
+    /// True once the response is complete, and waits for ops whose writes it partly reflects.
     has_ended: bool,
-    /// The time of the first tick after that.
+    /// The time of the first tick after `has_ended` was set.
     ended_at: Option<Millis>,
 }
 
-/// A piece that waits, with the horizon of the response at its arrival.
+/// A buffered piece, with the response's high-water mark at the time of its arrival.
 struct BufferedPiece {
     piece: ResponsePiece,
     high_water_mark: VersionVector,
@@ -98,7 +113,8 @@ impl MergeSink {
         &self.high_water_mark
     }
 
-    /// Returns the survey that takes the place of this join, and has the pieces that wait.
+    /// Returns the size estimate that replaces this merge. It has measured the buffered chunks
+    /// already.
     pub(super) fn estimate<S: Store>(&self, replica: &Replica<S>) -> SizeEstimate {
         let mut estimate = SizeEstimate::after(
             self.high_water_mark.clone(),
@@ -117,13 +133,18 @@ impl MergeSink {
         estimate
     }
 
-    /// Notes `seen` of the responder at its capture.
+    /// Notes `seen` of the responder at the start of its response.
     pub(super) fn on_begin(&mut self, seen: &VersionVector) {
         self.high_water_mark.join(seen);
     }
 
-    /// Takes in a chunk. `seen` is what the responder had seen when it read the chunk. After an
-    /// error, a part of the chunk may be merged, and the sync must be abandoned.
+    /// Buffers or merges a chunk. `seen` is what the responder had seen when it read the chunk, and
+    /// `buffer_bytes` is the size limit of the buffer.
+    ///
+    /// # Errors
+    ///
+    /// If a page is malformed. A part of the chunk may be merged then, and the sync must be
+    /// abandoned.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -149,13 +170,13 @@ impl MergeSink {
             self.release(content, buffer_bytes, None);
             return Ok(());
         }
-        // A large sync does not pay for copies of its chunks.
+        // Without a buffer, merge the borrowed chunk directly, so that a large sync copies nothing.
         self.release(content, buffer_bytes, None);
         content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
         self.merge_chunk(content, chunk, &seen)
     }
 
-    /// Adds a piece with events that are dead at the responder.
+    /// Buffers local versions that are dead on the responder.
     pub(super) fn buffer_dead(&mut self, found: Vec<DeadVersion>) {
         if !found.is_empty() {
             let bytes = found.iter().map(|dead| size_of::<DeadVersion>() + dead.key.len()).sum();
@@ -163,8 +184,8 @@ impl MergeSink {
         }
     }
 
-    /// Notes that all pieces have arrived. Returns true if the rest is to be merged in one step.
-    /// Otherwise only the claim of `seen` is left.
+    /// Handles the arrival of the last piece. Returns true if the buffered pieces are to be merged
+    /// in one step. Otherwise all are merged already, and only `seen` has to advance.
     pub(super) fn on_end<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -173,13 +194,15 @@ impl MergeSink {
     ) -> bool {
         self.has_ended = buffer_bytes > 0 && content.replica().is_consistent();
         if !self.has_ended {
-            // The response lacks values that were deleted during its walk, even without a chunk.
+            // The response may reflect deletes that happened during the responder's walk, even if
+            // it had no chunk.
             content.replica_mut().raise_high_water_mark(self.high_water_mark.beyond(seen).iter());
         }
         self.has_ended
     }
 
-    /// Makes the table catch up if the complete response has waited for `timeout` milliseconds.
+    /// Switches to streaming, if the complete response has waited for missing ops for `timeout`
+    /// milliseconds.
     pub(super) fn end_wait<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -201,8 +224,8 @@ impl MergeSink {
         });
     }
 
-    /// Merges the pieces that need not wait because `seen` covers their writes, or all pieces if
-    /// they take more than `buffer_bytes` bytes.
+    /// Merges the buffered pieces whose writes `seen` covers anyway. If the buffer exceeds
+    /// `buffer_bytes`, merges all pieces.
     pub(super) fn release<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -220,7 +243,7 @@ impl MergeSink {
         }
     }
 
-    /// Merges the pieces that have waited for the end, in the step that makes the table whole.
+    /// Merges all buffered pieces, in the last step of the sync.
     pub(super) fn merge_rest<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -265,7 +288,7 @@ impl MergeSink {
         ended: ResponseEnd<'_>,
     ) {
         let (seen, end) = ended.expect("only the end of a response removes events");
-        // An earlier piece may have replaced the event.
+        // An earlier piece may have replaced the version.
         let was_live = content.replica().origins().is_live(dead.dot);
         remove(content, dead, seen, end);
         let is_live = content.replica().origins().is_live(dead.dot);
@@ -290,7 +313,8 @@ impl MergeSink {
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
     }
 
-    /// Adds the `records` of a small key, and removes what the responder lacks, in one step.
+    /// Adds the `records` of a small client key, and removes the key's records that are gone on the
+    /// responder, in one step.
     fn merge_small_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -303,7 +327,8 @@ impl MergeSink {
         content.in_one_step(entries + removals.dead().len(), |content| {
             self.merge_records(content, records, seen);
             for dead in removals.dead() {
-                // Only the end of the response offers a sync for a value that is kept.
+                // Skip a value that stays alive here. The end of the response handles it, and
+                // offers a sync.
                 let replica = content.replica();
                 if replica.origins().is_live(dead.dot) && !removals.is_kept(replica, dead, seen) {
                     self.merge_dead(content, dead, Some((seen, removals.end())));
@@ -348,8 +373,8 @@ impl MergeSink {
         Ok(())
     }
 
-    /// Merges one key of a chunk. An event is removed here if the responder has seen it, and
-    /// neither lists it as live nor has reclaimed it. Returns the number of removed events.
+    /// Merges one record of a chunk. A local version is removed if the responder has seen it, and
+    /// has neither listed it as live nor reclaimed it. Returns the number of removed versions.
     fn merge_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -367,7 +392,8 @@ impl MergeSink {
         for entry in &chunk_key.entries {
             self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
-                // That is no progress: making room may reclaim the entry again, for ever.
+                // A restored version does not count as progress: memory pressure may reclaim it
+                // again and again.
                 self.restore(content, &chunk_key.key, entry);
             }
             content.merge(&chunk_key.key, &dead, Some(entry.as_ref()));
@@ -375,7 +401,8 @@ impl MergeSink {
         dead.len() as u64
     }
 
-    /// Takes back the reclaimed `entry` of `key`, if it is alive.
+    /// Restores the reclaimed `entry` of `key`, if it is alive. The grant of a lease waits for the
+    /// end of the response.
     fn restore<S: Store>(&mut self, content: &mut TableContent<S>, key: &[u8], entry: &Entry) {
         match LeaseId::of_entry(&entry.as_ref()) {
             Some(id) if LeaseId::of_grant(key) == Some(id) => self.grants.push((id, entry.clone())),
@@ -418,17 +445,17 @@ impl MergeSink {
         let rest = self.grants.len().saturating_sub(limit);
         for (id, grant) in self.grants.drain(rest..) {
             let replica = content.replica();
-            // The grant may have been deleted, or restored by another sync.
+            // The grant may have been deleted meanwhile, or restored by another sync.
             if !replica.reclaimed().contains(grant.dot) || !replica.is_term_running(id) {
                 continue;
             }
-            // The response has every record only if the responder had the grant throughout, and
-            // if the request named all that this node has reclaimed.
+            // The response has all records of the lease only if the responder had the grant
+            // throughout, and if the request named every entry that this node has reclaimed.
             let had_grant = if seen.covers(grant.dot) {
                 !grant.dot.is_in(&end.reclaimed)
             } else {
-                // A grant stays beyond a gap for ever if an earlier write of its origin is lost.
-                // If the responder reclaims such a grant, a chunk names it instead of the end.
+                // A grant stays beyond a gap for ever if an earlier write of its origin is lost. If
+                // the responder reclaims such a grant, a chunk names it instead of the end.
                 end.is_live(grant.dot) && !grant.dot.is_in(&self.reclaimed)
             };
             if had_grant && !replica.may_have_reclaimed_since(id, self.lease_reclaims) {
@@ -440,7 +467,8 @@ impl MergeSink {
     }
 }
 
-/// Completes a join: advances this table's `seen` to that of the responder.
+/// Completes a merge: applies the responder's sets of removed dots, and advances `seen` to that of
+/// the responder.
 pub(super) fn claim<S: Store>(
     content: &mut TableContent<S>,
     peers: &mut PeerSet,
@@ -449,7 +477,7 @@ pub(super) fn claim<S: Store>(
 ) {
     content.adopt_removals(seen, end);
     let replica = content.replica_mut();
-    // Rule 4d: `seen` moves last, when nothing is left to remove.
+    // `seen` advances last, when nothing is left to remove.
     let me = replica.me();
     // Skip this node's own component: only local writes advance it.
     for (origin, seq) in seen.iter().filter(|(origin, _)| *origin != me) {
@@ -458,7 +486,7 @@ pub(super) fn claim<S: Store>(
     peers.advance_seen_for_all(replica);
 }
 
-/// Removes an event that is dead or reclaimed at the responder, which has `seen`.
+/// Removes a version that is dead or reclaimed at the responder, which has `seen`.
 pub(super) fn remove<S: Store>(
     content: &mut TableContent<S>,
     dead: &DeadVersion,
@@ -477,14 +505,12 @@ pub(super) fn remove<S: Store>(
     }
 }
 
-// MERGED: Repair of damaged records: both nodes have the same write, and its content differs.
-//
-// The protocol cannot cause such a difference, and checksums guard messages; that leaves faulty
-// memory. Both nodes have seen the same writes, so an ordinary sync brings nothing. But the end of
-// the response names the origins whose checksum differs. The next request to that peer fetches the
-// records of these origins again, and the greater of two contents wins on both nodes.
-
-/// For each peer, the origins whose records differ in content from those here.
+/// Finds damaged records: both nodes have the same write, but its content differs.
+///
+/// The protocol cannot cause that, and checksums guard the messages, so the cause is faulty memory.
+/// Both nodes have seen the same writes, so an ordinary sync brings nothing. But the end of the
+/// response names the origins whose checksum differs. The next request to that peer fetches all
+/// records of those origins again, and the greater of two contents wins on both nodes.
 #[derive(Default, Debug)]
 pub(super) struct DamagedOrigins {
     found: BTreeMap<Incarnation, BTreeSet<Incarnation>>,
@@ -500,10 +526,11 @@ impl DamagedOrigins {
         self.read_again.remove(&peer);
     }
 
-    /// Notes the origins whose dots are the same at `peer` as here, while the checksums of their
-    /// values differ.
+    /// Records the origins that have the same live dots on `peer` as here, although their checksums
+    /// differ.
     ///
-    /// `sent_at` is our `seen` at the request, `seen` that of the peer at its capture.
+    /// `sent_at` is this node's `seen` in the request, and `seen` is that of the peer at the start
+    /// of its response.
     pub(super) fn search<S: Store>(
         &mut self,
         peer: Incarnation,
@@ -525,9 +552,8 @@ impl DamagedOrigins {
         self.found.insert(peer, found);
     }
 
-    /// Takes the origins whose records must be read again from `peer`, if there still is a
-    /// `difference` of fingerprints. A sync with concurrent writes may have reported false
-    /// positives.
+    /// Takes the origins whose records must be fetched again from `peer`. There are none unless the
+    /// fingerprints still have a `difference`, because concurrent writes can cause false positives.
     pub(super) fn take(
         &mut self,
         peer: Incarnation,
@@ -542,7 +568,8 @@ impl DamagedOrigins {
     }
 }
 
-/// Replaces content of `found.key` for which the peer has greater content under the same dot.
+/// Replaces each local version of a record for which the peer has greater content under the same
+/// dot.
 pub(super) fn repair<S: Store>(content: &mut TableContent<S>, chunk_key: &ChunkKey) {
     for theirs in &chunk_key.entries {
         content.repair(&chunk_key.key, theirs.as_ref());
@@ -561,7 +588,8 @@ mod tests {
 
     const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
 
-    /// Returns true if a response with [`DOT`] is progress for a replica after `before`.
+    /// Returns true if a response with [`DOT`] counts as progress, on a replica that `before` has
+    /// prepared.
     fn is_progress(before: impl FnOnce(&mut Replica<BTreeStore>)) -> bool {
         let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
@@ -582,7 +610,7 @@ mod tests {
         join.has_merged
     }
 
-    /// Otherwise a node whose memory is full would ask for the same response for ever (rule 19).
+    /// Otherwise a node whose memory is full would request the same response for ever.
     #[test]
     fn an_entry_that_every_response_brings_again_is_no_progress() {
         assert!(is_progress(|_| ()));

@@ -1,5 +1,12 @@
-//! The sink of a sync that finds exclusive writes: those that only the other island made. This
-//! island then overrides them (rule 8).
+//! The sink that lets this side of a partition override the other side (rule "Siblings").
+//!
+//! Suppose that an operator chooses side A, or that A wins by `larger_side_wins`. Side B has
+//! written `x` and deleted `y`. A cannot just ignore these *exclusive* writes, because the next
+//! sync would bring them.
+//!
+//! So A requests a sync from B, but does not merge it. For each key in the response, A writes its
+//! own value again, or a delete if it has none, as a resolution that replaces B's dots. When the
+//! two sides merge afterwards, the ordinary rules give both of them A's content.
 
 use crate::causality::Dot;
 use crate::client_lease::LeaseId;
@@ -15,22 +22,22 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// A key that a peer wrote, or deleted, without having seen what was written here.
+/// A key that the other side has written or deleted, and whose change this node has not seen.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExclusiveWrite {
     /// The key that the peer wrote or deleted.
     pub key: Box<[u8]>,
-    /// The writes that were not deleted or overwritten on the other island. Empty for a delete.
+    /// The dots of the other side's live versions of the key. Empty for a delete.
     pub writes: Vec<Dot>,
 }
 
-/// The exclusive writes that this island overrides.
+/// The state of overriding other sides.
 #[derive(Default)]
 pub(super) struct Overriding {
-    /// The exclusive writes that were found, kept for the ledger.
+    /// The exclusive writes that were found, kept for the conflict log.
     exclusive: BTreeMap<Dot, Entry>,
-    /// The peers that are being overridden, each with its last op that was seen before the override
-    /// began.
+    /// The peers that are being overridden. Each has the last of its ops that this node had seen
+    /// when the override began.
     peers: BTreeMap<Incarnation, u64>,
 }
 
@@ -69,8 +76,8 @@ impl Overriding {
         content: &mut TableContent<S>,
         chunk_key: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
-        // An override keeps only what readers see, so it would delete a grant or a term. These
-        // merge by their own rules.
+        // An override keeps only what readers see, so it would delete the grants and terms of
+        // leases. These merge by their own rules.
         if chunk_key.key.starts_with(&LeaseId::RECORDS) {
             return None;
         }
@@ -79,7 +86,7 @@ impl Overriding {
             if content.replica().origins().refuses(entry.dot) {
                 continue;
             }
-            // The overriding write must get a higher stamp than this entry.
+            // The overriding write must get a higher timestamp than this entry.
             content.replica_mut().observe(entry.timestamp);
             self.exclusive.insert(entry.dot, entry.clone());
             writes.push(entry.dot);
@@ -87,8 +94,8 @@ impl Overriding {
         (!writes.is_empty()).then(|| ExclusiveWrite { key: chunk_key.key.clone(), writes })
     }
 
-    /// Rewrites the value of `key`, or writes a delete if there is none, to override the other
-    /// island's writes `exclusive` or its delete. Also returns the entry that was rewritten.
+    /// Writes the value of `key` again, or a delete if there is none, to override the other side's
+    /// writes `exclusive` or its delete. Returns the write, and the version that it has copied.
     pub(super) fn write<'c, S: Store>(
         &mut self,
         content: &'c mut TableContent<S>,
@@ -97,7 +104,8 @@ impl Overriding {
         exclusive: &[Dot],
     ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
         let replica = content.replica();
-        // Later writes of the other island are not overridden: they are concurrent with this write.
+        // The other side's writes after the start of the override stay, as ordinary concurrent
+        // writes.
         let is_later = |dot: Dot| self.peers.get(&dot.origin).is_some_and(|seen| dot.seq > *seen);
         let mut mine = replica.visible(key, now);
         mine.retain(|entry| !is_later(entry.dot));
@@ -118,7 +126,7 @@ impl Overriding {
             _ => Resolution::Delete,
         };
         let owner = shown.as_ref().and_then(|entry| replica.owner_of_copy(entry));
-        // Record the other island's discarded writes in the ledger.
+        // Record the other side's discarded writes in the conflict log.
         let lost = exclusive.iter().filter_map(|dot| self.exclusive.remove(dot)).collect();
         let kept = shown.as_ref().map(Entry::as_ref);
         if let Some(discarded) = Discarded::new(kept, lost, true) {

@@ -1,4 +1,9 @@
-//! The sink that counts what a join would change, and changes nothing.
+//! The sink that counts what a merge would change, and changes nothing.
+//!
+//! While a merge is blocked, an operator needs to know what approving it would do, for example
+//! "adds 12 keys, deletes 3, and 2 are in conflict". The policy `larger_side_wins` needs to know
+//! whether there is any conflict. Both run an ordinary sync, and pass its response to
+//! [`PreviewSink`].
 
 use super::removals::DeadVersion;
 use crate::causality::{Dot, VersionVector};
@@ -12,12 +17,13 @@ use alloc::vec::Vec;
 /// Maximum number of keys of each kind that a preview lists.
 const MAX_LISTED_KEYS: usize = 100;
 
-/// The changes that a join with a peer would make here.
+/// The changes that a merge with a peer would make here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Preview {
     /// Number of keys that are new here.
     pub adds: u64,
-    /// Number of keys whose value would be replaced by writers that had seen it.
+    /// The number of keys whose value the peer has overwritten after seeing it, so that there is no
+    /// conflict.
     pub updates: u64,
     /// Number of keys that would be deleted.
     pub deletes: u64,
@@ -33,7 +39,7 @@ pub struct Preview {
 }
 
 impl Preview {
-    /// Number of keys that a join would change.
+    /// Number of keys that a merge would change.
     pub fn keys(&self) -> u64 {
         self.adds + self.updates + self.deletes + self.conflicts
     }
@@ -50,7 +56,8 @@ impl Preview {
 #[derive(Default)]
 pub(super) struct PreviewSink {
     preview: Preview,
-    /// Events that chunks counted as removed already. The end of the response names them again.
+    /// The versions that a chunk has already counted as removed. The end of the response finds them
+    /// again.
     counted: BTreeSet<Dot>,
 }
 
@@ -135,7 +142,7 @@ fn name(named: &mut Vec<Box<[u8]>>, key: &[u8]) {
     }
 }
 
-/// Returns true if `key` holds no value besides the events `dead`.
+/// Returns true if `key` has no value besides the versions `dead`.
 fn contains_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot>) -> bool {
     let mut contains_only = true;
     replica.store().entries(key, &mut |entry| {

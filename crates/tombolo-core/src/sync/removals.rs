@@ -1,4 +1,35 @@
-//! The removals at the end of a response (rule 4d).
+//! Finds the local versions that a sync must remove, and keeps small keys atomic (rule "Syncs").
+//!
+//! # Removals
+//!
+//! A deleted record is in no chunk. Instead, the end of a response lists the responder's live dots.
+//! A local dot that the responder has seen and does not list is dead. The table has no index from
+//! dots to keys, so [`Removals`] walks the table in short steps to find those versions.
+//!
+//! # Small keys
+//!
+//! A sync changes a small client key, such as a hash with a few fields, in one step.
+//!
+//! A sync copies records, and each field of a hash is a record. Suppose that node A runs
+//! `HDEL h old` and `HSET h x 1 y 2` in one transaction, while node B is cut off. If the heal
+//! brought the records one by one, and removed `old` at its end, readers on B would first see `x`
+//! without `y`, and then both beside `old`.
+//!
+//! So all parts of a sync treat a small key as a unit:
+//!
+//! - The responder [reads](visit) the entire key at once. One chunk has all records that the
+//!   requester lacks, and the live dots of the other records.
+//! - The requester adds these records, and makes the [`KeyRemovals`] that follow from the dots, in
+//!   one batch of the store.
+//! - A key that has only lost records is in no chunk. The end of the sync finds all its [dead
+//!   records](find_dead) together, and removes them in one batch.
+//!
+//! Invariant: if a key is small on both nodes, readers see all that one response changes in it, or
+//! nothing.
+//!
+//! There are two exceptions. A range tombstone goes at the end, because its elements may still
+//! arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
+//! may have to hide an element that a third node is still sending.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
@@ -9,7 +40,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
 
-/// Number of the events that come last which one step returns.
+/// The number of TTL records that one step returns, after all other dead versions.
 const LAST_REMOVALS_PER_STEP: usize = 1_024;
 
 /// Number of entries up to which a key is small. The docs promise 128 elements. The rest is for the
@@ -20,28 +51,31 @@ pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 /// records. The docs promise half of that, for the same reason.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
-/// The search for events that are live here and dead at the responder, in steps of a walk.
+/// The search for versions that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
-    /// The dots of the responder at the start of its response (the capture).
+    /// The end of the response, with the responder's live dots.
     end: SyncEnd,
     /// The dead dots that the walk has not found yet.
     dead: Dots,
-    /// The dead dots that the walk has found. They stay live while their removal waits.
+    /// The dead dots that the walk has found. They are still live here while their removal is
+    /// buffered.
     found: Dots,
-    /// The found events that [may hide others](Store::may_hide_others), and so come last.
+    /// The found versions that [may hide others](Store::may_hide_others). They are removed last, so
+    /// that the hidden ones do not reappear.
     last: Vec<DeadVersion>,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<WalkCursor>,
 }
 
-/// An event that is dead or reclaimed at the responder.
+/// A local version that is dead or reclaimed on the responder.
 #[derive(Clone)]
 pub(super) struct DeadVersion {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
-    /// True if the event has an expiry.
+    /// True if the version has an expiry.
     pub(super) expires: bool,
-    /// True if the event must go in one step with the other dead events of its key of clients.
+    /// True if the version must be removed in one step with the other dead versions of its client
+    /// key.
     pub(super) is_of_small_key: bool,
 }
 
@@ -85,18 +119,19 @@ impl Removals {
         (is_gone && op.entry.value.is_some()).then(|| DeadVersion::of(op.key, &op.entry))
     }
 
-    /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
+    /// Does one step of the search. Returns the dead versions that it has found, or `None` when the
+    /// search is complete.
     ///
-    /// With `until_none`, the search repeats after each walk, because the table may change
-    /// meanwhile.
+    /// With `until_none`, the search is repeated until it finds nothing, because the table may
+    /// change meanwhile.
     pub(super) fn step<S: Store>(
         &mut self,
         seen: &VersionVector,
         replica: &Replica<S>,
         until_none: bool,
     ) -> Option<Vec<DeadVersion>> {
-        // A join searches until nothing is dead: meanwhile a third node may have sent a value that
-        // is dead at the responder. A preview searches once.
+        // A merge searches until nothing is dead, because a third node may meanwhile have sent a
+        // value that is dead on the responder. A preview searches once.
         let is_first = self.next == Some(WalkCursor::START) && self.dead.is_empty();
         if is_first || until_none && (self.dead.is_empty() || self.next.is_none()) {
             self.dead = self.search(seen, replica);
@@ -108,18 +143,18 @@ impl Removals {
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
         let mut found = self.walk(&from, seen, replica);
-        // A preview removes nothing, and needs the events of one key together.
+        // A preview removes nothing, and needs the versions of one key together.
         let comes_last =
             |it: &mut DeadVersion| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
         Some(found)
     }
 
-    /// The live dots that the responder says are dead: covered by its `seen` and not live at the
-    /// capture, or removed ahead there. Computed from the table as it is now.
+    /// Returns the local live dots that are gone on the responder: its `seen` covers them and they
+    /// are not live, or they are pending removals there.
     ///
-    /// Tombstones stay until they are stable. Until `seen` has advanced, an older event may still
-    /// arrive, and would become visible without the tombstone.
+    /// Tombstones are left out, and stay until they are stable. Before `seen` has advanced, an
+    /// older version may still arrive, and would become visible without the tombstone.
     fn search<S: Store>(&self, seen: &VersionVector, replica: &Replica<S>) -> Dots {
         let origins = replica.origins();
         let mut dead = Dots::new();
@@ -152,8 +187,8 @@ impl Removals {
         dead
     }
 
-    /// Does the step of the walk that begins at the position `from`. With one dead event of a small
-    /// key it returns all others, even if the walk has not reached them.
+    /// Does the step of the walk that begins at `from`. When it finds a dead version of a small
+    /// key, it returns all dead versions of that key, even those that the walk has not reached.
     fn walk<S: Store>(
         &mut self,
         from: &WalkCursor,
@@ -168,7 +203,7 @@ impl Removals {
         });
         let mut found = Vec::new();
         for run in walked.chunk_by(|a, b| have_same_key::<S>(&a.key, &b.key)) {
-            // `dead` lacks the events that a third node has sent since the search.
+            // `dead` lacks the versions that a third node has sent since the search.
             let is_gone = |dot: Dot| !dot.is_in(&self.found) && self.end.is_gone(dot, seen);
             let mut together = find_dead(replica, S::locate(&run[0].key).key, is_gone);
             together.retain(|dead| !replica.store().may_hide_others(&dead.key));
@@ -191,31 +226,8 @@ impl Removals {
     }
 }
 
-// MERGED: Lets a sync change a small key in one step.
-//
-// A sync copies records, and each field of a hash is a record. Suppose that node A runs
-// `HDEL h old` and `HSET h x 1 y 2` in one transaction, while node B is cut off. If the heal
-// brought the records one by one, and removed `old` at its end, readers on B would first see `x`
-// without `y`, and then both beside `old`.
-//
-// So all parts of a sync treat a small key as a unit:
-//
-// - The responder [reads](visit) the entire key at once. One chunk has all records that the
-//   requester lacks, and the live dots of the other records.
-// - The requester adds these records, and makes the [`KeyRemovals`] that follow from the dots, in
-//   one batch of the store.
-// - A key that has only lost records is in no chunk. The end of the sync finds all its
-//   [dead records](find_dead) together, and removes them in one batch.
-//
-// Invariant: if a key is small on both nodes, readers see all that one response changes in it, or
-// nothing.
-//
-// There are two exceptions. A range tombstone goes at the end, because its elements may still
-// arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
-// may have to hide an element that a third node is still sending.
-
-/// Passes the entries of the clients' key `key` to `visit_entry`, each with the key of its record. Returns
-/// false if the key is not small. `visit_entry` has then got only some entries.
+/// Passes the entries of the client key `key` to `visit_entry`, each with the key of its record.
+/// Returns false if the key is not small. `visit_entry` has then got only some entries.
 ///
 /// In a table without collections every key is one record, and the result is always false.
 pub(super) fn visit<S: Store>(
@@ -241,24 +253,25 @@ pub(super) fn visit<S: Store>(
     walked.is_continue()
 }
 
-/// Returns true if two records belong to the same key of clients.
+/// Returns true if two records belong to the same client key.
 fn have_same_key<S: Store>(record: &[u8], other: &[u8]) -> bool {
     S::locate(record).key == S::locate(other).key
 }
 
-/// Splits the records of a chunk into runs, one for each key of clients.
+/// Splits the records of a chunk into runs, one for each client key.
 pub(super) fn by_key<S: Store>(records: &[ChunkKey]) -> impl Iterator<Item = &[ChunkKey]> {
     records.chunk_by(|one, other| have_same_key::<S>(&one.key, &other.key))
 }
 
-/// Splits dead events into the steps of their removal: all of one small key, or else a single one.
+/// Splits dead versions into the groups that are removed together: all of one small key, or else a
+/// single version.
 pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &[DeadVersion]> {
     found.chunk_by(|one, other| {
         one.is_of_small_key && other.is_of_small_key && have_same_key::<S>(&one.key, &other.key)
     })
 }
 
-/// Returns the values of the clients' key `key` that are gone on the responder, without range
+/// Returns the values of the client key `key` that are gone on the responder, without range
 /// tombstones. The result is empty if the key is not small.
 fn find_dead<S: Store>(
     replica: &Replica<S>,
@@ -280,7 +293,7 @@ fn find_dead<S: Store>(
 pub(super) struct KeyRemovals {
     /// The values that the responder has seen, and does not list. TTL records come last.
     dead: Vec<DeadVersion>,
-    /// Says of each of them if it is dead or reclaimed, as the end of the response will.
+    /// Says for each value whether it is dead or reclaimed, as the end of the response will.
     end: SyncEnd,
 }
 
@@ -317,13 +330,13 @@ impl KeyRemovals {
         &self.dead
     }
 
-    /// Returns the end that a response would have if it were about this key alone.
+    /// Returns a [`SyncEnd`] that describes only this key.
     pub(super) fn end(&self) -> &SyncEnd {
         &self.end
     }
 
     /// Returns true if `dead` stays, because it has only expired on the responder, and is alive
-    /// here (rule 18, "expired collections").
+    /// here (rule "Expired collections").
     pub(super) fn is_kept<S: Store>(
         &self,
         replica: &Replica<S>,

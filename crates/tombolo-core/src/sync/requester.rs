@@ -1,4 +1,15 @@
-//! The requesting side of a sync (rule 4a, and what the asker does with 4b to 4d).
+//! The requesting end of a sync (rule "Syncs").
+//!
+//! [`Syncs`] has at most one open sync with each peer. Each request gets a new session number, so
+//! that late messages of an abandoned response are ignored. The table drives a sync like this:
+//!
+//! 1. [`Syncs::request`] builds the request, and chooses the sink for its [`SyncGoal`].
+//! 2. [`Syncs::on_begin`] and [`Syncs::on_chunk`] pass the response to the sink.
+//! 3. [`Syncs::on_done`] stores the responder's live dots.
+//! 4. [`Syncs::finish_step`] is called until the dead versions are removed. For a merge, the last
+//!    step advances `seen`.
+//!
+//! Invariant: only the last step of a merge changes `seen`, so a sync can be abandoned at any time.
 
 use super::estimate::{self, MemoryNeed, MemoryUse, SizeEstimate};
 use super::merge::{self, DamagedOrigins, MergeSink, SyncReport};
@@ -22,29 +33,29 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Number of origins up to which a request names all of them.
+/// The number of origins up to which a request lists all of them, rather than a digest.
 const MAX_NAMED_ORIGINS: usize = 256;
 
 /// Number of responses, running or broken off, whose [`PartialKeys`] are remembered.
 const MAX_REMEMBERED_RESPONSES: usize = 64;
 
-/// The aim of a sync.
+/// The reason for which this node requests a sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncGoal {
     /// Merge the peer's table into this one.
     Merge,
-    /// Fetch one part of the peer's table, before a join asks for the rest.
+    /// Fetch one part of the peer's keys into an empty table. A merge fetches the rest afterwards.
     InitialSync {
         /// Number of the part, from 0.
         index: u32,
         /// Number of parts.
         of: u32,
     },
-    /// Show what a join would change.
+    /// Show what a merge would change.
     Preview,
-    /// Find the writes that only the peer's island made, so that this island can override them.
+    /// Find the writes that only the peer's side made, so that this side can override them.
     Override,
-    /// Find the memory that a join would need.
+    /// Measure the memory that a merge would need.
     Estimate,
 }
 
@@ -69,8 +80,8 @@ pub struct SyncProgress {
     pub since: Millis,
 }
 
-/// Stages of a sync at the asker. A sync may break off after any stage. Entries that have arrived
-/// then stay, and `seen` advances only in the last step.
+/// Stages of a sync at the requester. A sync may break off after any stage. Entries that have
+/// arrived then stay, and `seen` advances only in the last step.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum SyncStage {
     /// The request was sent, and no response has arrived yet.
@@ -79,37 +90,39 @@ pub enum SyncStage {
     Begun,
     /// Some of the entries have arrived.
     Receiving,
-    /// All entries have arrived, and the live dots of the responder. Nothing was removed yet.
+    /// All chunks and the responder's live dots have arrived. Nothing was removed yet.
     Ended,
-    /// Events that are dead at the responder are being removed.
+    /// Versions that are dead at the responder are being removed.
     Removing,
     /// No sync is open: the last sync completed, or was abandoned.
     Closed,
 }
 
-/// The result of one step of a sync's final phase (rule 4d).
+/// The result of one step of a sync's final phase, which follows the end of the response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FinishStep {
     /// No complete response from the peer is waiting to be applied.
     Nothing,
     /// Some keys were scanned, and more steps follow.
     Walked,
-    /// The response reflects writes that are still on their way. Try again later (rule 16).
+    /// The response partly reflects writes whose ops are still in flight. Call again later
+    /// (rule "Catching up").
     Waits,
-    /// The join is complete: `seen` includes that of the peer at its capture.
+    /// The merge is complete: `seen` includes that of the peer at the start of its response.
     Complete(SyncReport),
     /// One part of the peer's table has arrived.
     PartReceived(SyncReport),
-    /// The preview of a join.
+    /// The preview of a merge.
     Previewed(Preview),
-    /// Keys that only the peer's island deleted.
+    /// The keys that only the peer's side has deleted. The caller must override those deletes, and
+    /// more steps follow.
     Exclusive(Vec<ExclusiveWrite>),
     /// All exclusive writes and deletes of the peer were returned.
     Overridden,
-    /// The response was measured and not merged. Abandon the sync, or
-    /// [prune](crate::Table::prune) (rule 19).
+    /// The response was measured, and not merged. The caller must abandon the sync, or
+    /// [prune](crate::Table::prune) (rule "Memory for a sync").
     Estimated(MemoryNeed),
-    /// The records that are dead at the peer were removed. The join must be requested again.
+    /// The records that are dead at the peer were removed. The merge must be requested again.
     Pruned,
 }
 
@@ -117,22 +130,25 @@ pub enum FinishStep {
 #[derive(Default)]
 pub struct Syncs {
     open: BTreeMap<Incarnation, OpenSync>,
-    /// The peers that may hold reclaimed records, and were not asked since that became known.
+    /// The peers that may have records which this node has reclaimed, and from which no sync was
+    /// requested since that became known.
     offers: BTreeSet<Incarnation>,
-    /// The peers whose last response had a member that was not taken back.
+    /// The peers whose last response had a reclaimed element that this node did not restore.
     refused: BTreeSet<Incarnation>,
-    /// By the session number of each response that is still arriving, or has broken off.
+    /// The collections that may be incomplete, by the session number of each response that is still
+    /// arriving or has broken off.
     partial_keys: BTreeMap<u64, PartialKeys>,
     last_session: u64,
     damage: DamagedOrigins,
     overriding: Overriding,
 }
 
-/// The collections of which one response may have brought only a part.
+/// The collections of which one response may have brought only a part. Eviction must skip them.
 ///
 /// The responder walks one key after the other. Each step of that walk sends a chunk with the pages
 /// that it has met, and then chunks with the other records. So a collection is incomplete only if
-/// the last chunk of records has ended with it, or one of the last two chunks of pages had a part.
+/// the last chunk of records has ended with it, or one of the last two chunks of pages had a part
+/// of it.
 #[derive(Default)]
 struct PartialKeys {
     of_records: Option<Box<[u8]>>,
@@ -165,10 +181,10 @@ struct OpenSync {
     last_activity: Millis,
     /// The `seen` that the request carried. The response names only the components that differ.
     requested_seen: VersionVector,
-    /// `seen` of the responder at its capture, once the response has begun.
+    /// `seen` of the responder at the start of its response, once the response has begun.
     seen: Option<VersionVector>,
     progress: SyncProgress,
-    /// The pending removals, once all entries have arrived.
+    /// The search for dead versions, once all chunks have arrived.
     removals: Option<Removals>,
 }
 
@@ -184,7 +200,7 @@ impl OpenSync {
         self.progress.expected.saturating_sub(self.progress.received)
     }
 
-    /// Returns true if `other` brings at least three quarters of the writes of this join, has at
+    /// Returns true if `other` brings at least three quarters of the writes of this merge, has at
     /// most twice as many entries left, and arrives at least half as fast.
     fn is_duplicate_of(&self, other: &OpenSync, now: Millis) -> bool {
         let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
@@ -259,11 +275,11 @@ impl Syncs {
                 Sink::Override
             }
         };
-        // The responder assumes that omitted origins are equal, so name the digest parts of damaged
-        // origins in full.
+        // The responder assumes that omitted origins are equal. So list all origins of the digest
+        // parts that have a damaged origin.
         let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
         let named_parts: BTreeSet<u8> = parts.chain(named_parts).collect();
-        // The request omits the damaged origins, so that the responder sends all of their events
+        // The request omits the damaged origins, so that the responder sends all of their versions
         // again.
         let requested_seen: VersionVector =
             seen.iter().filter(|(origin, _)| !damaged.contains(origin)).collect();
@@ -289,7 +305,8 @@ impl Syncs {
         (self.last_session, SyncBody::Request(request))
     }
 
-    /// Notes that a sync with `peer` is due, even if one is open (rule 18).
+    /// Records that `peer` may have reclaimed records to restore. A new sync is due, even if one is
+    /// open (rule "Expired collections").
     pub fn on_offer(&mut self, peer: Incarnation) {
         self.offers.insert(peer);
     }
@@ -299,7 +316,8 @@ impl Syncs {
         self.offers.remove(&peer);
     }
 
-    /// Returns true if `peer` shows a member that is reclaimed and hidden here. It may renew it.
+    /// Returns true if `peer` has an element that is reclaimed here and was not restored. The peer
+    /// may still extend its TTL.
     pub fn has_refused(&self, peer: Incarnation) -> bool {
         self.refused.contains(&peer)
     }
@@ -330,27 +348,28 @@ impl Syncs {
         self.open.get(&peer).map(|open| open.last_activity)
     }
 
-    /// Notes that a message of `peer` is arriving, which may belong to the open sync.
+    /// Records that a message of `peer` is arriving. It may belong to the open sync, which
+    /// therefore must not time out.
     pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
         if let Some(open) = self.open.get_mut(&peer) {
             open.last_activity = now;
         }
     }
 
-    /// The aim of the open sync with `peer`, if it has that session number.
+    /// The goal of the open sync with `peer`, if it has this session number.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
         self.open.get(&peer).filter(|open| open.session == session).map(|open| open.goal)
     }
 
-    /// The writes that the open join with `peer` brings. `None` before the response has begun, and
+    /// The writes that the open merge with `peer` brings. `None` before the response has begun, and
     /// after all of it has arrived.
     pub(crate) fn merging_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
         let open = self.open.get(&peer)?;
         open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
     }
 
-    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
-    /// at least `min_entries` of that join are still to come.
+    /// Returns another peer whose running merge makes the merge `session` with `peer` redundant, if
+    /// at least `min_entries` of that merge are still to come.
     pub(crate) fn find_source(
         &self,
         (peer, session): (Incarnation, u64),
@@ -365,7 +384,7 @@ impl Syncs {
         others.find(|(_, other)| open.is_duplicate_of(other, now)).map(|(source, _)| *source)
     }
 
-    /// The last step that the sync with `peer` reached.
+    /// The stage of the sync with `peer`.
     pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
         let Some(open) = self.open.get(&peer) else { return SyncStage::Closed };
         match &open.removals {
@@ -384,8 +403,8 @@ impl Syncs {
         merges.map(|(peer, open)| (*peer, open.progress))
     }
 
-    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
-    /// 4e).
+    /// Abandons the sync with `peer`. The versions that have arrived stay, and `seen` does not
+    /// advance.
     pub fn abandon(&mut self, peer: Incarnation) {
         self.open.remove(&peer);
     }
@@ -404,8 +423,8 @@ impl Syncs {
         self.damage.forget(peer);
     }
 
-    /// Notes the beginning of a response. Returns `seen` of the responder at its capture, if the
-    /// sync is open.
+    /// Notes the beginning of a response. Returns `seen` of the responder at the start of its
+    /// response, if the sync is open.
     pub fn on_begin(
         &mut self,
         peer: Incarnation,
@@ -423,10 +442,12 @@ impl Syncs {
         Some(seen)
     }
 
-    /// Turns the join with `peer` into a survey, if `chunk` or the rest of the response does not
-    /// fit `memory`. Of a join that `is_admitted`, only the chunk must fit.
+    /// Turns the merge with `peer` into a size estimate, if `chunk` or the rest of the response
+    /// does not fit into `memory`. If an earlier estimate has admitted the merge (`is_admitted`),
+    /// only the chunk must fit.
     ///
-    /// Returns the bytes that the join is expected to add after `chunk`, or 0 if there is no join.
+    /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
+    /// merge.
     pub fn check_memory<S: Store>(
         &mut self,
         content: &TableContent<S>,
@@ -450,9 +471,11 @@ impl Syncs {
         sink_merge.growth.expected(later)
     }
 
-    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
-    /// anything to prune. A table that can evict then skips the survey, which would transfer the
-    /// response twice. The table is catching up after `true`, so that no piece waits.
+    /// Returns true if the merge with `peer` does not fit into `memory`, and a size estimate would
+    /// find hardly any dead records to prune. A table that can evict then skips the estimate, which
+    /// would transfer the response twice.
+    ///
+    /// After `true` the table is catching up, so that the merge buffers no chunk.
     pub fn skip_estimate<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -467,7 +490,7 @@ impl Syncs {
         };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        // `check_memory` adds the chunk to the join's own estimate.
+        // `check_memory` adds the chunk to the merge's own estimate.
         let mut growth = sink_merge.growth;
         let skips = chunk.entries() > 0
             && !growth.allows(
@@ -484,7 +507,7 @@ impl Syncs {
         skips
     }
 
-    /// Makes the complete survey of `peer` remove the records that are dead there.
+    /// Makes the completed size estimate of `peer` remove the records that are dead on that peer.
     pub fn prune<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) {
         if let Some(OpenSync { sink: Sink::Estimate(estimate), removals: Some(removals), .. }) =
             self.open.get_mut(&peer)
@@ -493,8 +516,8 @@ impl Syncs {
         }
     }
 
-    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them. A
-    /// join keeps up to `buffer_bytes` bytes from the readers.
+    /// Passes a chunk to the sink of the open sync. A merge buffers up to `buffer_bytes`. Returns
+    /// the exclusive writes in the chunk, if the goal is [`SyncGoal::Override`].
     pub fn on_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -510,7 +533,8 @@ impl Syncs {
         };
         open.last_activity = now;
         open.progress.received += chunk.entries();
-        // The chunk was read after the capture, and may miss events that died since.
+        // The chunk was read after the response began, so it also reflects the writes in
+        // `seen_since`.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
         if matches!(open.sink, Sink::Merge(_)) && chunk.entries() > 0 {
@@ -530,15 +554,15 @@ impl Syncs {
             Sink::Override => (chunk.without_pages::<S>())
                 .map(|chunk| exclusive = self.overriding.on_chunk(content, &chunk)),
         };
-        // The end of the response would claim the records of the malformed page.
+        // If the sync went on, `seen` would advance over the records of the malformed page.
         if merged.is_err() {
             self.abandon(peer);
         }
         exclusive
     }
 
-    /// Notes the end of a response: the live dots of the responder, and the dots that it removed
-    /// ahead. [`Syncs::finish_step`] applies them.
+    /// Stores the end of a response: the responder's live dots and pending removals.
+    /// [`Syncs::finish_step`] applies them.
     pub fn on_done<S: Store>(
         &mut self,
         content: &TableContent<S>,
@@ -576,8 +600,8 @@ impl Syncs {
             return FinishStep::Nothing;
         };
         match &mut open.sink {
-            // A first filling covers only one part of the keys, so it must neither remove entries
-            // nor advance `seen`.
+            // A part of an initial sync has only some of the keys, so it must neither remove
+            // versions nor advance `seen`.
             Sink::InitialSync(_) => {}
             Sink::Merge(sink_merge) => {
                 sink_merge.release(content, buffer_bytes, Some((seen, removals.end())));
@@ -595,7 +619,7 @@ impl Syncs {
             }
             Sink::Preview(preview) => {
                 if let Some(mut dead) = removals.step(seen, content.replica(), false) {
-                    // A join deletes nothing that only has expired there.
+                    // A merge does not delete what has merely expired on the responder.
                     dead.retain(|dead| !dead.dot.is_in(&removals.end().reclaimed));
                     preview.on_dead(content.replica(), &dead);
                     return FinishStep::Walked;
@@ -612,7 +636,7 @@ impl Syncs {
             Sink::Override => {
                 if let Some(dead) = removals.step(seen, content.replica(), false) {
                     // A record that is live here and dead at the peer was deleted by the other
-                    // island, unless its lease has only timed out there.
+                    // side, unless its lease has only timed out there.
                     let deleted = dead.into_iter().filter(|DeadVersion { key, dot, .. }| {
                         let has_timed_out = dot.is_in(&removals.end().reclaimed)
                             && content.replica().lease_of_version(key, *dot).is_some();
@@ -627,15 +651,16 @@ impl Syncs {
         self.close(content, peers, peer)
     }
 
-    /// The `seen` and the horizon of the response of `peer`, if it [waits](FinishStep::Waits).
+    /// The `seen` and the high-water mark of the response of `peer`, if it
+    /// [waits](FinishStep::Waits).
     pub fn waiting(&self, peer: Incarnation) -> Option<(&VersionVector, &VersionVector)> {
         let open = self.open.get(&peer)?;
         let Sink::Merge(sink_merge) = &open.sink else { return None };
         Some((open.seen.as_ref()?, sink_merge.high_water_mark()))
     }
 
-    /// Adds the values of `ops` that are dead at `peer` to the removals of its waiting response.
-    /// The search could not find them, because the ops were waiting too.
+    /// Adds the values of `ops` that are dead on `peer` to the removals of its buffered response.
+    /// The search could not find them, because the ops were not applied yet.
     pub fn on_late_ops(&mut self, peer: Incarnation, ops: &[OpRef<'_>]) {
         if let Some(OpenSync {
             sink: Sink::Merge(sink_merge),
@@ -649,7 +674,8 @@ impl Syncs {
         }
     }
 
-    /// Makes the table catch up with the responses that have waited for `timeout` milliseconds.
+    /// Ends the buffering of the responses that have waited for missing ops for `timeout`
+    /// milliseconds. The table is then catching up.
     pub fn end_waits<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -686,7 +712,8 @@ impl Syncs {
                 if content.replica().is_consistent() && self.open.is_empty() {
                     self.partial_keys.clear();
                 }
-                // This very sync may have removed the lifetime that hid the member.
+                // Repeat the sync once after a refusal: this very sync may have removed the TTL
+                // record that hid the element.
                 if !sink_merge.has_refused {
                     self.refused.remove(&peer);
                 } else if self.refused.insert(peer) {
@@ -703,7 +730,7 @@ impl Syncs {
         }
     }
 
-    /// Overrides the exclusive writes `exclusive` of another island. See [`Overriding::write`].
+    /// Overrides the exclusive writes `exclusive` of another side. See [`Overriding::write`].
     pub fn override_writes<'c, S: Store>(
         &mut self,
         content: &'c mut TableContent<S>,
@@ -723,7 +750,7 @@ impl Syncs {
     }
 }
 
-/// Builds the sync request of a node that has seen `requested_seen`.
+/// Builds the request of a sync, with `requested_seen` as this node's `seen`.
 fn build_request<S: Store>(
     content: &TableContent<S>,
     stability: &Stability,

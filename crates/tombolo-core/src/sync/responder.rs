@@ -1,4 +1,18 @@
-//! The responding side of a sync (rules 4b to 4d).
+//! The responding end of a sync (rule "Syncs").
+//!
+//! The responder cannot lock its table for a response of a gigabyte. So [`Responses::begin`] copies
+//! only `seen` and the live dots, in one step. [`Responses::step`] then walks the table while
+//! writes continue, and sends each record as it is at that moment. The copied dots are sent last.
+//!
+//! Suppose that `x` has the version A.5 when the response begins, and is overwritten by A.9:
+//!
+//! - If that happens before the walk reaches `x`, the chunk has A.9.
+//! - If it happens afterwards, the chunk has A.5, and the copied dots list A.5 as live. The
+//!   requester keeps A.5 until the op A.9 arrives.
+//!
+//! Invariant: every version that was live at the start of the response reaches the requester,
+//! unless the requester has it, or it was replaced, deleted or reclaimed before the walk reached
+//! it.
 
 use super::removals;
 use crate::causality::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
@@ -30,29 +44,32 @@ struct Response {
     session: u64,
     purpose: SyncPurpose,
     requester: RequesterContext,
-    /// `seen` of this table at the capture.
+    /// `seen` of this table at the start of the response.
     seen: VersionVector,
-    /// The final `Done` message, prepared at the capture. Only its reclaimed dots grow later.
+    /// The last message, prepared when the response began. Only its reclaimed dots grow later.
     end: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<WalkCursor>,
     /// Position in the list of executed requests up to which the list was sent.
     requests: u64,
-    /// The clear markers of the capture that are still to be sent.
+    /// The range tombstones that existed when the response began, and are still to be sent.
     range_tombstones: Vec<ChunkKey>,
-    /// Keys that the walk found to have entries that the asker lacks.
+    /// The records that the walk has found to have versions which the requester lacks, in reverse
+    /// order.
     todo: Vec<Box<[u8]>>,
-    /// The last key of clients that was found not to be small.
+    /// The last client key that was found not to be small.
     large_key: Option<Box<[u8]>>,
-    /// The writes beyond the capture that the last chunk must name (rule 16).
+    /// The writes after the start of the response that it may reflect. The last chunk must name
+    /// them (rule "Catching up").
     ahead: VersionVector,
     /// The reclaimed dots of this table that chunks have named.
     named: Dots,
-    /// The dots beyond `seen` that were reclaimed since the capture. A last chunk names them.
+    /// The dots beyond `seen` that were reclaimed since the response began. A last chunk names
+    /// them.
     reclaimed_beyond: Dots,
 }
 
-/// The causal context of the asker.
+/// What the requester has, according to its request and to the chunks that were sent since.
 struct RequesterContext {
     seen: VersionVector,
     live_beyond: Dots,
@@ -66,7 +83,7 @@ pub enum ResponseStep {
     Nothing,
     /// Some keys were scanned; there is nothing to send yet.
     Walked,
-    /// A message to send to the asker, with its session number.
+    /// A message to send to the requester, with its session number.
     Send(u64, SyncBody),
 }
 
@@ -88,19 +105,20 @@ impl Responses {
         }
     }
 
-    /// Makes the end of each response name the newly reclaimed dots that were live at its capture.
+    /// Adds the newly reclaimed dots to the end of each running response that lists them as live.
     ///
-    /// The walk may miss such a member, and the asker would take it for dead. That is so even if
-    /// the member is restored or replaced behind the walk.
+    /// The walk may miss such an element, and the requester would then take it for dead. That is so
+    /// even if the element is restored or replaced behind the walk.
     pub fn note_reclaimed<S: Store>(&mut self, content: &mut TableContent<S>) {
         let news = content.replica_mut().reclaimed_mut().take_news();
         for response in self.0.values_mut().filter(|_| !news.is_empty()) {
             let Response { end, seen, reclaimed_beyond, .. } = response;
             for LiveSet { origin, live } in &end.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // The requester admits a dot beyond `seen`. If the end of the response named that
-                // dot, it would be both live and reclaimed there. So only a chunk names such a dot:
-                // the requester does not add a chunk's dots to its own reclaimed dots.
+                // The requester stores a dot beyond `seen` when it arrives. If the end of the
+                // response named that dot, it would be both live and reclaimed there. So only a
+                // chunk names such a dot: the requester does not add a chunk's dots to its own
+                // reclaimed dots.
                 let mut beyond = since.clone();
                 beyond.remove_range(..=seen.seq_of(*origin));
                 if !beyond.is_empty() {
@@ -114,11 +132,11 @@ impl Responses {
         }
     }
 
-    /// Begins the response to a request of `peer`: captures `seen` and the live dots in one step.
-    /// An older response to the same peer is abandoned.
+    /// Begins the response to a request of `peer`: copies `seen` and the live dots in one step, and
+    /// returns the first message. An older response to the same peer is abandoned.
     ///
-    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
-    /// origins.
+    /// If the digest of the omitted origins differs here, returns [`SyncBody::NeedOrigins`]
+    /// instead.
     pub fn begin<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -127,7 +145,7 @@ impl Responses {
         request: SyncRequest,
     ) -> SyncBody {
         self.0.remove(&peer);
-        // Dots that were reclaimed before the capture concern only the older responses.
+        // Dots that were reclaimed before this point concern only the older responses.
         self.note_reclaimed(content);
         let replica = content.replica();
         let SyncRequest { mut seen, rest, live_beyond, mut checksums, reclaimed, purpose } =
@@ -135,8 +153,7 @@ impl Responses {
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
-                // The next request replaces this one, so it must again name the parts that were
-                // named in full.
+                // The next request replaces this one, so it must list these parts again.
                 parts.extend(&rest.named_parts);
                 return SyncBody::NeedOrigins { parts };
             }
@@ -144,7 +161,7 @@ impl Responses {
         }
         let mine = replica.origins().seen_vector();
         let mut requester = RequesterContext { seen, live_beyond, reclaimed };
-        // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
+        // The end is prepared together with `seen`, though sent last. Otherwise the requester would
         // remove a value that was overwritten behind the walk, and lack the newer one.
         let end = match purpose {
             // A part of an initial sync removes nothing, so it needs no live dots.
@@ -174,7 +191,7 @@ impl Responses {
             requester,
             seen: mine,
             end,
-            // Skip the walk if the asker lacks no entry.
+            // Skip the walk if the requester lacks no entry.
             next: (lacking > 0).then_some(WalkCursor::START),
             requests: 0,
             range_tombstones,
@@ -201,8 +218,8 @@ impl Responses {
         let Some(response) = self.0.get_mut(&peer) else {
             return ResponseStep::Nothing;
         };
-        // Executed requests go first, including new ones: the asker must know a request before it
-        // has its write. Keys that the walk found are sent before the walk continues.
+        // Executed requests go first, including new ones: the requester must know a request before
+        // it has its write. Keys that the walk found are sent before the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
         } else if !response.range_tombstones.is_empty() {
@@ -232,7 +249,7 @@ impl Responses {
         let mut response = self.0.remove(&peer).expect("a response is under way");
         let session = response.session;
         let reclaimed = mem::take(&mut response.reclaimed_beyond);
-        // Only a join restores the grant of a lease, and must know if this table has kept it.
+        // Only a merge restores the grant of a lease, and must know if this table has kept it.
         if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
             return ResponseStep::Send(session, SyncBody::End(response.end));
         }
@@ -253,7 +270,7 @@ impl Response {
         (!requests.is_empty()).then(|| Chunk { requests, ..Chunk::default() })
     }
 
-    /// A chunk with the next clear markers, as they were at the capture.
+    /// A chunk with the next range tombstones, as they were at the start of the response.
     fn range_tombstones_chunk(&mut self, limit: usize) -> Chunk {
         let mut chunk = Chunk { ahead: self.ahead.clone(), ..Chunk::default() };
         let mut bytes = 0;
@@ -265,9 +282,11 @@ impl Response {
         chunk
     }
 
-    /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
-    /// lacks. Returns a chunk of about `max_bytes` with the pages that the asker lacks entirely, if
-    /// the step has met any. Pages have no names, so they cannot be read later, as keys are.
+    /// Does the step of the walk that begins at `from`, and queues the records with versions that
+    /// the requester lacks.
+    ///
+    /// If the step meets pages that the requester lacks entirely, it returns them at once, in a
+    /// chunk of about `max_bytes`. Pages have no keys, so they cannot be queued and read later.
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -306,18 +325,19 @@ impl Response {
                 todo.push(key.into());
             }
         });
-        // They are taken from the end. In their own order, members fill the asker's pages.
+        // `todo` is popped from its end. In their original order, elements fill the requester's
+        // pages best.
         todo.reverse();
         ttl_records.dedup();
         chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_ttl_record(replica, key)));
         (!chunk.pages.is_empty()).then(|| self.with_context(replica, chunk))
     }
 
-    /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
-    /// entries.
+    /// Returns a chunk with the current versions of the next queued records. `None` if the
+    /// requester lacks none of them.
     ///
-    /// Events newer than the capture are included. A captured event may have been overwritten
-    /// since, and then only the newer one can replace it.
+    /// Versions that are newer than the response are included. The version that the walk found may
+    /// have been overwritten since, and then only the newer one can replace it.
     fn keys_chunk<S: Store>(&mut self, content: &TableContent<S>, limit: usize) -> Option<Chunk> {
         let replica = content.replica();
         let mut chunk = Chunk::default();
@@ -325,8 +345,7 @@ impl Response {
         let mut bytes = 0;
         while bytes < limit {
             let Some(key) = self.todo.pop() else { break };
-            // Read now, not when the walk found the key: it may hold something else by now (rule
-            // 4c).
+            // Read the record now, because it may have changed since the walk found it.
             if let Some(added) = self.add_small_key(replica, &key, &mut chunk.keys) {
                 bytes += added;
                 continue;
@@ -360,8 +379,8 @@ impl Response {
         chunk
     }
 
-    /// Adds all that the asker lacks of the key to which `record` belongs, and returns its bytes.
-    /// Returns `None`, and adds nothing, if that key is not small.
+    /// Adds all records that the requester lacks of the client key to which `record` belongs, and
+    /// returns their bytes. Returns `None`, and adds nothing, if that key is not small.
     fn add_small_key<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -405,8 +424,9 @@ impl Response {
         Some(added.iter().map(ChunkKey::size).sum())
     }
 
-    /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
-    /// expired member, and would not take back one that it has reclaimed.
+    /// Returns the TTL record that must precede `element`, if the requester lacks both. Without the
+    /// TTL record, the requester would show an expired element, and would not restore one that it
+    /// has reclaimed.
     fn ttl_record_before<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -418,15 +438,16 @@ impl Response {
         self.take_ttl_record(replica, last.insert(key))
     }
 
-    /// Returns the TTL record `key` if the asker lacks it, and counts the record as sent.
+    /// Returns the TTL record `key` if the requester lacks it, and counts the record as sent.
     fn take_ttl_record<S: Store>(&mut self, replica: &Replica<S>, key: &[u8]) -> Option<ChunkKey> {
         let ttl_record = read(replica, &self.requester, key);
         self.requester.mark_sent(&ttl_record);
         (!ttl_record.entries.is_empty()).then_some(ttl_record)
     }
 
-    /// Notes the horizon of the table, if its last key has just been read. A value that was deleted
-    /// ahead of the walk is in no chunk, so the response reflects that delete as well.
+    /// Records the table's latest writes in `ahead`, if the last record has just been read. A value
+    /// that was deleted before the walk reached it is in no chunk, so the response reflects that
+    /// delete too.
     fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
         if self.next.is_none() && self.todo.is_empty() {
             self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
@@ -434,11 +455,12 @@ impl Response {
         }
     }
 
-    /// Takes one entry of a key to be sent alone. The next read of the key leaves it out.
+    /// Keeps only the first version of a record, to be sent alone. The next read of the record
+    /// leaves that version out.
     fn first_of(&mut self, mut chunk_key: ChunkKey) -> ChunkKey {
         let later = chunk_key.entries.split_off(1);
-        // List the remaining siblings as live, so that the asker keeps any that arrive from another
-        // node.
+        // List the remaining siblings as live, so that the requester keeps any that arrive from
+        // another node.
         chunk_key.others.extend(later.iter().map(|entry| entry.dot));
         self.requester.mark_sent(&chunk_key);
         chunk_key
@@ -458,17 +480,18 @@ impl RequesterContext {
         self.seen.covers(dot) || dot.is_in(&self.live_beyond)
     }
 
-    /// Returns true if the asker certainly does not [lack](RequesterContext::lacks) the entry `dot`.
+    /// Returns true if the requester certainly does not [lack](RequesterContext::lacks) the entry
+    /// `dot`.
     fn has(&self, dot: Dot) -> bool {
         self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Returns true if the asker certainly [lacks](RequesterContext::lacks) the entry `dot`.
+    /// Returns true if the requester certainly [lacks](RequesterContext::lacks) the entry `dot`.
     fn never_had(&self, dot: Dot) -> bool {
         !self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
+    /// Counts the entries of `sent` as known to the requester, so that later reads skip them.
     fn mark_sent(&mut self, sent: &ChunkKey) {
         for Entry { dot, .. } in &sent.entries {
             self.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
@@ -477,8 +500,9 @@ impl RequesterContext {
     }
 }
 
-/// The clear markers that the asker lacks. The capture lists the members that they hide as live,
-/// and a marker may be gone before the walk reaches it, without a write that would tell the asker.
+/// Returns the range tombstones that the requester lacks. They are sent first, because the response
+/// lists the elements that they hide as live. A range tombstone may be dropped before the walk
+/// reaches it, and no write would then tell the requester.
 fn range_tombstones_for<S: Store>(
     replica: &Replica<S>,
     requester: &mut RequesterContext,
@@ -491,7 +515,7 @@ fn range_tombstones_for<S: Store>(
     lacking
 }
 
-/// The current content of `key`: the entries that the asker lacks, and the dots of the others.
+/// The current content of `key`: the entries that the requester lacks, and the dots of the others.
 fn read<S: Store>(replica: &Replica<S>, requester: &RequesterContext, key: &[u8]) -> ChunkKey {
     let mut chunk_key = ChunkKey::new(key.into(), Vec::new(), Vec::new());
     replica.store().entries(key, &mut |entry| match requester.lacks(replica, key, &entry) {
@@ -501,15 +525,15 @@ fn read<S: Store>(replica: &Replica<S>, requester: &RequesterContext, key: &[u8]
     chunk_key
 }
 
-/// Moves those `dots` to `found` that belong to its record.
+/// Moves the `dots` that belong to the record of `chunk_key` into its list of other live dots.
 fn take_siblings<S: Store>(replica: &Replica<S>, chunk_key: &mut ChunkKey, dots: &mut Vec<Dot>) {
     replica.store().entries(&chunk_key.key, &mut |entry| {
         chunk_key.others.extend(dots.extract_if(.., |dot| *dot == entry.dot));
     });
 }
 
-/// The digest parts in which unnamed origins differ. The asker and the responder are always named,
-/// even if they have written nothing.
+/// The digest parts in which unnamed origins differ. The requester and the responder are always
+/// named, even if they have written nothing.
 fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -525,7 +549,8 @@ fn differing<S: Store>(
     differing.map(|(part, _)| part as u8).collect()
 }
 
-/// Completes a request: adds the origins that the asker omitted, and that are equal on both nodes.
+/// Completes a request: adds the origins that the requester omitted, and that are equal on both
+/// nodes.
 fn complete<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -545,8 +570,8 @@ fn complete<S: Store>(
     }
 }
 
-/// The live dots of each origin whose `seen` or checksum differs from the asker's. The asker
-/// must also learn which of its reclaimed dots are dead.
+/// The live dots of each origin whose `seen` or checksum differs from the requester's. The
+/// requester must also learn which of its reclaimed dots are dead.
 fn live_sets<S: Store>(
     replica: &Replica<S>,
     mine: &VersionVector,
@@ -564,8 +589,8 @@ fn live_sets<S: Store>(
     origins.iter().filter(differs).map(live).collect()
 }
 
-/// The live dots of `origin`, without values that expired here. An asker that still holds such a
-/// value must remove it, because a newer event that is also gone may have replaced it.
+/// The live dots of `origin`, without values that expired here. A requester that still holds such a
+/// value must remove it, because a newer version that is also gone may have replaced it.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
     let mut live = replica.origins().live(origin).unwrap_or_default();
     if let Some(expired) = replica.tombstones().expired_of(origin) {
@@ -574,7 +599,7 @@ fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotS
     live
 }
 
-/// Number of entries that the asker lacks, or may want back.
+/// Counts the versions that the requester lacks, including the reclaimed ones that it may restore.
 fn lacking<S: Store>(replica: &Replica<S>, requester: &RequesterContext) -> u64 {
     let count = |origin: Incarnation| {
         let new = replica.origins().live_above(origin, requester.seen.seq_of(origin));
@@ -625,8 +650,9 @@ mod tests {
         (0..2).for_each(|_| _ = replica.reclaimed_mut().rotate(seen.clone(), &seen, 0));
     }
 
-    /// Answers two empty askers from a table with one member, which `changes` before the capture,
-    /// the walk and the end. Returns for each if the end names the member as reclaimed.
+    /// Responds to two empty requesters from a table with one element. The three `changes` run
+    /// before the start, the walk and the end. Returns for each requester whether the end names the
+    /// element as reclaimed.
     fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
         let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();

@@ -1,4 +1,40 @@
-//! Upkeep: the housekeeping of a table, in steps that are short whatever its size.
+//! Garbage collection of a table, in steps that are short whatever its size.
+//!
+//! The driver begins a *round* about ten times a second, and calls [`Table::gc`] until the round is
+//! over. A round drops stable tombstones, frees the elements that range tombstones have deleted
+//! (rule "Range tombstones"), and sweeps a part of the table for expired values. Every node does
+//! that by itself, and sends no ops.
+//!
+//! Several steps *reclaim* records: they free the records locally, but a sync can restore them,
+//! because the nodes that could keep them alive may only be cut off.
+//!
+//! # Client leases
+//!
+//! [`Table::gc`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
+//! lease that has timed out depends on the nodes that are absent, so the driver calls
+//! [`Table::set_absent_nodes`] once a second, and [`Table::free_leases`] until that returns false.
+//! `replica/leases/reclaiming.rs` explains the rules.
+//!
+//! # Hidden records
+//!
+//! The hidden records of a process that may never return must be freed too.
+//!
+//! In a table with `owner_down=hide`, the records of node A are removed when a new process named A
+//! starts. If the names of pods change with each deployment, that never happens. And while A is
+//! dead, its hidden records can fill a table that shows no key at all.
+//!
+//! So a node frees the records of a hidden process a minute after that process has left or was
+//! forgotten, and at once if memory is under pressure. A may only be cut off, so the records are
+//! *reclaimed* and not deleted, like those of a lease that has timed out. A still has them, and the
+//! first sync after the heal brings them back (see `Replica::keeps`).
+//!
+//! A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
+//! just after the network has failed. That write replaces A's value at the heal, so the key would
+//! be lost if B reclaimed it. Such a value stays until A has reported it, or until
+//! [`TableLimits::forgotten_wait`](crate::table::TableLimits::forgotten_wait) after A has left or
+//! was forgotten.
+//!
+//! The table has no index of the records of a process. One walk in short steps finds them.
 
 use super::Table;
 use crate::budgets::Budget;
@@ -24,24 +60,25 @@ const MAX_EXAMINED_PER_ROUND: usize = 100_000;
 /// Approximate memory of a tombstone, in bytes.
 const TOMBSTONE_BYTES: usize = 128;
 
-/// Upper estimate of the memory of a clear marker with the index of its collection, in bytes.
+/// Upper estimate of the memory of a range tombstone with the index of its collection, in bytes.
 const RANGE_TOMBSTONE_BYTES: usize = 1_024;
 
-/// The time within which a node notices that a member is absent, as a multiple of `max_drift`.
+/// The time within which a node notices that a node is absent, as a multiple of `max_drift`.
 const GRACE_FACTOR: u64 = 4;
 
-/// Items that a round has given up. A burst of deletes exceeds a budget in a whole cluster too, so
-/// they count as an overrun only if a member fails to confirm the deletes.
+/// Garbage that a round has dropped for its budget. A burst of deletes exceeds a budget in a
+/// healthy cluster too, so the items count as an overrun only if a node fails to confirm the
+/// deletes.
 #[derive(Debug)]
 struct DroppedItems {
     budget: Budget,
     items: u64,
-    /// The writes that this node had then.
+    /// This node's `seen` when the items were dropped.
     seen: VersionVector,
     at: Millis,
 }
 
-/// Progress of a table's upkeep.
+/// Progress of a table's garbage collection.
 #[derive(Default, Debug)]
 pub(super) struct GcState {
     /// True if a round has begun and is not over.
@@ -52,19 +89,20 @@ pub(super) struct GcState {
     left: usize,
     /// Number of rounds since the reclaimed dots were last rotated.
     rounds: usize,
-    /// The oldest first.
+    /// The dropped items that not all nodes have confirmed yet, the oldest first.
     dropped_items: VecDeque<DroppedItems>,
 }
 
 impl<S: Store> Table<S> {
-    /// Does one short step of the upkeep: drops stable tombstones, tells watchers about owners that
-    /// went up or down, removes expired values. Returns true if the current round has more to do.
+    /// Does one short step of garbage collection: drops stable tombstones, publishes the records of
+    /// owners that went up or down, or removes expired values. Returns true if the current round
+    /// has more to do.
     ///
     /// The driver begins a round about ten times a second, and calls this until the round is over.
-    /// Between two steps the driver releases the lock. A round drops all stable tombstones, so they
-    /// cannot pile up.
+    /// It releases the lock between two steps. A round drops all stable tombstones, so they cannot
+    /// pile up.
     ///
-    /// `time` is the cluster time, and `may_sweep` the result of
+    /// `now` is the monotonic time, `time` the cluster time, and `may_sweep` the result of
     /// [`Node::may_sweep`](crate::Node::may_sweep).
     pub fn gc(&mut self, now: Millis, time: Millis, may_sweep: SweepScope) -> bool {
         self.set_wall(time);
@@ -95,8 +133,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Forgets deletes that are remembered only for an absent node, if they outnumber the keys.
-    /// Also begins to free the hidden records of nodes that are down.
-    /// Call this before [`Table::gc`] while the node is under memory pressure.
+    /// Also begins to free the hidden records of nodes that are down. Call this before
+    /// [`Table::gc`] while the node is under memory pressure.
     pub fn relieve_memory_pressure(&mut self) {
         self.free_hidden_records(true);
         if self.nodes().iter().any(|node| !self.is_attached(*node)) {
@@ -111,8 +149,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Counts the items that were given up, if a member is away, has writes that are not merged,
-    /// or lags far behind. Forgets those whose deletes all members have confirmed.
+    /// Counts dropped items as an overrun if a node is absent, has unmerged writes, or lags far
+    /// behind. Forgets the items whose deletes all nodes have confirmed.
     fn count_overruns(&mut self, now: Millis) {
         while let Some(oldest) = self.gc.dropped_items.front() {
             let nodes = || self.nodes().iter().copied();
@@ -129,8 +167,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the table needs upkeep even without new writes: it has tombstones, values
-    /// that expire, or remembered deletes.
+    /// Returns true if the table needs garbage collection even without new writes: it has
+    /// tombstones, values that expire, or remembered deletes.
     pub fn needs_gc(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
@@ -148,21 +186,22 @@ impl<S: Store> Table<S> {
         self.content.replica().is_sweep_due(time, 0, SweepScope::All)
     }
 
-    /// Begins a round of upkeep, and does its cheap tasks.
+    /// Begins a round of garbage collection, and does its cheap tasks.
     fn begin_round(&mut self, now: Millis) {
-        // The next three statements release state that no member needs any more.
+        // The next three statements release state that no node needs any more.
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.deactivate_origins();
-        // Also without an open response, so that the newly reclaimed dots do not pile up.
+        // Do this even without a running response, so that the list of newly reclaimed dots does
+        // not grow.
         self.responses.note_reclaimed(&mut self.content);
         self.age_dots();
         let records = self.len() + self.tombstones();
         self.gc.left = records.div_ceil(ROUNDS_PER_SWEEP).min(MAX_EXAMINED_PER_ROUND);
     }
 
-    /// Shrinks the live dots and rotates the reclaimed ones once in a period, but not while a sync
-    /// may bring some back.
+    /// Once in `reclaimed_rounds` rounds, compacts the live dots and ages the reclaimed ones. It
+    /// waits while a sync may restore reclaimed records.
     fn age_dots(&mut self) {
         self.gc.rounds += 1;
         if self.gc.rounds < self.limits.reclaimed_rounds || self.may_restore() {
@@ -179,32 +218,34 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns the writes that every member has (rule 6).
+    /// Returns the writes that every node has (rule "Stability").
     pub fn all_stable(&self) -> VersionVector {
         self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
     }
 
-    /// Stops counting the collection of the record `ttl_record` as a key if it has expired by `time`,
-    /// and tells the watchers so, once.
+    /// Stops counting the collection of `ttl_record` as a key if it has expired by `time`, and
+    /// publishes that expiry once.
     pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
         self.content.note_expiry(ttl_record, time);
     }
 
-    /// Does one step of telling the watchers of the values that have expired by `time`, which
-    /// otherwise hear of that from the sweep. Returns true if there is more to do.
-    /// Between the put and the delete of the record `bracket`, only the expiries of the written
-    /// keys are told, each right after a [`Shown`](crate::ChangeKind::Shown) of `bracket`.
+    /// Does one step of publishing the values that have expired by `time`, which watchers would
+    /// otherwise get only from the sweep. Returns true if there is more to do.
+    ///
+    /// The put and the delete of the record `bracket` enclose a transaction. Between them, only the
+    /// expiries of the written keys are published, each right after a
+    /// [`Shown`](crate::ChangeKind::Shown) change of `bracket`.
     pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.publish_expiries(bracket)
     }
 
-    /// Begins or ends a time in which renewals may be missing, as after a pause of the process.
+    /// Begins or ends a time in which TTL updates may be missing, as after a pause of the process.
     /// Call this before each step that passes the cluster time.
     ///
-    /// Meanwhile no deadline that passes is told to watchers, no expired value is swept, and no
-    /// client lease ends by its term. A key that expired before a later write of it is still told
-    /// before that write. A strict table never defers, because its time comes with its writes.
+    /// Meanwhile no expiry is published, no expired value is swept, and no client lease times out.
+    /// If a key expired before a later write of it, that expiry is still published before the
+    /// write. A strict table never defers, because its time comes with its writes.
     #[inline]
     pub fn defer_expiries(&mut self, defers: bool) {
         self.content.replica_mut().defer_expiries(defers && !self.is_strict);
@@ -223,9 +264,10 @@ impl<S: Store> Table<S> {
     /// Compacts the state of origins that are gone, if there are many.
     fn deactivate_origins(&mut self) {
         let nodes = self.stability.nodes();
-        // Settling scans all origins, which pays off only if about half of them can be settled.
+        // Compacting scans all active origins, which pays off only if about half of them are gone.
         if self.origins().active_count() > 2 * (nodes.len() + 16) {
-            // Keep members and peers unsettled: their `seen` will soon advance again.
+            // Keep the current nodes and peers active, because their `seen` will soon advance
+            // again.
             let mut present = nodes.clone();
             present.insert(self.me());
             present.extend(self.peers.iter().map(|(peer, _)| peer));
@@ -233,11 +275,12 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Drops stable tombstones, which are unnecessary because no member can still send an older
-    /// event. Drops at most [`TableLimits::step`](crate::table::TableLimits::step), and returns their number.
+    /// Drops stable tombstones, which are unnecessary because no node can still send an older
+    /// version. Drops at most [`TableLimits::step`](crate::table::TableLimits::step), and returns
+    /// their number.
     ///
-    /// Tombstones beyond [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes) wait only for the
-    /// members that are linked.
+    /// Tombstones beyond [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes)
+    /// wait only for the nodes that are linked.
     pub fn drop_stable(&mut self, now: Millis) -> usize {
         if self.paused {
             return 0;
@@ -263,8 +306,8 @@ impl<S: Store> Table<S> {
         found.len()
     }
 
-    /// Removes the records of a table that was dropped (rule 14): those at one step of a walk that
-    /// begins at `from`. Returns the start of the next step, if there is one. Watchers are told of
+    /// Does one step of removing all records of a dropped table (rule "Dropped tables"), starting
+    /// at `from`. Returns the start of the next step, if there is one. Watchers get a delete for
     /// every record.
     pub fn wipe(&mut self, from: &WalkCursor) -> Option<WalkCursor> {
         let mut found: Vec<(Box<[u8]>, Dot)> = Vec::new();
@@ -280,8 +323,8 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().store_mut()
     }
 
-    /// Does one step of telling watchers about records whose owners went up or down. Returns false
-    /// if there was nothing to do.
+    /// Does one step of publishing the records whose owners or leases went down or came back.
+    /// Returns false if there was nothing to do.
     pub fn publish_visibility_changes(&mut self) -> bool {
         let crate::table::TableLimits { step, chunk_bytes, .. } = self.limits;
         self.content.settle_keys(None, step, chunk_bytes)
@@ -293,7 +336,7 @@ impl<S: Store> Table<S> {
     /// begins another one.
     ///
     /// Readers stop seeing a value at the moment it expires. The delay keeps a node with a fast
-    /// clock from removing the value early for all nodes (rule 9).
+    /// clock from removing the value early for all nodes (rule "Expiry and clocks").
     pub fn sweep(&mut self, time: Millis, which: SweepScope) -> bool {
         self.set_wall(time);
         let which = match which {
@@ -317,26 +360,26 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: Clear markers: single records that delete many others (rule 15).
-
 impl<S: Store> Table<S> {
-    /// Frees the events of at most [`TableLimits::step`](crate::table::TableLimits::step) records that clear markers
-    /// have removed. Sends nothing: every node does so by itself. Returns false if there was none.
+    /// Frees at most [`TableLimits::step`] records that range tombstones have deleted. Sends
+    /// nothing, because every node does this by itself. Returns false if there were none.
     pub fn free_cleared(&mut self) -> bool {
         !self.paused && self.free(self.limits.step)
     }
 
-    /// Frees more cleared records than `ops` ops of `peer` can have added. Ops cannot be refused,
-    /// so a node that is too busy for its upkeep would otherwise fill up. [`Table::apply_op`] calls
-    /// this itself. Before a batch the driver does, in short steps until it returns false.
+    /// Frees more records that range tombstones have deleted than `ops` ops of `peer` can add. Ops
+    /// cannot be refused, so a node that is too busy for garbage collection would otherwise run out
+    /// of memory.
     ///
-    /// The ops of a peer that is not attached are ignored, so they free nothing either.
+    /// [`Table::apply_op`] calls this itself. Before a batch, the driver calls it in short steps
+    /// until it returns false. The ops of a peer that is not attached are ignored, so nothing is
+    /// freed for them.
     #[inline]
     pub fn free_cleared_for_ops(&mut self, peer: Incarnation, ops: usize) -> bool {
         self.can_free() && self.is_attached(peer) && self.free_cleared_for(ops)
     }
 
-    /// Frees more cleared records than so many `writes` can have added.
+    /// Frees up to twice as many records that range tombstones have deleted as there are `writes`.
     pub(super) fn free_cleared_for(&mut self, writes: usize) -> bool {
         self.can_free() && self.free(2 * writes)
     }
@@ -350,15 +393,16 @@ impl<S: Store> Table<S> {
         (0..limit).take_while(|_| self.content.free_next()).count() > 0
     }
 
-    /// Drops the clear markers that are stable, and those beyond
-    /// [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes). Each node keeps the same ones, so
-    /// that the fingerprints agree. Returns the number of those that were not stable.
+    /// Drops the range tombstones that are stable, and those beyond [`TableLimits::waiting_bytes`].
+    /// Each node keeps the same ones, so that the fingerprints agree. Returns the number of dropped
+    /// ones that were not stable.
     fn drop_range_tombstones(&mut self) -> u64 {
         let replica = self.content.replica();
         let may_wait = self.limits.waiting_bytes / RANGE_TOMBSTONE_BYTES;
         let mut droppable: Vec<(Box<[u8]>, Dot)> = Vec::new();
         for (number, key) in replica.range_tombstones().iter().enumerate() {
-            // A marker may arrive before its members. Until they have, only it keeps them away.
+            // A range tombstone may arrive before the elements that it deletes, and must stay until
+            // they have arrived.
             let has_elements =
                 || replica.origins().covers_all(&replica.store().tombstone_range(key));
             replica.store().entries(key, &mut |entry| {
@@ -378,32 +422,15 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: Frees the hidden records of processes that may never return.
-//
-// In a table with `owner_down=hide`, the records of node A are removed when a new process named A
-// starts. If the names of pods change with each deployment, that never happens. And while A is
-// dead, its hidden records can fill a table that shows no key at all.
-//
-// So a node frees the records of a hidden process a minute after that process has stopped being a
-// member, and at once if memory is short. A may only be cut off, so the records are *reclaimed*
-// and not deleted, like those of a lease that has timed out. A still has them, and the first sync
-// after the heal brings them back (see `Replica::keeps`).
-//
-// A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
-// just after the network has failed. That write replaces A's value at the heal, so the key would
-// be lost if B reclaimed it. Such a value stays until A has reported it, or until
-// [`TableLimits::forgotten_wait`](crate::table::TableLimits::forgotten_wait) after A has stopped being a member.
-//
-// The table has no index of the records of a process. One walk in short steps finds them.
-
 /// The state of the walk for hidden records.
 #[derive(Default, Debug)]
 pub(super) struct HiddenSweep {
-    /// The hidden processes that have records and are no members, each with the time since when.
+    /// The hidden processes that have records, but have left or were forgotten. Each has the time
+    /// at which that was noticed.
     former_nodes: BTreeMap<Incarnation, Millis>,
-    /// The `seen` that former members reported last, while the values that they lack are kept.
+    /// The `seen` that former nodes reported last, while the values that they lack are kept.
     last_reports: BTreeMap<Incarnation, VersionVector>,
-    /// The time of the last count, and true if memory was short then.
+    /// The time of the last count, and true if memory was under pressure then.
     last_count: (Millis, bool),
     /// The processes whose records the present walk frees.
     targets: BTreeSet<Incarnation>,
@@ -422,8 +449,9 @@ impl HiddenSweep {
 }
 
 impl<S: Store> Table<S> {
-    /// Does one step of freeing the hidden records of former members. If memory `is_under_pressure`, those
-    /// of members that are down go too. Writes nothing. Returns false if there was nothing to do.
+    /// Does one step of freeing the hidden records of nodes that have left or were forgotten. Under
+    /// memory pressure, it also frees those of nodes that are only down. Writes nothing. Returns
+    /// false if there was nothing to do.
     pub fn free_hidden_records(&mut self, is_under_pressure: bool) -> bool {
         if self.paused || self.defers_expiries() {
             return false;
@@ -450,7 +478,7 @@ impl<S: Store> Table<S> {
         true
     }
 
-    /// Saves the reports of the members that are not in `remaining`, before stability drops them.
+    /// Saves the reports of the nodes that are not in `remaining`, before stability drops them.
     pub(super) fn save_last_reports(&mut self, remaining: &BTreeSet<Incarnation>) {
         if !self.content.replica().hides_owners() {
             return;
@@ -504,13 +532,6 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: The client leases of a table: queries for operators, and the steps that end and free leases.
-//
-// [`Table::gc`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
-// lease that has timed out depends on the members that are absent, so the table's writer drives
-// it: it calls [`Table::set_absent_nodes`] once a second, and [`Table::free_leases`] until that
-// returns false. `replica/leases/reclaiming.rs` explains the rules.
-
 impl<S: Store> Table<S> {
     /// Returns true if the table stores a record, a grant or a term of any lease.
     pub fn has_leases(&self) -> bool {
@@ -519,8 +540,8 @@ impl<S: Store> Table<S> {
 
     /// Returns true while the table needs regular calls of [`Table::free_leases`].
     ///
-    /// A table that allows leases also needs them while a member is down, even before its first
-    /// lease. Otherwise it would not know that the member cannot have received that lease.
+    /// A table that allows leases also needs them while a node is down, even before its first
+    /// lease. Otherwise it would not know that the node cannot have received that lease.
     pub fn needs_lease_gc(&self) -> bool {
         let replica = self.content.replica();
         let is_node_down = || self.nodes().iter().any(|node| replica.hides(*node));
@@ -538,7 +559,8 @@ impl<S: Store> Table<S> {
         self.content.replica().leases(after, limit)
     }
 
-    /// Does the same for the leases of `user` that have their grant, live or not.
+    /// Does the same as [`Table::leases`] for the leases of `user` whose grant is stored, live or
+    /// not.
     pub fn leases_of(&self, user: u64, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
         self.content.replica().leases_of(user, after, limit)
     }
@@ -557,14 +579,14 @@ impl<S: Store> Table<S> {
         self.content.replica().check_leases()
     }
 
-    /// Returns true if writes of this node may be reaching `node`: there is a link, or the member
-    /// is believed to be up because another node reaches it.
+    /// Returns true if writes of this node may be reaching `node`: there is a link, or the node is
+    /// believed to be up because another node reaches it.
     pub fn may_reach(&self, node: Incarnation) -> bool {
         self.is_attached(node) || !self.content.replica().hides(node)
     }
 
-    /// Tells the table which nodes may be renewing leases on another side of a partition. If
-    /// members are absent, they know no lease that was granted after `absent_since`.
+    /// Sets the nodes that may be renewing leases on another side of a partition. `absent_since` is
+    /// the last contact with the absent nodes, which know no lease that was granted later.
     pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
@@ -574,7 +596,7 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().set_absent_nodes(absent_since, stable, forgotten);
     }
 
-    /// Returns the forgotten members that were set last, and those that a snapshot or a sync has
+    /// Returns the forgotten nodes that were set last, and those that a snapshot or a sync has
     /// named since then.
     pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
         self.content.replica().forgotten_nodes()
@@ -585,10 +607,11 @@ impl<S: Store> Table<S> {
         self.content.replica().may_have_lease_from(time)
     }
 
-    /// Frees about [`TableLimits::step`](crate::table::TableLimits::step) entries of leases that have ended by
-    /// `time`. Writes nothing. Returns false if there was nothing to do.
+    /// Frees about [`TableLimits::step`] entries of leases that have ended by `time`. Writes
+    /// nothing. Returns false if there was nothing to do.
     ///
-    /// If memory `is_under_pressure`, no record waits for a member, and no lease for the end of a sync.
+    /// Under memory pressure, no record waits for an absent node, and no lease waits for the end of
+    /// a sync.
     pub fn free_leases(&mut self, time: Millis, is_under_pressure: bool) -> bool {
         if self.paused || !self.has_leases() {
             return false;
@@ -597,7 +620,7 @@ impl<S: Store> Table<S> {
         if self.free_revoked_leases() {
             return true;
         }
-        // A lease that seems to have timed out may have a renewal in the missing writes.
+        // A lease that seems to have timed out may have a renewal among the missing writes.
         if self.defers_expiries() || !is_under_pressure && self.progress().next().is_some() {
             return false;
         }
@@ -653,7 +676,8 @@ impl<S: Store> Table<S> {
     fn visit_next_lease(&mut self, is_under_pressure: bool, limit: usize) -> Option<usize> {
         let max_drift = self.limits.max_drift;
         let replica = self.content.replica();
-        // A sync may bring the grant of an incomplete lease, however short memory is.
+        // Even under memory pressure, an incomplete lease waits for a sync that may bring its
+        // grant.
         let is_complete = self.syncs.is_idle() && replica.is_consistent();
         if let Some(id) = replica.next_timed_out_lease(max_drift) {
             return Some(self.begin_freeing_lease(id));
@@ -698,7 +722,8 @@ impl<S: Store> Table<S> {
                 continue;
             }
             let is_unstable = dot.seq > self.stable(dot.origin);
-            // This also covers a partition that is not noticed yet.
+            // Note the loss even if no node is known to be absent, because a partition may not be
+            // noticed yet.
             if cannot_wait && is_unstable {
                 self.content.replica_mut().note_possible_loss(id, *dot);
             }

@@ -1,4 +1,13 @@
-//! The right of this node to execute atomic operations on a table (rule 12).
+//! The methods of [`Table`] for its leader and its followers (rule "Requests to the leader").
+//!
+//! The `Node` elects the leader, and gives the table its [`LeaderRole`]. The table uses that role
+//! for two decisions:
+//!
+//! - **Whether to execute a request.** Before the leader executes a request, it calls
+//!   [`Table::early_result`]. For example, a repeated `INCR` gets its remembered reply, and is not
+//!   executed again.
+//! - **Where ops go.** A node forwards the leader's ops to its children. In a zonal table, a node
+//!   sends its ops to another site only through that site's leader (rule "Sites").
 
 use super::{OpArrival, Table};
 use crate::causality::Dot;
@@ -18,19 +27,19 @@ pub enum ServeResult {
     Executed {
         /// The write that executed the request.
         dot: Dot,
-        /// The result to return to the asker.
+        /// The reply payload, if the operation has a result.
         payload: Option<Arc<[u8]>>,
-        /// True if the result was too large to be remembered.
+        /// True if the payload was too large to be remembered.
         is_payload_lost: bool,
     },
     /// Nothing was written, so the reply can be sent at once.
     Reply(Reply),
-    /// The asker no longer waits for the request.
+    /// The requester no longer waits for the request.
     Stale,
 }
 
-/// Returns the result of a request that was executed before, or must not be executed. `None` if
-/// the request is to be executed now.
+/// Returns the result of a request that was executed before, or must not be executed. `None` if the
+/// request is to be executed now.
 fn early_result<S: Store>(
     request: &Request,
     content: &TableContent<S>,
@@ -39,13 +48,13 @@ fn early_result<S: Store>(
     let id = request.id;
     let requester = id.origin;
     let executed = content.executed();
-    // Tables with `owner_down=hide` accept no write for a superseded process.
+    // A table with `owner_down=hide` accepts no write for a superseded process.
     if id.number < executed.floor(requester) || content.replica().refuses_owner(requester) {
         return Some(ServeResult::Stale);
     }
     if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
-        // The syncs for the leases brought every event of this island. A missing write is on
-        // another island, or lost.
+        // The election has brought this leader every write of its side. So the missing write is on
+        // another side, or is lost.
         if !peers.has_applied(*dot, content.replica()) {
             return Some(ServeResult::Reply(Reply::Uncertain));
         }
@@ -59,26 +68,24 @@ fn early_result<S: Store>(
         return Some(ServeResult::Reply(Reply::Uncertain));
     }
     let lacks_earlier = content.replica().origins().seen(requester) < request.after;
-    // The asker's site has a leader of its own, since the table was altered.
+    // A requester in another site has its own leader, now that the table is zonal.
     (lacks_earlier || peers.remote().contains(&requester))
         .then_some(ServeResult::Reply(Reply::Retry))
 }
 
-// MERGED: Atomic operations on a table, executed by its leader (rule 12).
-
 impl<S: Store> Table<S> {
-    /// Returns true if this node may execute atomic operations: it leads the island of the table
-    /// and holds every lease. In a paused table atomic operations wait, as all writes do.
+    /// Returns true if this node may execute requests: it leads its side, has the leases of its
+    /// followers, and the table is not paused.
     pub fn leads(&self) -> bool {
         self.role.serves && !self.paused
     }
 
-    /// The leader that this node follows, or else this node.
+    /// The leader that this node follows. Returns this node's own id if it leads, or has no leader.
     pub fn leader(&self) -> Incarnation {
         self.role.relay.as_ref().map_or(self.me(), |relay| relay.leader)
     }
 
-    /// Sets this node's part in the leadership. The node machine calls this.
+    /// Sets this node's role in the leadership. The [`Node`](crate::Node) calls this.
     pub fn set_role(&mut self, role: LeaderRole) {
         self.content.replica_mut().set_leads(role.serves);
         self.content.track_remote_writes(self.is_ordered && role.serves);
@@ -88,10 +95,12 @@ impl<S: Store> Table<S> {
         self.role = role;
     }
 
-    /// Returns true if it is certain that none of `keys` has gained anything here by the writes of
-    /// `origin`, another node, after the one with the number `checked`.
+    /// Returns true if it is certain that the writes of `origin` after the sequence number
+    /// `checked` have added nothing to `keys`. The leader uses this to validate `WATCH`. `origin`
+    /// must be another node.
     pub fn is_untouched_by(&self, origin: Incarnation, checked: u64, keys: &[&[u8]]) -> bool {
-        // A sync that has broken off leaves writes beyond `seen`, which no asker can have checked.
+        // Writes beyond `seen` are left out. They come from a sync that has broken off, and no
+        // requester can have checked them.
         let seen = self.seen_of(origin);
         seen <= checked
             || self
@@ -100,8 +109,8 @@ impl<S: Store> Table<S> {
                 .is_some_and(|it| it.leaves_unchanged(keys, origin, checked, seen))
     }
 
-    /// The peers to which an op of `origin` must be passed on after its `arrival` from `from`. Do
-    /// so before the next write, which may build on the op.
+    /// Returns the peers to which an op of `origin` must be forwarded after its `arrival` from the
+    /// peer `from`. Forward it before the next local write, which may depend on the op.
     pub fn relays(
         &self,
         origin: Incarnation,
@@ -110,13 +119,14 @@ impl<S: Store> Table<S> {
     ) -> &[Incarnation] {
         let passes = match &self.role.relay {
             Some(relay) => relay.parent == from && (origin == relay.leader || origin != from),
-            // No node of a site may show a write of another site before its leader does.
+            // This node leads. It forwards an op of another site only once it has applied the op,
+            // so that no follower shows the write before the leader does.
             None => arrival == OpArrival::InOrder && self.is_remote(from),
         };
         if passes { &self.role.children } else { &[] }
     }
 
-    /// Returns true if the table is zonal, and the linked `peer` is in another site (rule 21).
+    /// Returns true if the table is zonal, and the linked `peer` is in another site (rule "Sites").
     pub fn is_remote(&self, peer: Incarnation) -> bool {
         self.peers.remote().contains(&peer)
     }
@@ -126,8 +136,8 @@ impl<S: Store> Table<S> {
         !self.peers.remote().is_empty()
     }
 
-    /// Returns true unless the leader of another site is to do the work that no two leaders may do
-    /// at once.
+    /// Returns true if this node has a lower id than the leaders of all other sites. Only that
+    /// leader does work which two leaders must not do at once, such as compacting counters.
     pub fn is_first_site(&self) -> bool {
         self.role.remote_leaders.iter().all(|leader| self.me() < *leader)
     }
@@ -143,8 +153,8 @@ impl<S: Store> Table<S> {
         self.role.relay.as_ref().filter(|_| self.is_remote(peer)).map(|relay| relay.leader)
     }
 
-    /// Returns the result of a request that has an answer already, or must not be executed here.
-    /// `None` if the request is to be executed here and now.
+    /// Returns the result of a request that was executed before, or must not be executed here.
+    /// `None` if the caller should execute the request now.
     pub fn early_result(&self, request: &Request) -> Option<ServeResult> {
         if !self.leads() {
             return Some(ServeResult::Reply(Reply::Retry));
@@ -152,8 +162,8 @@ impl<S: Store> Table<S> {
         early_result(request, &self.content, &self.peers)
     }
 
-    /// Remembers that the batch which begins with the write `first` has executed `request`, with
-    /// this answer. The op of that write must carry the request.
+    /// Remembers that the transaction which begins with the write `first` has executed `request`,
+    /// with the reply `payload`. The op of that write must carry the request.
     pub fn note_executed(&mut self, first: Dot, request: &Request, payload: Arc<[u8]>) {
         self.content.executed_by(first, (request.id, request.floor), Some(payload));
     }

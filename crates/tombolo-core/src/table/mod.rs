@@ -1,4 +1,36 @@
-//! One replicated table: a state machine that is composed of parts, each of which owns its fields.
+//! [`Table`]: the state machine of one replicated table.
+//!
+//! The driver keeps each table behind its own lock, and calls it from the thread that has the data:
+//! the caller of a write, or the task that reads a link. No step waits, and each does bounded work.
+//! The table performs no I/O. It returns ops and messages, which the driver sends.
+//!
+//! For example, a client runs `SET x 1` on node A:
+//!
+//! 1. [`Table::write`] stores the version A.7, and returns the data of its op. The driver queues
+//!    the op for every attached peer, before it releases the lock.
+//! 2. On node B, [`Table::apply_op`] stores A.7, and [`Table::ack_for`] returns the
+//!    acknowledgement.
+//! 3. On A, [`Table::on_ack`] advances [`Table::acked_by_all`], and the driver replies to the
+//!    client.
+//!
+//! This file has local writes, transactions, read access and conflicts. The other methods are in
+//! `replication.rs` (ops, acknowledgements, syncs and snapshots), `leader.rs` (requests), `gc.rs`
+//! (garbage collection) and `strict.rs` (tables on the Raft log).
+//!
+//! # Transactions
+//!
+//! A transaction makes several writes that readers see at once:
+//!
+//! 1. [`Table::begin_direct`] if the writes may have to be undone, or else [`Table::begin_batch`].
+//! 2. [`Table::write_record`] for each change. The caller reads its own writes from the store.
+//! 3. In a direct transaction, [`Table::savepoint`] and [`Table::roll_back`] undo any number of the
+//!    latest writes.
+//! 4. [`Table::commit`] shows the writes to readers.
+//!
+//! No other step of the table may run in between. Both kinds have the same result, and differ in
+//! when the caller gets the ops. A batch returns each op with its write. A direct transaction
+//! yields its ops at the commit, when they are final. Either way, the ops must be sent to every
+//! attached peer together.
 
 mod gc;
 mod leader;
@@ -37,33 +69,37 @@ use waiting_ops::WaitingOps;
 /// Limits of a table's work and memory.
 #[derive(Clone, Copy, Debug)]
 pub struct TableLimits {
-    /// Assumed largest difference between two clocks, in milliseconds. An expired record is removed
-    /// that much later.
+    /// The largest expected difference between two clocks, in milliseconds. An expired record is
+    /// removed that much later. Default: 1 s.
     pub max_drift: u64,
-    /// Number of removed-ahead dots above which the table requests a sync.
+    /// The number of pending removals above which the table requests a sync. Default: 10,000.
     pub pending_removals: usize,
-    /// Bytes of keys and values in one chunk of a sync.
+    /// The bytes of keys and values in one chunk of a sync. Default: 32 KiB.
     pub chunk_bytes: usize,
-    /// Memory limit of the conflict ledger, in bytes.
+    /// The memory limit of the conflict log, in bytes. Default: 1 MiB.
     pub conflict_log_bytes: usize,
-    /// Limit of the bytes of changes that are kept for watchers. Nothing is kept before the table's
-    /// first watcher.
+    /// The bytes of changes that are kept for watchers. Nothing is kept before the table's first
+    /// watcher. Default: 4 MiB.
     pub feed_bytes: usize,
-    /// Number of records that one step of the upkeep changes.
+    /// The number of records that one step of garbage collection changes. Default: 256.
     pub step: usize,
-    /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
+    /// The memory limit for tombstones and other garbage that is kept for an absent node, in bytes.
+    /// Default: 2 MiB.
     pub waiting_bytes: usize,
-    /// Milliseconds after the last contact with a forgotten member for which the records of
-    /// timed-out leases, and its own hidden records, wait for that member if it lacks them.
+    /// The milliseconds after the last contact with a forgotten node for which records that it
+    /// lacks are kept for it: those of timed-out leases, and its own hidden records. Default: one
+    /// day.
     pub forgotten_wait: u64,
-    /// Number of rounds of the upkeep for which a reclaimed dot is remembered at least (rule 18).
-    /// Unlike a time, rounds do not pass while the process is frozen.
+    /// The least number of garbage collection rounds for which a reclaimed dot stays restorable
+    /// (rule "Expired collections"). It counts rounds, because those do not pass while the process
+    /// is frozen. Default: 300.
     pub reclaimed_rounds: usize,
-    /// Largest difference that is applied in one step, in bytes of memory: of the ops that wait,
-    /// and of each sync. With a larger one the table is catching up (rule 16).
+    /// The bytes of waiting ops, and of each sync response, that the table buffers in order to
+    /// apply them in one step. Beyond that, the table is catching up (rule "Catching up"). Default:
+    /// 8 MiB.
     pub one_step_bytes: usize,
-    /// Number of entries up to which a sync changes a key in one step, however large the difference
-    /// is. It counts as [`MAX_SMALL_KEY_ENTRIES`] at most.
+    /// The number of versions up to which a sync changes a client key in one step, however large
+    /// the response is. The default and maximum is [`MAX_SMALL_KEY_ENTRIES`].
     pub small_key_entries: usize,
 }
 
@@ -85,7 +121,10 @@ impl Default for TableLimits {
     }
 }
 
-/// One replicated table (rules 2 to 11, 13 and 16).
+/// One replicated table on one node. See the overview of the module for how to drive it.
+///
+/// Invariant: while [`Table::is_consistent`] is true, the records reflect exactly the writes that
+/// [`Table::seen`] covers, and those are complete transactions.
 pub struct Table<S> {
     content: TableContent<S>,
     peers: PeerSet,
@@ -99,7 +138,8 @@ pub struct Table<S> {
     hidden_sweep: HiddenSweep,
     overruns: Overruns,
     limits: TableLimits,
-    /// The cluster time as last set. That of the replica also follows writes, which may be ahead.
+    /// The cluster time of the last [`Table::set_wall`]. The replica's time also follows writes,
+    /// and so may be ahead.
     wall: Millis,
     is_strict: bool,
     is_ordered: bool,
@@ -132,7 +172,7 @@ impl<S: Store> Table<S> {
             gc: GcState::default(),
             hidden_sweep: HiddenSweep::default(),
             overruns: Overruns::default(),
-            // The time of a log is the same on all nodes.
+            // A strict table takes its time from the Raft log, so no clocks can differ.
             limits: if is_strict { TableLimits { max_drift: 0, ..limits } } else { limits },
             wall: Millis(0),
             is_strict,
@@ -142,14 +182,14 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Applies an altered declaration: events written from now on belong to the new epoch.
+    /// Applies an altered config. Later writes get the new config version.
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.content.adopt(config, history);
         self.is_ordered = config.consistency != Consistency::Eventual;
         self.content.track_remote_writes(self.is_ordered && self.role.serves);
         if !self.paused {
-            // Recheck the siblings: they may date from a concurrent alteration on another island,
-            // which lost.
+            // Recheck the siblings: they may date from a concurrent alteration on another side,
+            // which has lost against this one.
             self.content.reapply_policy();
         }
         // Readers follow the new policy also while the table is paused.
@@ -161,15 +201,16 @@ impl<S: Store> Table<S> {
         let replica = self.content.replica();
         let is_set_back = self.wall.since(wall) > self.limits.max_drift;
         self.wall = wall;
-        // Expired values may be visible again, and no change tells the watchers so (rule 9).
+        // Expired values may be visible again, and no write tells the watchers so. Make them start
+        // over (rule "Expiry and clocks").
         if is_set_back && replica.needs_sweep() && !self.is_strict {
             self.content.feed_mut().reset();
         }
         self.content.replica_mut().set_time(wall);
     }
 
-    /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
-    /// value.
+    /// Writes `key` (rule "Local writes"). Returns `None`, and does nothing, for a delete of a key
+    /// that has no value.
     ///
     /// The op must be sent to every attached peer, in the order of the writes. A direct transaction
     /// must use [`Table::write_record`] instead.
@@ -179,9 +220,9 @@ impl<S: Store> Table<S> {
         self.write_record(now, &S::locate(key), change).expect("only a direct write can fail")
     }
 
-    /// Writes several keys (rule 2), each as [`Table::write`] does, and shows them to readers at
-    /// once. Calls `wrote` for each change that was a write, with its key. The dots of the writes
-    /// follow each other.
+    /// Writes several keys (rule "Local writes"), each as [`Table::write`] does, and shows them to
+    /// readers at once. Calls `wrote` for each change that was a write, with its key. The dots of
+    /// the writes follow each other.
     ///
     /// The ops of a batch must be sent to every attached peer together: [`Table::apply_batch`]
     /// receives them.
@@ -203,14 +244,14 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().commit();
     }
 
-    /// Pauses the table: neither its live dots nor its `seen` change until [`Table::unpause`]. Ops
-    /// of peers are not taken in, and so not acknowledged. Syncs under way are abandoned, nothing
-    /// expires, no outcome is written. Responses to peers continue.
+    /// Pauses the table: neither its live dots nor its `seen` change until [`Table::unpause`]. The
+    /// caller must not call [`Table::write`] meanwhile.
     ///
-    /// Ops that arrive during a pause are dropped, so memory stays bounded. Afterwards they form an
-    /// ordinary gap, which a sync fills. The caller must hold back [`Table::write`].
+    /// Open syncs are abandoned, no expired value is removed, and no conflict is resolved.
+    /// Responses to peers continue. Ops of peers are dropped without an acknowledgement, so that
+    /// memory stays bounded. They form an ordinary gap, which a sync closes after the pause.
     ///
-    /// A strict table does not pause, because its log must go on.
+    /// A strict table does not pause, because it must keep applying its log.
     pub fn pause(&mut self) {
         self.paused = !self.is_strict;
         // Abandon open syncs, because their final phase would remove records and advance `seen`.
@@ -232,21 +273,6 @@ impl<S: Store> Table<S> {
         self.paused
     }
 }
-
-// MERGED: Local transactions: several writes that readers see at once.
-//
-// The caller holds the table's lock, and drives the table like this:
-//
-// 1. [`Table::begin_direct`] if the writes may have to be undone, or else [`Table::begin_batch`].
-// 2. [`Table::write_record`] for each change. The caller reads its own writes from the store.
-// 3. In a direct transaction, [`Table::savepoint`] and [`Table::roll_back`] undo any number of the
-//    latest writes.
-// 4. [`Table::commit`] shows the writes to readers.
-//
-// No other step of the table may run between the first and the last of these calls. Both kinds
-// have the same result, and differ in when the caller gets the ops. A batch returns each op with
-// its write. A direct transaction yields its ops at the commit, when they are final. Either way,
-// the ops must be sent to every attached peer together.
 
 /// A state of a direct transaction to roll back to. The default is the transaction's beginning.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -278,15 +304,17 @@ impl<S: Store> Table<S> {
         may_begin
     }
 
-    /// Begins a batch that cannot be rolled back. [`BatchKind::of`] gives its `kind`. Readers of
-    /// its collections wait for a short batch, so the caller must not read the table as they do.
+    /// Begins a batch that cannot be rolled back. [`BatchKind::of`] gives its `kind`.
+    ///
+    /// Readers of a collection wait for a short batch. So until the commit, the caller must not use
+    /// the store as a reader, or it would wait for itself.
     pub fn begin_batch(&mut self, kind: BatchKind) {
         debug_assert_ne!(kind, BatchKind::Direct, "`begin_direct` checks that it is possible");
         self.content.replica_mut().begin(kind);
     }
 
-    /// Writes `record` (rule 2). All writes of a direct transaction must have the same `now`.
-    /// [`Store::locate`] makes the argument from an encoded key.
+    /// Writes `record` (rule "Local writes"). All writes of a direct transaction must have the same
+    /// `now`. [`Store::locate`] makes the argument from an encoded key.
     ///
     /// Returns the op of the write, except in a direct transaction. A delete of a record that has
     /// no value does nothing, and has no op.
@@ -311,7 +339,7 @@ impl<S: Store> Table<S> {
     ///
     /// Returns the number of records that were written. The caller must pass the others to
     /// [`Table::write_record`]. The writes end at the first page in whose range the collection has
-    /// members. Nothing is written if the table has watchers or leases.
+    /// elements. Nothing is written if the table has watchers or leases.
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,
@@ -323,7 +351,7 @@ impl<S: Store> Table<S> {
         self.content.write_pages(now, (built, owner), records, wrote)
     }
 
-    /// Returns the configuration version that local writes get in their [`WriteMeta`](crate::WriteMeta).
+    /// Returns the config version that local writes get in their [`WriteMeta`](crate::WriteMeta).
     #[inline]
     pub fn write_config_version(&self) -> u8 {
         self.content.replica().config_version()
@@ -351,8 +379,6 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: Read access to a table, for the driver, for status reports and for watchers.
-
 impl<S: Store> Table<S> {
     /// The incarnation of this process.
     pub fn me(&self) -> Incarnation {
@@ -364,17 +390,17 @@ impl<S: Store> Table<S> {
         self.limits
     }
 
-    /// The store that holds the records.
+    /// The store that has the records.
     pub fn store(&self) -> &S {
         self.content.replica().store()
     }
 
-    /// Number of keys that hold a value. An expired value counts until a sweep removes it.
+    /// Number of keys that have a value. An expired value counts until a sweep removes it.
     pub fn len(&self) -> usize {
         self.content.replica().keys()
     }
 
-    /// Returns true if no key holds a value.
+    /// Returns true if no key has a value.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -402,7 +428,7 @@ impl<S: Store> Table<S> {
         self.content.replica().last_written()
     }
 
-    /// The highest stamp given out or observed.
+    /// The highest timestamp given out or observed.
     pub fn last_timestamp(&self) -> Timestamp {
         self.content.replica().last_timestamp()
     }
@@ -413,12 +439,13 @@ impl<S: Store> Table<S> {
         self.content.replica().claims()
     }
 
-    /// Number of times that a sync may have left out a write, because a later one had replaced it.
+    /// The number of times that a sync may have skipped a write, because a later write had replaced
+    /// it.
     pub fn skips(&self) -> u64 {
         self.content.replica().skips()
     }
 
-    /// The causal context: `seen`, live dots and dots removed ahead, by origin.
+    /// The causal context: `seen`, live dots and pending removals, by origin.
     pub fn origins(&self) -> &Origins {
         self.content.replica().origins()
     }
@@ -428,27 +455,29 @@ impl<S: Store> Table<S> {
         self.content.replica().needs_sweep()
     }
 
-    /// The dots of expired records that were freed, and that may return (rule 18).
+    /// The dots of records that were freed as expired, and that a sync may still restore
+    /// (rule "Expired collections").
     pub fn reclaimed(&self) -> &ReclaimedDots {
         self.content.replica().reclaimed()
     }
 
-    /// The items that this process has given up for their budgets, although a member may need them.
+    /// The number of items that this process has dropped for each budget, although another node may
+    /// need them.
     pub fn overruns(&self) -> Overruns {
         self.overruns
     }
 
-    /// Counts `items` that did not fit `budget`, and that another node may have needed.
+    /// Counts `items` that exceeded `budget`, and that another node may have needed.
     pub fn note_overrun(&mut self, budget: Budget, items: u64) {
         self.overruns.add(budget, items);
     }
 
-    /// The version vector `seen`, which covers the events that were taken in without a gap.
+    /// The version vector `seen`, which covers the versions that were applied without a gap.
     pub fn seen(&self) -> VersionVector {
         self.origins().seen_vector()
     }
 
-    /// The sequence number up to which the events of `origin` were taken in without a gap.
+    /// The sequence number up to which the versions of `origin` were applied without a gap.
     pub fn seen_of(&self, origin: Incarnation) -> u64 {
         self.origins().seen(origin)
     }
@@ -469,7 +498,7 @@ impl<S: Store> Table<S> {
         self.origins().fingerprint()
     }
 
-    /// Number of deletes that are remembered because they are not stable yet.
+    /// The number of tombstones: deletes and expired values that are kept until they are stable.
     pub fn tombstones(&self) -> usize {
         self.content.replica().tombstones().len()
     }
@@ -484,20 +513,20 @@ impl<S: Store> Table<S> {
         self.content.replica().hidden()
     }
 
-    /// Returns the number of records whose owner is not in `up`: those that the table would hide
-    /// if it had `owner_down=hide`.
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide if
+    /// it had `owner_down=hide`.
     pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
         self.content.replica().records_of_absent_owners(up)
     }
 
-    /// The owner of a copy of `entry`, when the value is written again unchanged: its present
+    /// Returns the owner to use when the value of `entry` is written again unchanged: its current
     /// owner, if that owner's records are visible. `None` stands for this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         self.content.replica().owner_of_copy(entry)
     }
 
-    /// Starts recording changes for watchers, as many as [`TableLimits::feed_bytes`] allows. Returns the
-    /// number of the latest change.
+    /// Starts recording changes for watchers, as many as [`TableLimits::feed_bytes`] allows.
+    /// Returns the number of the latest change.
     ///
     /// [`TableLimits::feed_bytes`]: crate::table::TableLimits::feed_bytes
     pub fn watch(&mut self) -> u64 {
@@ -530,8 +559,9 @@ impl<S: Store> Table<S> {
     ///
     /// # Errors
     ///
-    /// If the reader is behind by more than 16 times [`feed_bytes`](crate::table::TableLimits::feed_bytes) of
-    /// shrunk changes, not counting the largest step between two calls of [`Table::take_changed`].
+    /// If the reader is behind by more than 16 times
+    /// [`feed_bytes`](crate::table::TableLimits::feed_bytes) of shrunk changes, not counting the
+    /// largest step between two calls of [`Table::take_changed`].
     pub fn changes_with_backlog(
         &mut self,
         reader: BacklogReader,
@@ -572,52 +602,52 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: Conflicts of a table, and the outcomes that end them (rule 8).
-
 impl<S: Store> Table<S> {
-    /// The conflict ledger: events that merges discarded, or could not decide.
+    /// The conflict log: the versions that merges have discarded, and the unresolved conflicts.
     pub fn conflict_log(&self) -> &ConflictLog {
         self.content.conflicts().conflict_log()
     }
 
-    /// Records in the ledger a value that was deleted because another key hid it from readers.
+    /// Records in the conflict log a value that was deleted because another key hid it from
+    /// readers.
     pub fn note_hidden(&mut self, now: Millis, key: &[u8], lost: Entry) {
         let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_resolution: true };
         self.content.note_discarded(now, key, discarded);
     }
 
-    /// Returns true if a key holds more than one value.
+    /// Returns true if a key has more than one value.
     pub fn has_siblings(&self) -> bool {
         self.sibling_keys() > 0
     }
 
-    /// Number of keys that hold more than one value.
+    /// Number of keys that have more than one value.
     pub fn sibling_keys(&self) -> usize {
         self.content.conflicts().siblings().len()
     }
 
-    /// Returns a copy of all keys that hold more than one value.
+    /// Returns a copy of all keys that have more than one value.
     pub fn keys_with_siblings(&self) -> Vec<Box<[u8]>> {
         self.content.conflicts().siblings().keys()
     }
 
-    /// Number of keys that wait for a decision.
+    /// The number of keys with an unresolved conflict.
     pub fn alarms(&self) -> usize {
         self.content.conflicts().siblings().alarms()
     }
 
-    /// At most `limit` keys that wait for a decision, starting at the key `from`.
+    /// Returns at most `limit` keys with an unresolved conflict, starting at the key `from`.
     pub fn unresolved(&self, from: &[u8], limit: usize) -> Vec<Unresolved> {
         self.content.conflicts().siblings().unresolved(from, limit)
     }
 
-    /// Returns the alarm of `key`, if the key waits for a decision.
+    /// Returns the unresolved conflict of `key`, if it has one.
     pub fn unresolved_key(&self, key: &[u8]) -> Option<Unresolved> {
         self.content.conflicts().siblings().unresolved_key(key)
     }
 
-    /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `limit` keys, and fewer if their values are large.
+    /// Returns the next keys that are ready for the conflict policy: all their siblings are stable,
+    /// not all are resolutions, and the key has no alarm. Examines at most `limit` keys, and fewer
+    /// if their values are large.
     pub fn resolvable(&mut self, now: Millis, limit: usize) -> Vec<ResolvableKey> {
         if self.paused {
             return Vec::new();
@@ -633,23 +663,25 @@ impl<S: Store> Table<S> {
         )
     }
 
-    /// Raises an alarm, because the policy leaves the siblings of a key to a person. Returns false
-    /// if the key does not hold these siblings any more.
+    /// Marks a key's conflict as unresolved, because the policy leaves the choice to a person.
+    /// Returns false if the key no longer has these siblings.
     pub fn alarm(&mut self, resolvable: &ResolvableKey, now: Millis, cause: &str) -> bool {
         self.content.alarm(resolvable, now, cause)
     }
 
-    /// Ends all alarms, because the policy has got its function. Their keys are judged again.
+    /// Clears all alarms, so that the policy is applied to their keys again. Call this when the
+    /// policy's conflict function has been registered.
     pub fn end_alarms(&mut self) {
         self.content.end_alarms();
     }
 
-    /// The outcome that keeps `sibling`. The sibling is normally not rewritten: a concurrent delete
-    /// would miss the new write, and the value would come back.
+    /// Returns the resolution that keeps `sibling`. The sibling is normally not written again: a
+    /// concurrent delete would miss the new write, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolution<'e> {
         match &sibling.value {
-            // A table that was once last-writer-wins still keeps tombstones. The tombstone for the
-            // other siblings could remove the chosen one too, so the chosen one is renewed.
+            // A table that was once `last_writer_wins` still writes tombstones. The tombstone for
+            // the other siblings could remove the chosen one too, so the chosen one is written
+            // again, like a TTL update.
             Some(value)
                 if self.content.replica().remembers_deletes_of(sibling.meta.config_version) =>
             {
@@ -659,8 +691,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Writes an outcome that replaces the siblings, if the key still holds exactly those siblings.
-    /// The op must be sent to every attached peer, like that of any write.
+    /// Writes a resolution that replaces the siblings, if the key still holds exactly those
+    /// siblings. The op must be sent to every attached peer, like that of any write.
     pub fn resolve(
         &mut self,
         now: Millis,
@@ -670,9 +702,9 @@ impl<S: Store> Table<S> {
         if self.paused {
             return None;
         }
-        // A cleared sibling must not be chosen over one that stays.
+        // A sibling that a range tombstone has deleted must not be chosen over one that stays.
         self.content.free(&resolvable.key);
-        // The policy ran without the lock. If the key has changed meanwhile, the outcome is
+        // The policy ran without the lock. If the key has changed meanwhile, the resolution is
         // dropped.
         if self.visible(&resolvable.key, now) != resolvable.siblings {
             return None;
@@ -681,7 +713,7 @@ impl<S: Store> Table<S> {
         let dots: Vec<Dot> =
             all.filter(|dot| !matches!(resolved, Resolution::Keep(it) if it.dot == *dot)).collect();
         let (value, _) = resolved.value();
-        // An outcome that equals a sibling keeps that sibling's owner.
+        // A resolution that equals a sibling keeps that sibling's owner.
         let chosen = resolvable.siblings.iter().rev();
         let chosen =
             chosen.filter(|_| value.is_some()).find(|entry| entry.value.as_deref() == value);
@@ -689,20 +721,24 @@ impl<S: Store> Table<S> {
         Some(self.content.write_resolution(now, &resolvable.key, dots, resolved, owner))
     }
 
-    /// Deletes the next renewals of a value that another node deleted concurrently (rule 9), and
-    /// returns their key. Call this after ops and sync messages, until it returns `None`. The op
-    /// must be sent to every attached peer, like that of any write.
+    /// Deletes the next TTL updates whose value another node has deleted concurrently
+    /// (rule "Expiry and clocks"). Returns their key and the delete, whose op must be sent to every
+    /// attached peer.
+    ///
+    /// Call this after applying ops and sync messages, until it returns `None`.
     pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
         if self.paused { None } else { self.content.delete_stale_ttl_updates(now) }
     }
 
-    /// Notes if the table is held apart from any peer. No renewal is overtaken meanwhile.
+    /// Records whether the merge with any peer is blocked. Meanwhile no TTL update is deleted as
+    /// stale, because the other side may be chosen.
     pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
         self.content.recent_deletes_mut().set_merge_blocked(is_merge_blocked);
     }
 
-    /// Rewrites the value of `key`, to override another island's writes `exclusive` or its delete.
-    /// Also returns the entry that was rewritten, or `None` if a delete was written.
+    /// Writes the value of `key` again, to override the other side's writes `exclusive` or its
+    /// delete. Returns the write and the version that it has copied, which is `None` if the write
+    /// is a delete.
     pub fn override_writes(
         &mut self,
         now: Millis,

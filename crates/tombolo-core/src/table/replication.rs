@@ -1,4 +1,27 @@
-//! Taking in the ops of peers (rule 3), in an order that keeps the table whole (rule 16).
+//! The methods of [`Table`] that exchange data with peers: ops, acknowledgements, syncs and
+//! snapshots.
+//!
+//! # Ops
+//!
+//! An op is *in turn* if the table has all writes that the op depends on. Such an op is applied at
+//! once (rule "Applying ops"). Suppose instead that node B has seen A.5, and gets A.9. The op
+//! waits, and B requests a sync. If the sync is small and quick, B applies the response and A.9 in
+//! one step, so readers never see A.9 without A.6 to A.8. Otherwise B applies everything as it
+//! arrives, and is *catching up* until the gap is closed (rule "Catching up").
+//!
+//! # Acknowledgements and reports
+//!
+//! A peer is *attached* while this node sends it the table's ops. Writers wait for the
+//! acknowledgements of the attached peers. Peers also send *reports* of their `seen`, from which
+//! the table learns which writes are stable, and that it lacks writes (rule "Stability").
+//!
+//! # Syncs and snapshots
+//!
+//! The methods for syncs pass the messages on to the module `sync`, which explains the protocol.
+//!
+//! A snapshot has the form of a sync response to a peer that has nothing, but all of it is from one
+//! moment. A restarting node replays it with the code of a sync. A value that was deleted after
+//! that moment is removed by the first real sync, as on a node that was cut off.
 
 use super::Table;
 use super::waiting_ops::{OpFrame, is_in_turn};
@@ -19,24 +42,24 @@ use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// The placeholder for the responder in a replay.
+/// The id that stands for the responder while a snapshot is replayed like a sync.
 const SNAPSHOT_PEER: Incarnation = Incarnation::NOBODY;
 
 /// The result of an op that a peer sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpArrival {
-    /// The op was taken in, or was known already.
+    /// The op was applied, or was known already.
     InOrder,
-    /// A write that the op follows is missing: request a sync from the peer. The op was taken in,
-    /// or waits for that write.
+    /// The op depends on a write that is missing, so the caller must request a sync from the peer.
+    /// The op was applied anyway, or waits for that write.
     Gap,
-    /// The op was not taken in, because the table is paused. A sync brings it afterwards.
+    /// The op was not applied, because the table is paused. A sync brings it afterwards.
     Paused,
 }
 
 impl<S: Store> Table<S> {
-    /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
-    /// passes on (rule 12).
+    /// Applies an op from the linked peer `from` (rule "Applying ops"). The op is the peer's own,
+    /// or one that the peer forwards for the leader.
     #[inline]
     pub fn apply_op(&mut self, from: Incarnation, op: &OpRef<'_>) -> OpArrival {
         let ops = core::slice::from_ref(op);
@@ -46,7 +69,7 @@ impl<S: Store> Table<S> {
         })
     }
 
-    /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).
+    /// Applies the ops of one transaction from the linked peer `from`, in the order of their dots.
     /// Readers see all of them at once.
     pub fn apply_batch(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> OpArrival {
         if let Some(arrival) = self.divert(from, ops) {
@@ -58,7 +81,8 @@ impl<S: Store> Table<S> {
         arrival
     }
 
-    /// Handles the ops of one frame, unless they are in turn and the table is not paused.
+    /// Handles the ops of one frame that cannot be applied at once, because they are not in turn or
+    /// the table is paused. Returns `None` if the caller should apply them.
     #[inline]
     fn divert(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
         if self.paused {
@@ -69,7 +93,8 @@ impl<S: Store> Table<S> {
         if self.waiting_ops.has_dropped(from) && dot.seq > self.seen_of(dot.origin) {
             return self.divert_after_pause(from, ops);
         }
-        // The ops that a leader passes on are ordered with its own by nothing but the link.
+        // Ops also wait behind earlier ops of the same link. Only the link orders the ops that a
+        // leader forwards with the leader's own.
         if is_in_turn(ops.first()?, |origin| self.seen_of(origin))
             && !self.waiting_ops.has_from(from)
         {
@@ -79,8 +104,9 @@ impl<S: Store> Table<S> {
         Some(OpArrival::Gap)
     }
 
-    /// Makes the first new ops of a link follow those that the pause has dropped. If these were
-    /// passed on for other origins, no gap in the sequence numbers shows that they are missing.
+    /// Makes the first ops of a link after a pause depend on the ops that the pause has dropped. If
+    /// those were forwarded for other origins, no gap in the sequence numbers would show that they
+    /// are missing.
     #[cold]
     fn divert_after_pause(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
         let after = [ops[0].after, self.waiting_ops.take_dropped(from).as_slice()].concat();
@@ -89,7 +115,8 @@ impl<S: Store> Table<S> {
         self.divert(from, &ops)
     }
 
-    /// Makes ops wait for the writes that they follow. Without room, applies them and all others.
+    /// Makes `ops` wait for the writes that they depend on. If the buffer is full, applies them and
+    /// all waiting ops instead.
     #[cold]
     fn wait_or_apply(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
         let buffer_bytes = self.buffer_limit();
@@ -110,16 +137,17 @@ impl<S: Store> Table<S> {
     #[inline]
     fn apply_in_turn(&mut self, from: Incarnation, op: &OpRef<'_>) -> OpArrival {
         let dot = op.entry.dot;
-        // Observe the stamp even if the op is ignored: later local writes must have higher stamps
-        // (rule 2).
+        // Observe the timestamp even if the op is ignored: later local writes must have higher
+        // timestamps (rule "Local writes").
         self.content.replica_mut().observe(op.entry.timestamp);
         let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
-            // The peer is not attached here yet, so the op was not taken in. A sync brings it.
+            // The peer is not attached here yet, so the op was not applied. A sync brings it.
             return OpArrival::Gap;
         };
         if is_new {
-            // The op may be that of another side's leader, or come from another site and not be
-            // passed on to a merging peer. So this node's next op has to name it (rule 16).
+            // The op may come from the leader of another side, or from another site without being
+            // forwarded to a merging peer. So this node's next op must name it as a dependency
+            // (rule "Catching up").
             if self.peers.has_merging_peers() {
                 self.content.replica_mut().note_unrelayed();
             }
@@ -133,8 +161,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Advances `seen` over an op that is next, although it is outside of its link's interval: the
-    /// attachment at the end of a hold overtakes the ops that were queued before the hold.
+    /// Advances `seen` over an op that is the next of its origin, although it is outside of its
+    /// link's received range. That happens when a blocked merge ends: the new `Attach` overtakes
+    /// ops that were queued before the merge was blocked.
     #[cold]
     fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> OpArrival {
         if dot.seq - seen > 1 {
@@ -145,7 +174,7 @@ impl<S: Store> Table<S> {
         OpArrival::InOrder
     }
 
-    /// Applies ops, and moves the horizon over those that are not in turn.
+    /// Applies ops even if they are not in turn, and raises the high-water mark accordingly.
     fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
         if self.is_remote(from) {
             self.content.replica_mut().note_unrelayed();
@@ -154,14 +183,14 @@ impl<S: Store> Table<S> {
         self.reflect(ops);
     }
 
-    /// Moves the horizon over ops that were applied, and over the writes that they follow.
+    /// Raises the high-water mark to the applied `ops`, and to the writes that they depend on.
     fn reflect(&mut self, ops: &[OpRef<'_>]) {
         let dots = ops.iter().flat_map(|op| op.after.iter().chain([&op.entry.dot]));
         self.content.replica_mut().raise_high_water_mark(dots.map(|dot| (dot.origin, dot.seq)));
     }
 
-    /// Applies the complete response of `peer` and the ops that follow it in one step, if the table
-    /// is whole afterwards.
+    /// Applies the buffered response of `peer` and the waiting ops in one step, if the table is
+    /// consistent afterwards. Otherwise returns [`FinishStep::Waits`].
     fn finish_at_once(&mut self, peer: Incarnation) -> FinishStep {
         let Some((theirs, high_water_mark)) = self.syncs.waiting(peer) else {
             return FinishStep::Nothing;
@@ -174,7 +203,8 @@ impl<S: Store> Table<S> {
         }
         let frames = self.waiting_ops.take(in_turn);
         self.content.replica_mut().begin(BatchKind::Long);
-        // The ops go first: unlike a chunk, an op tells the ledger what its writer has discarded.
+        // Apply the ops first. Unlike a chunk, an op says which versions its writer had seen, which
+        // the conflict log needs.
         for frame in &frames {
             let ops = frame.ops();
             if self.is_remote(frame.from) {
@@ -189,13 +219,13 @@ impl<S: Store> Table<S> {
         finished
     }
 
-    /// Bytes that the ops, and each sync, may keep from the readers. A table that is not whole has
-    /// nothing to gain by waiting.
+    /// Returns the bytes that waiting ops, and each sync, may buffer. A table that is closed or
+    /// already inconsistent gains nothing by buffering.
     fn buffer_limit(&self) -> usize {
         if self.is_open && self.is_consistent() { self.limits.one_step_bytes } else { 0 }
     }
 
-    /// Notes that clients use the table from now on. Before, no op and no sync waits.
+    /// Records that clients use the table from now on. Until then, no op and no sync is buffered.
     pub fn open(&mut self) {
         self.is_open = true;
         if self.is_consistent() {
@@ -203,8 +233,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Applies the ops that need not wait any more. Returns the peers whose ops have stopped
-    /// waiting since the last call: they need an acknowledgement.
+    /// Applies the waiting ops that are in turn now. Returns the peers whose ops have stopped
+    /// waiting since the last call, which the caller must acknowledge.
     pub fn release_ops(&mut self) -> BTreeSet<Incarnation> {
         if !self.waiting_ops.is_empty() {
             let frames = match self.is_consistent() {
@@ -224,8 +254,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Ends the waits of ops and syncs that have lasted for `timeout` milliseconds. The table is
-    /// catching up then.
+    /// Applies the ops and syncs that have waited for missing writes for `timeout` milliseconds.
+    /// The table is then catching up.
     pub fn end_waits(&mut self, now: Millis, timeout: u64) {
         self.syncs.end_waits(&mut self.content, now, timeout);
         if self.waiting_ops.is_overdue(now, timeout) {
@@ -235,40 +265,40 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// The ops that wait for writes that they follow: the peer that sent each, and its dot.
+    /// Returns the sender and the dot of each op that waits for missing writes.
     pub fn waiting_ops(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
         self.waiting_ops.iter()
     }
 
-    /// Returns true if the sync with `peer` that has just ended must be repeated for waiting ops:
-    /// its response may have begun before the peer had the writes that they follow.
+    /// Returns true if the sync with `peer` that has just ended must be repeated for waiting ops.
+    /// Its response may have begun before the peer had the writes that those ops depend on.
     ///
-    /// An op causes one repeat at most. A peer that only passes it on may lack those writes too.
+    /// An op causes at most one repetition, because a peer that only forwards the op may lack those
+    /// writes too.
     pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
         self.waiting_ops.take_repeat(peer)
     }
 
-    /// Returns true if the table holds whole transactions, each with all that it follows. Only
-    /// such a state may be saved.
+    /// Returns true if the table has only complete transactions, each with all writes that it
+    /// depends on. Only such a state may be saved.
     pub fn is_consistent(&self) -> bool {
         self.content.replica().is_consistent()
     }
 
-    /// Returns true while the table is not whole, and for a moment afterwards.
+    /// Returns true while the table is not consistent, and for a moment afterwards.
     pub fn is_catching_up(&self) -> bool {
         self.content.replica().high_water_mark().is_catching_up()
     }
 
-    /// The components of the horizon that `seen` does not cover.
+    /// The components of the high-water mark that `seen` does not cover.
     pub(crate) fn ahead(&self) -> VersionVector {
         self.content.replica().ahead()
     }
 
     /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
-    /// `may_arrive` tests the first missing write of an origin.
+    /// `may_arrive` is called with the first missing write of each origin.
     ///
-    /// Returns the writes that the table goes on without, if it has ended now. Usually there are
-    /// none.
+    /// If catching up ends now, returns the writes that are still missing. Usually there are none.
     pub fn end_catching_up(
         &mut self,
         now: Millis,
@@ -285,22 +315,21 @@ impl<S: Store> Table<S> {
     }
 }
 
-// MERGED: Links to peers: acknowledgements, reports, and the progress that follows from them (rules 3, 6).
-
 impl<S: Store> Table<S> {
-    /// Starts sending our ops to `peer`. Returns the number for the `Attach` message: our last op
-    /// that is not sent to the peer.
+    /// Starts sending this node's ops to `peer`. Returns the number for the `Attach` message: the
+    /// last op that the peer does not get on this link.
     pub fn attach(&mut self, peer: Incarnation) -> u64 {
         let base = self.resume();
         self.peers.attach(peer, base);
         base
     }
 
-    /// Notes that the ops go on to a peer that may have missed some. Returns the number for the
-    /// `Attach` message.
+    /// Records that ops are sent again to a peer that may have missed some. Returns the number for
+    /// the `Attach` message.
     pub fn resume(&mut self) -> u64 {
-        // That number shows no gap among the ops that a leader has passed on, such as those of
-        // other sites. Their origins may have lost their links to this node since.
+        // That number reveals no gap among the ops that a leader has forwarded, such as those of
+        // other sites, whose origins may have lost their links since. So the next op must name them
+        // as dependencies.
         if self.is_ordered {
             self.content.replica_mut().note_unrelayed();
         }
@@ -314,8 +343,9 @@ impl<S: Store> Table<S> {
         self.has_remote_peers() || !self.peers.gap().is_empty()
     }
 
-    /// Returns true if a linked peer may apply this node's next op long before the write `dot`,
-    /// which is on its way between two other sites, or waits for a sync.
+    /// Returns true if a linked peer may apply this node's next op long before the write `dot`.
+    /// That is possible if `dot` is still crossing between two other sites, or reaches the peer
+    /// only by a sync.
     pub fn may_overtake(&self, dot: Dot) -> bool {
         let is_crossing =
             self.has_remote_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
@@ -338,13 +368,14 @@ impl<S: Store> Table<S> {
         self.peers.get(peer).is_some()
     }
 
-    /// Notes where the ops of `peer` on the link start.
+    /// Handles the `Attach` message of `peer`: its next op on the link follows `seq`. Returns
+    /// [`OpArrival::Gap`] if ops were dropped.
     pub fn on_attach(&mut self, peer: Incarnation, seq: u64) -> OpArrival {
         let dropped = self.peers.on_attach(peer, seq, self.content.replica_mut());
         if dropped { OpArrival::Gap } else { OpArrival::InOrder }
     }
 
-    /// Forgets the state of the link to `peer`, which is gone. Events and reports that arrived
+    /// Forgets the state of the link to `peer`, which is gone. Versions and reports that arrived
     /// stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
         self.content.replica_mut().reclaimed_mut().note_possibly_shared();
@@ -380,7 +411,7 @@ impl<S: Store> Table<S> {
         self.peers.acked_by_all().unwrap_or_else(|| self.last_written())
     }
 
-    /// Sets the peers that no writer waits for: they are silent, or their links keep breaking.
+    /// Sets the peers that writers do not wait for, because they are unresponsive or flapping.
     pub fn set_skipped(&mut self, peers: BTreeSet<Incarnation>) {
         self.peers.set_skipped(peers);
     }
@@ -410,14 +441,14 @@ impl<S: Store> Table<S> {
         self.peers.get_mut(peer).is_some_and(|progress| progress.has_caught_up(last))
     }
 
-    /// Returns true if the ops of `peer` are taken in as they come: none before them is missing, no
-    /// sync with it is open, and the table is not paused.
+    /// Returns true if the ops of `peer` are applied as they arrive: none before them is missing,
+    /// no sync with the peer is open, and the table is not paused.
     pub fn is_current(&self, peer: Incarnation) -> bool {
         let is_contiguous = self.peers.get(peer).is_some_and(PeerProgress::is_contiguous);
         is_contiguous && !self.paused && self.sync_activity(peer).is_none()
     }
 
-    /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
+    /// Returns true if the op `dot` of a linked peer was applied, even if only beyond a gap.
     pub fn has_applied(&self, dot: Dot) -> bool {
         self.peers.has_applied(dot, self.content.replica())
     }
@@ -437,9 +468,9 @@ impl<S: Store> Table<S> {
         self.peers.iter().any(|(peer, _)| has_all(peer))
     }
 
-    /// Sets the other members of the cluster.
+    /// Sets the other nodes of the cluster.
     pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
-        // No member can send a strict table an older write.
+        // A strict table needs no stability, because no node can send it an older write.
         if !self.is_strict && others != *self.nodes() {
             self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
@@ -447,13 +478,13 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// The other members of the cluster.
+    /// The other nodes of the cluster.
     pub fn nodes(&self) -> &BTreeSet<Incarnation> {
         self.stability.nodes()
     }
 
-    /// Returns true if a counted report of `node` covers `writes`. This node then has all that
-    /// the member wrote before it had them (rule 6).
+    /// Returns true if a counted report of `node` covers `writes`. This node then also has
+    /// everything that `node` wrote before it got those writes (rule "Stability").
     pub fn is_confirmed_by(&self, node: Incarnation, writes: &VersionVector) -> bool {
         let replica = self.content.replica();
         writes.iter().all(|(origin, seq)| {
@@ -461,7 +492,7 @@ impl<S: Store> Table<S> {
         })
     }
 
-    /// Sets the roster of the cluster, which the table only keeps for its writers.
+    /// Stores the roster of the cluster for the table's writers. The table itself does not use it.
     pub fn set_roster(&mut self, roster: Arc<Roster>) {
         self.roster = roster;
     }
@@ -471,8 +502,8 @@ impl<S: Store> Table<S> {
         &self.roster
     }
 
-    /// Returns true if a member of the cluster may be on another side of a network partition: it
-    /// has no link to this node, or their merge has not ended.
+    /// Returns true if a node of the cluster may be on another side of a network partition: it has
+    /// no link to this node, or their merge has not ended.
     #[inline]
     pub fn lacks_nodes(&self) -> bool {
         self.peers.has_merging_peers() || self.absent().next().is_some()
@@ -483,8 +514,8 @@ impl<S: Store> Table<S> {
         self.peers.set_has_merging_peers(has_merging_peers);
     }
 
-    /// Returns true if a member without a link has reported the write `dot`, or if the write comes
-    /// from a process without a link.
+    /// Returns true if a node without a link may have the write `dot`: it has reported the write,
+    /// or the write's origin has no link either.
     pub fn absent_may_have(&self, Dot { origin, seq }: Dot) -> bool {
         let is_foreign = origin != self.me() && !self.is_attached(origin);
         self.absent().any(|node| is_foreign || self.stability.seq_of(node, origin) >= seq)
@@ -494,10 +525,10 @@ impl<S: Store> Table<S> {
         self.stability.nodes().iter().copied().filter(|node| !self.is_attached(*node))
     }
 
-    /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
+    /// Applies a report: the node `about` has seen `changes`, in addition to its earlier reports.
     ///
-    /// Returns true if `about` has seen an event that this node lacks, and there is no link to the
-    /// event's origin. Only a sync with the peer that sent the report will bring it.
+    /// Returns true if `about` has a write that this node lacks, and whose origin sends no ops
+    /// here. Only a sync with the sender of the report will bring that write.
     pub fn on_report(
         &mut self,
         about: Incarnation,
@@ -514,7 +545,8 @@ impl<S: Store> Table<S> {
         let reported_seq = changes.seq_of(me).min(self.last_written());
         match self.peers.get_mut(about) {
             Some(progress) => progress.on_reported(reported_seq),
-            // The member gets writes through other nodes, and no link here breaks when that ends.
+            // That node gets writes through other nodes. No link here breaks when it is cut off, so
+            // assume that it may be cut off with any write.
             None => self.content.replica_mut().reclaimed_mut().note_possibly_shared(),
         }
         let is_news = |(origin, seq)| seq > self.stability.seq_of(about, origin);
@@ -552,7 +584,7 @@ impl<S: Store> Table<S> {
         self.stability.behind(peer, now)
     }
 
-    /// Returns true if `peer` is known to have seen an event that we have not.
+    /// Returns true if the other node is known to have a write that this node lacks.
     pub fn is_behind(&self, peer: Incarnation) -> bool {
         self.stability.is_behind(peer)
     }
@@ -567,14 +599,11 @@ impl<S: Store> Table<S> {
         self.stability.difference(peer, self.content.replica())
     }
 
-    /// The sequence number up to which the dots of `origin` are stable: every member has seen them.
+    /// The sequence number up to which the dots of `origin` are stable: every node has seen them.
     pub fn stable(&self, origin: Incarnation) -> u64 {
         self.stability.stable(origin, self.content.replica())
     }
 }
-
-// MERGED: The syncs of a table (rule 4): the requests of this node, and the responses to requests of
-// peers.
 
 impl<S: Store> Table<S> {
     /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
@@ -598,17 +627,18 @@ impl<S: Store> Table<S> {
         self.syncs.last_activity(peer)
     }
 
-    /// Notes that a message of `peer` is arriving, which may belong to the open sync.
+    /// Records that a message of `peer` is arriving. It may belong to the open sync, which
+    /// therefore must not time out.
     pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
         self.syncs.note_activity(peer, now);
     }
 
-    /// The aim of the open sync with `peer`, if it has that session number.
+    /// The goal of the open sync with `peer`, if it has this session number.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
         self.syncs.goal(peer, session)
     }
 
-    /// The last step that the sync with `peer` reached.
+    /// The stage of the sync with `peer`.
     pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
         self.syncs.sync_stage(peer)
     }
@@ -623,19 +653,19 @@ impl<S: Store> Table<S> {
         self.syncs.may_have_cut(key)
     }
 
-    /// Returns true if the write `dot` may have overtaken a sync, which then still has to bring the
-    /// older records of its key.
+    /// Returns true if the write `dot` may have arrived as an op ahead of a sync, which then still
+    /// has to bring the older records of its key.
     pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
         dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
     }
 
-    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
-    /// 4e).
+    /// Abandons the sync with `peer`. The versions that have arrived stay, and `seen` does not
+    /// advance.
     pub fn abandon(&mut self, peer: Incarnation) {
         self.syncs.abandon(peer);
     }
 
-    /// Abandons a join with `peer` if this table has meanwhile got all of its writes from
+    /// Abandons a merge with `peer` if this table has meanwhile got all of its writes from
     /// elsewhere.
     pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {
         if self.syncs.merging_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
@@ -643,13 +673,13 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the response to a join with `peer` has begun, and has not ended.
+    /// Returns true if the response to a merge with `peer` has begun, and has not ended.
     pub(crate) fn is_receiving_from(&self, peer: Incarnation) -> bool {
         self.syncs.merging_writes(peer).is_some()
     }
 
-    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
-    /// at least `min_entries` of that join are still to come.
+    /// Returns another peer whose running merge makes the merge `session` with `peer` redundant, if
+    /// at least `min_entries` of that merge are still to come.
     pub(crate) fn find_source(
         &self,
         (peer, session): (Incarnation, u64),
@@ -659,8 +689,8 @@ impl<S: Store> Table<S> {
         self.syncs.find_source((peer, session), min_entries, now)
     }
 
-    /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
-    /// abandons it. A sync in its final phase needs no more messages, so it goes on.
+    /// Returns true if the sync with `peer` has had no message for `timeout` milliseconds, and then
+    /// abandons it. A sync in its final phase needs no more messages, so it continues.
     pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
         let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
@@ -669,11 +699,11 @@ impl<S: Store> Table<S> {
         is_silent
     }
 
-    /// Takes in the first message of a response: the peer's `seen` as a difference from ours at the
+    /// Applies the first message of a response: the peer's `seen` as a difference from ours at the
     /// request, the peer's clock, and the number of entries to come.
     pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &SyncBegin, now: Millis) {
         // `seen` of the peer may cover a delete whose tombstone is gone. Only its clock still has
-        // the stamp, and later writes here must be newer.
+        // the timestamp, and later writes here must be newer.
         self.content.replica_mut().observe(begin.clock);
         // The beginning of a response is also the peer's first report. Later reports only name what
         // has changed since.
@@ -682,10 +712,12 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Makes the join with `peer` only measure its response from `chunk` on, unless that fits
-    /// `memory`: all the rest, or only the chunk if the join `is_admitted` (rule 19).
+    /// Turns the merge with `peer` into a size estimate, if `chunk` or the rest of the response
+    /// does not fit into `memory`. If an earlier estimate has admitted the merge (`is_admitted`),
+    /// only the chunk must fit.
     ///
-    /// Returns the bytes that the join is expected to add after `chunk`.
+    /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
+    /// merge.
     pub fn check_memory(
         &mut self,
         (peer, session): (Incarnation, u64),
@@ -696,8 +728,9 @@ impl<S: Store> Table<S> {
         self.syncs.check_memory(&self.content, (peer, session), chunk, memory, is_admitted)
     }
 
-    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
-    /// anything to prune. The join should then evict at once, so the table must be able to.
+    /// Returns true if the merge with `peer` does not fit into `memory`, and a size estimate would
+    /// find hardly anything to prune. The merge must then evict keys, so call this only for a table
+    /// that can evict.
     pub(crate) fn skip_estimate(
         &mut self,
         (peer, session): (Incarnation, u64),
@@ -707,13 +740,14 @@ impl<S: Store> Table<S> {
         self.syncs.skip_estimate(&mut self.content, (peer, session), chunk, memory)
     }
 
-    /// Makes the steps after [`FinishStep::Estimated`] remove the records that are dead at `peer`,
-    /// unless it has new entries for their keys.
+    /// Makes the steps after [`FinishStep::Estimated`] remove the records that are dead on `peer`,
+    /// except for keys for which the peer has new versions.
     pub fn prune(&mut self, peer: Incarnation) {
         self.syncs.prune(&mut self.content, peer);
     }
 
-    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them.
+    /// Handles a chunk of a sync response. Returns the exclusive writes in the chunk, if the goal
+    /// is [`SyncGoal::Override`].
     pub fn on_chunk(
         &mut self,
         peer: Incarnation,
@@ -725,7 +759,8 @@ impl<S: Store> Table<S> {
         self.syncs.on_chunk(&mut self.content, (peer, session), chunk, buffer_bytes, now)
     }
 
-    /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
+    /// Stores the last message of a sync response. Call [`Table::finish_step`] repeatedly to apply
+    /// it.
     pub fn on_done(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
         self.syncs.on_done(&self.content, peer, session, end, now);
     }
@@ -745,7 +780,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if the peers must be offered a sync, because this table has kept or restored a
-    /// reclaimed record since the last call (rule 18).
+    /// reclaimed record since the last call (rule "Expired collections").
     pub(crate) fn take_restore_syncs(&mut self) -> bool {
         let kept = self.content.take_restore_syncs();
         if kept == RestoreSyncs::OfferAndRequest {
@@ -754,20 +789,21 @@ impl<S: Store> Table<S> {
         kept != RestoreSyncs::Nothing
     }
 
-    /// Notes that `peer` offers a sync. Even a table without reclaimed dots takes it: it may be
-    /// about to adopt those of a third node.
+    /// Records that `peer` offers a sync. Even a table without reclaimed dots accepts, because it
+    /// may be about to adopt those of a third node.
     pub(crate) fn on_offer(&mut self, peer: Incarnation) {
         if self.is_attached(peer) {
             self.syncs.on_offer(peer);
         }
     }
 
-    /// Returns true if a sync with `peer` is due for the sake of reclaimed records.
+    /// Returns true if a sync with `peer` is due in order to restore reclaimed records.
     pub(crate) fn has_offer(&self, peer: Incarnation) -> bool {
         self.syncs.has_offer(peer)
     }
 
-    /// Leaves the offer of `peer` to the leader, which offers in turn what it has restored.
+    /// Drops the offer of `peer`, which is in another site. The leader syncs with that peer, and
+    /// then offers what it has restored.
     pub(crate) fn decline_offer(&mut self, peer: Incarnation) {
         self.syncs.decline_offer(peer);
     }
@@ -777,11 +813,11 @@ impl<S: Store> Table<S> {
         !self.syncs.is_idle() && !self.reclaimed().is_empty()
     }
 
-    /// Begins the response to a request of `peer`, and returns its first message. An older response
-    /// to the same peer is abandoned.
+    /// Begins the response to a request of `peer`: copies `seen` and the live dots in one step, and
+    /// returns the first message. An older response to the same peer is abandoned.
     ///
-    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
-    /// origins.
+    /// If the digest of the omitted origins differs here, returns [`SyncBody::NeedOrigins`]
+    /// instead.
     pub fn begin_response(
         &mut self,
         peer: Incarnation,
@@ -806,7 +842,7 @@ impl<S: Store> Table<S> {
         self.response_step_within(peer, usize::MAX)
     }
 
-    /// Does the same, but adds no further key to a chunk that has `max_bytes`.
+    /// Does the same as [`Table::response_step`], but ends a chunk at `max_bytes`.
     pub(crate) fn response_step_within(
         &mut self,
         peer: Incarnation,
@@ -815,12 +851,6 @@ impl<S: Store> Table<S> {
         self.responses.step(&mut self.content, peer, self.limits.chunk_bytes.min(max_bytes))
     }
 }
-
-// MERGED: Snapshots: a table is recorded, and later filled from the recording.
-//
-// A recording has the form of a sync response (rule 4) to a peer that has nothing, but all of it
-// is of one moment. It is replayed by the code of a sync, which advances `seen` last. A value that
-// was deleted after that moment is removed by the first sync, as on a node that was away.
 
 /// Result of replaying one message of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -834,8 +864,8 @@ pub enum ReplayStep {
 }
 
 impl<S: Store> Table<S> {
-    /// Returns the messages that open a recording of the table as it is now, and the one that
-    /// closes it. Between them belong chunks with all entries that the store holds now.
+    /// Returns the first messages and the last message of a snapshot of the table as it is now. The
+    /// caller must put chunks with all of the store's current versions between them.
     pub fn record(&self) -> (Vec<SyncBody>, SyncBody) {
         let origins = self.origins();
         let mut opening = vec![SyncBody::Begin(SyncBegin {
@@ -855,18 +885,19 @@ impl<S: Store> Table<S> {
             opening.push(SyncBody::Chunk(Chunk { requests, ..Chunk::default() }));
             next = after;
         }
-        // Live dots tell an asker what to remove, and a replay finds an empty table.
+        // Live dots tell a requester what to remove. A replay starts with an empty table, so it
+        // needs none.
         let pending_removals = origins.pending_removals();
         let reclaimed = self.reclaimed().to_dots();
         let leases = self.content.replica().lease_notes();
         (opening, SyncBody::End(SyncEnd { live: Vec::new(), pending_removals, reclaimed, leases }))
     }
 
-    /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.
-    /// The last message costs a walk over the table.
+    /// Replays one message of a snapshot. No sync and no write may change the table during a
+    /// replay. The last message costs a walk over the table.
     pub fn replay(&mut self, now: Millis, body: SyncBody) -> ReplayStep {
         let is_open = self.sync_activity(SNAPSHOT_PEER).is_some();
-        // No other sync runs during a replay, so the last session is that of the recording.
+        // No other sync runs during a replay, so the last session is that of the snapshot.
         let session = self.syncs.last_session();
         match body {
             SyncBody::Begin(begin) if !is_open => {

@@ -1,7 +1,13 @@
-//! Strict tables, whose writes come from a log that all nodes apply in one order (rule 17).
+//! The methods of [`Table`] for strict tables, whose writes come from the Raft log
+//! (rule "Strict tables").
 //!
-//! Each write of the log takes the next dot of [`Incarnation::LOG`] and the next stamp, whatever it
-//! finds. So dots and stamps are equal on all nodes, although each frees expired records by itself.
+//! All nodes apply the same writes in the same order, so a strict table has no ops, syncs, siblings
+//! or tombstones. Each write takes the next dot of [`Incarnation::LOG`] and the next timestamp,
+//! even a delete of a missing key. For example, node A may already have freed an expired key that
+//! node B still has. Both count a `DEL` of that key as a write.
+//!
+//! Invariant: a write of the log has the same dot and timestamp on all nodes. So installing a Raft
+//! snapshot only has to replace the records whose dots differ.
 
 use super::Table;
 use crate::causality::{Dot, DotSet};
@@ -12,7 +18,7 @@ use crate::time::{Millis, Timestamp};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-/// The bits of a stamp that count the writes of one millisecond.
+/// The bits of a timestamp that count the writes of one millisecond.
 const TIMESTAMP_COUNTER: u64 = 0xffff;
 
 /// The writes of the log that a snapshot has brought so far.
@@ -25,7 +31,8 @@ impl<S: Store> Table<S> {
         self.seen_of(Incarnation::LOG)
     }
 
-    /// Makes the next writes of the log, at its time `now`. Readers see all of them at once.
+    /// Applies the next writes of the log, with the log's time `now`. Readers see all of them at
+    /// once.
     pub fn write_from_log<'c>(
         &mut self,
         now: Millis,
@@ -40,7 +47,8 @@ impl<S: Store> Table<S> {
         }
         for (key, change) in changes {
             let dot = Dot { origin: Incarnation::LOG, seq: self.last_log_seq() + 1 };
-            // A lifetime hides members by their stamps, which must stay in their millisecond.
+            // A TTL record hides elements by their timestamps, so the counter must not overflow
+            // into the next millisecond.
             let timestamp = Timestamp(
                 (self.last_timestamp().0 + 1).clamp(now.0 << 16, now.0 << 16 | TIMESTAMP_COUNTER),
             );
@@ -51,14 +59,16 @@ impl<S: Store> Table<S> {
                 Change::UpdateTtl { expires, .. } => {
                     self.store()
                         .entries(key, &mut |stored| meta.original = Some(stored.original()));
-                    // The last stamp of a millisecond may stand for many writes.
+                    // Many writes may share the last timestamp of a millisecond, so it does not
+                    // identify the original.
                     meta.original.take_if(|original| {
                         original.timestamp.0 & TIMESTAMP_COUNTER == TIMESTAMP_COUNTER
                     });
                     expires
                 }
                 Change::Delete | Change::DeleteOwned { .. } | Change::WeakDelete => None,
-                // No other node can have renewed the record, so its dot need not be kept.
+                // No other node can have extended the TTL concurrently, so the dot need not stay
+                // restorable.
                 Change::Reclaim { deadline } => {
                     self.content.prepare_reclaim(key, deadline);
                     None
@@ -75,9 +85,10 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Makes `key` hold this entry and no other.
+    /// Makes `entry` the only version of `key`. `None` deletes the key.
     fn replace_from_log(&mut self, key: &[u8], entry: Option<EntryRef<'_>>) {
-        // Watchers must not take a member that a clear marker has removed for a value.
+        // Free an element that a range tombstone has deleted first, so that watchers do not take it
+        // for the old value.
         if !self.content.replica().range_tombstones().is_empty() {
             self.content.free(key);
         }
@@ -90,22 +101,25 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Leaves out `count` numbers of the log.
+    /// Skips `count` sequence numbers of the log.
     pub fn skip_log_seqs(&mut self, count: u64) {
         let seq = self.last_log_seq() + count;
         self.content.replica_mut().advance(Incarnation::LOG, seq);
     }
 
-    /// Begins to replace the content by that of a snapshot, which may even be of an earlier state.
-    /// Call [`Table::install`] for its entries, [`Table::uninstall`] until that ends, and then
-    /// [`Table::end_install`]. Watchers get the difference. The table is catching up meanwhile.
+    /// Begins to replace the content by that of a Raft snapshot, which may even be of an earlier
+    /// state.
+    ///
+    /// Call [`Table::install`] for each version of the snapshot, [`Table::uninstall`] until it
+    /// returns `None`, and then [`Table::end_install`]. Watchers get the difference. The table is
+    /// catching up meanwhile.
     pub fn begin_install(&mut self) -> InstalledDots {
         self.content.replica_mut().rewind(Incarnation::LOG);
         self.content.replica_mut().raise_high_water_mark([(Incarnation::LOG, 1)]);
         InstalledDots::default()
     }
 
-    /// Takes in an entry of the snapshot.
+    /// Applies an entry of the snapshot.
     pub fn install(&mut self, installed: &mut InstalledDots, key: &[u8], entry: EntryRef<'_>) {
         if entry.value.is_some() {
             installed.0.insert(entry.dot.seq);
@@ -128,10 +142,11 @@ impl<S: Store> Table<S> {
         next
     }
 
-    /// Continues the log after the snapshot, whose last write had this number and stamp.
+    /// Continues the log after the snapshot, whose last write had this number and timestamp.
     pub fn end_install(&mut self, last_seq: u64, timestamp: Timestamp) {
         let replica = self.content.replica_mut();
-        // The writes that were removed as later than the snapshot will come again.
+        // Writes that were later than the snapshot have been removed. The log will bring their dots
+        // again, so they must not count as dead.
         replica.rewind(Incarnation::LOG);
         replica.claim(Incarnation::LOG, last_seq);
         replica.observe(timestamp);

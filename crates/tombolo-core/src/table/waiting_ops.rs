@@ -1,7 +1,16 @@
-//! Ops that arrived before writes that they follow. They wait for those writes (rule 16).
+//! Ops that have arrived before writes that they depend on, and wait for those writes
+//! (rule "Catching up").
 //!
-//! An op that waits is like one that is still on its way: it is not acknowledged, and it is lost
-//! with its link.
+//! Suppose that node C gets the op B.3 of a new leader, which depends on A.8 of the previous
+//! leader. If C applied B.3 at once, its readers would see a state that never existed on a leader.
+//! So B.3 waits here until A.8 has arrived. The table limits both the size and the duration of that
+//! wait.
+//!
+//! An op is *in turn* once all its dependencies are applied. A waiting op is like one that is still
+//! in flight: it is not acknowledged, and it is lost with its link.
+//!
+//! Invariant: the ops of one link leave in the order of their arrival, and the ops of one
+//! transaction leave together.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::Entry;
@@ -15,7 +24,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::mem;
 
-/// The ops that wait, in the order of their arrival.
+/// The waiting ops, in the order of their arrival.
+///
+/// Invariant: `bytes` is the total size of `frames`, and `senders` has exactly their senders.
 #[derive(Default, Debug)]
 pub struct WaitingOps {
     frames: Vec<OpFrame>,
@@ -24,11 +35,12 @@ pub struct WaitingOps {
     senders: BTreeSet<Incarnation>,
     /// The peers whose ops have stopped waiting, and were not acknowledged since.
     unacknowledged: BTreeSet<Incarnation>,
-    /// The ops that a pause has dropped, by the peer that sent them. Its next op follows them.
+    /// The ops that a pause of the table has dropped, by the peer that sent them. That peer's next
+    /// op depends on them.
     dropped: BTreeMap<Incarnation, VersionVector>,
 }
 
-/// One op, or the ops of one batch.
+/// One op, or the ops of one transaction.
 #[derive(Debug)]
 pub struct OpFrame {
     /// The peer that sent the ops.
@@ -51,7 +63,8 @@ struct OwnedOp {
     request: Option<ExecutedRequest>,
 }
 
-/// Returns true if a table that has `seen` lacks no write that `op` follows.
+/// Returns true if `op` can be applied at once: `seen` covers all writes that it depends on, or
+/// covers the op itself.
 #[inline]
 pub fn is_in_turn(op: &OpRef<'_>, seen: impl Fn(Incarnation) -> u64) -> bool {
     let Dot { origin, seq } = op.entry.dot;
@@ -65,7 +78,7 @@ impl WaitingOps {
         self.frames.is_empty()
     }
 
-    /// The ops that wait: the peer that sent each, and its dot.
+    /// Returns the sender and the dot of each op that waits for missing writes.
     pub fn iter(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
         self.frames.iter().flat_map(|it| it.ops.iter().map(|op| (it.from, op.entry.dot)))
     }
@@ -90,14 +103,16 @@ impl WaitingOps {
         true
     }
 
-    /// Returns true if ops from `peer` wait that have arrived since the last call.
+    /// Returns true if ops from `peer` wait for which no sync was repeated yet, and marks them as
+    /// repeated.
     pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
         let last = self.frames.iter_mut().rfind(|frame| frame.from == peer);
         last.is_some_and(|frame| !mem::replace(&mut frame.has_repeated, true))
     }
 
-    /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions
-    /// of their frames, in that order. The frames of one link keep theirs.
+    /// Finds the frames that could be applied one after the other, starting from `seen`, and raises
+    /// `seen` over them. Returns their positions in that order. The frames of one link keep their
+    /// order.
     pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
         let mut order = Vec::new();
         let mut left: Vec<usize> = (0..self.frames.len()).collect();
@@ -117,14 +132,15 @@ impl WaitingOps {
                 }
                 !goes
             });
-            // A frame may follow one that arrived later, on another link.
+            // Repeat until nothing changes: a frame may depend on one that arrived later, on
+            // another link.
             if left.len() == before {
                 return order;
             }
         }
     }
 
-    /// Takes the frames that are in turn after `seen`, in the order in which they are.
+    /// Takes the frames that can be applied after `seen`, in an order in which each is in turn.
     pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<OpFrame> {
         let order = self.follow(&mut seen);
         self.take(order)
@@ -168,14 +184,14 @@ impl WaitingOps {
         self.bytes = self.frames.iter().map(|frame| frame.bytes).sum();
     }
 
-    /// Drops all ops, although their links stay.
+    /// Drops all waiting ops, because the table is paused. Their links stay.
     pub fn drop_all(&mut self) {
         let before = mem::take(self);
         self.dropped.clone_from(&before.dropped);
         before.iter().for_each(|(from, dot)| self.note_dropped(from, dot));
     }
 
-    /// Notes that the op `dot`, which `peer` has sent, was not taken in.
+    /// Notes that the op `dot`, which `peer` has sent, was not applied.
     pub fn note_dropped(&mut self, peer: Incarnation, dot: Dot) {
         self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
     }

@@ -1,7 +1,17 @@
-//! The first filling of one table (rule 1).
+//! The initial sync: the first copy of a table to a node that does not have it
+//! (rule "Joining a cluster").
 //!
-//! An empty table is filled by one peer, or by several at once, a part of the keys from each.
-//! Afterwards it syncs with one peer after the other, so that hardly any record is sent twice.
+//! Suppose that node D joins A, B and C. If D requested an ordinary sync from each, it would get
+//! the entire table three times. Instead:
+//!
+//! 1. D requests one *part* of the keys from each peer, so the three transfers run in parallel.
+//!    These parts do not advance `seen`.
+//! 2. D then runs an ordinary sync with one peer. That sends only the writes that the parts have
+//!    missed, and advances `seen`.
+//! 3. D syncs with the other peers, which by then have little to send.
+//!
+//! With a single source, step 1 is skipped. Peers with an open copy are preferred, and so are those
+//! of the node's own site. A table that was restored from a snapshot starts at step 2.
 
 use super::Replication;
 use crate::id::{Incarnation, TableId};
@@ -14,10 +24,10 @@ use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// The progress of a table from empty to complete.
+/// The progress of one table's initial sync.
 #[derive(Default, Debug)]
 pub(crate) struct InitialSync {
-    /// True once the filling has begun, or the table was restored from a snapshot.
+    /// True once the initial sync has begun, or the table was restored from a snapshot.
     begun: bool,
     /// The peers that are still sending their part.
     parts: BTreeSet<Incarnation>,
@@ -32,7 +42,7 @@ pub(crate) struct InitialSync {
 }
 
 impl InitialSync {
-    /// Begins the filling, with a part from each of `parts` if there are any.
+    /// Begins the initial sync, with a part from each peer in `parts`, if there are any.
     pub(crate) fn begin(&mut self, parts: &[Incarnation]) {
         assert!(!self.begun && !self.synced, "a table is filled once");
         self.begun = true;
@@ -82,7 +92,7 @@ impl InitialSync {
         self.synced
     }
 
-    /// Returns true if the table was synced with an open copy, which has the content of the whole
+    /// Returns true if the table was synced with an open copy, which has the content of the entire
     /// cluster.
     pub(crate) fn has_synced_with_open(&self) -> bool {
         self.synced_with_open
@@ -94,26 +104,26 @@ impl InitialSync {
     }
 }
 
-// MERGED: The first filling of a table (rule 1).
-
-/// `is_open` is true for a peer whose copy of the table is open.
+/// The steps of the initial sync. In all of them, `is_open` is true for a peer whose copy of the
+/// table is open.
 impl Replication {
     pub(super) fn is_past_initial_sync(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         self[id].initial_sync.has_synced() || cx.catalog[id].writable
     }
 
-    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. No
-    /// filling takes place between two nodes that both have not joined.
+    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. Two
+    /// nodes that both have not joined are no sources for each other.
     pub(crate) fn is_in_initial_sync(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         !self.is_past_initial_sync(cx, id) && self[id].peers().any(|peer| cx.may_sync_from(peer))
     }
 
-    /// Returns true if the filling of a table has not even begun.
+    /// Returns true if the initial sync of a table has not even begun.
     pub(crate) fn is_empty(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         !self.is_past_initial_sync(cx, id) && !self[id].initial_sync.has_begun()
     }
 
-    /// Notes that a snapshot replaces the first filling.
+    /// Records that the table has the content of a snapshot, so that it needs no parts from its
+    /// peers.
     pub(crate) fn on_restored(&mut self, id: TableId) {
         self.of(id).initial_sync.begin(&[]);
         self.restored.insert(id);
@@ -160,8 +170,8 @@ impl Replication {
         state.initial_sync.skip(skipped);
     }
 
-    /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
-    /// if no copy is open.
+    /// Begins the initial sync of an empty table, if there are sources: the peers whose copy is
+    /// open, or all peers if no copy is open.
     pub(crate) fn begin_initial_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -172,8 +182,8 @@ impl Replication {
         let (open, closed) = self.initial_sources(cx, id, &is_open);
         let is_new = |link: &Link| now.since(link.since) < cx.settings.startup_timeout;
         let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
-        // Without waiting for more open copies, a new node would be filled by one peer alone, which
-        // takes longer.
+        // Wait a little for more open copies. Otherwise a new node would copy everything from one
+        // peer, which takes longer.
         if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
             return;
         }
@@ -181,8 +191,9 @@ impl Replication {
             return;
         }
         let mut sources = if open.is_empty() { closed } else { open };
-        // Only a join is checked against the memory. Each peer has found room for this table, so it
-        // fits unless other tables take much here (rule 19).
+        // Only an ordinary sync is checked against the memory limit, and parts are not. The table
+        // fits on each peer, so it fits here too, unless other tables already use much memory
+        // (rule "Memory for a sync").
         let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
         if sources.len() > 1
             && self.has_content(cx, id)
@@ -211,8 +222,8 @@ impl Replication {
         }
     }
 
-    /// Splits the peers that may fill a table into those with an open copy and the others. Of each
-    /// kind, those of other sites are left out if this site has any.
+    /// Returns the possible sources of an initial sync: those with an open copy, and the others. In
+    /// each list, peers of other sites are left out if this site has any.
     fn initial_sources(
         &self,
         cx: &Context<impl TableHost>,
@@ -229,7 +240,8 @@ impl Replication {
         (nearest(open), nearest(closed))
     }
 
-    /// Asks one peer for the rest of a first filling, unless a sync is under way already.
+    /// Requests the ordinary sync that completes the initial sync from one peer, unless a sync is
+    /// under way already.
     pub(crate) fn request_first_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -243,7 +255,7 @@ impl Replication {
         {
             return;
         }
-        // A single sync with an open copy is enough, because it has the content of the whole
+        // A single sync with an open copy is enough, because that has the content of the entire
         // cluster.
         let (open, closed) = self.initial_sources(cx, id, is_open);
         if let Some(peer) = open.first().or(closed.first()) {
@@ -252,12 +264,14 @@ impl Replication {
     }
 }
 
-/// Returns true if this node and a lower one of its site are both new. The lower one is filled from
-/// afar, and then fills this node (rule 21).
+/// Returns true if this node and a node of its site with a lower id are both new. That node copies
+/// the table from the other site, and this node then copies it from that node. So the table crosses
+/// between the sites once (rule "Sites").
 fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
     let goes_first = |link: &Link| match link.join {
         Some(JoinState::Joining) => true,
-        // It may have no other way into the cluster than this node.
+        // Limit the wait for a peer that is still searching, because this node may be its only way
+        // into the cluster.
         Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.startup_timeout,
         Some(JoinState::Joined) | None => false,
     };

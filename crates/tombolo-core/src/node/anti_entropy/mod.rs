@@ -1,4 +1,50 @@
-//! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
+//! Decides when each table syncs with which peer (rule "Syncs"). The module `sync` has the exchange
+//! itself.
+//!
+//! There is no sync on a timer: a healthy cluster compares nothing. A table requests a sync from a
+//! peer when:
+//!
+//! - the two begin to replicate the table, for example on a new link;
+//! - the peer's ops have a gap;
+//! - the peer's reports have been ahead for `sync_interval`;
+//! - the peer offers to restore reclaimed records; or
+//! - both have seen the same writes, but their fingerprints have differed for five intervals.
+//!
+//! A sync whose response stalls is requested again. `initial_sync.rs` has the first copy of an
+//! empty table, `reports.rs` the reports of `seen`, and `turns.rs` the order of concurrent syncs.
+//!
+//! # Memory
+//!
+//! The merges of several tables run side by side. Suppose that the tables `a` and `b` need 60 MB
+//! each, and that 100 MB are free. If each merge looked only at the free memory, both would begin,
+//! and both would stop half merged, with parts of transactions.
+//!
+//! So a merge *reserves* the bytes that it still expects to add, and the merges of other tables
+//! count them as used (rule "Memory for a sync"). Here `a` is merged completely, and the merge of
+//! `b` is blocked before it has changed anything. The merges of one table do not count each other's
+//! bytes, because they mostly bring the same records.
+//!
+//! # Duplicate syncs
+//!
+//! A large difference is fetched from one peer, even if several peers have it.
+//!
+//! Suppose that node A was cut off while B, C and D took a gigabyte of writes. When the links come
+//! back, A requests a sync from each of them. Three gigabytes would cross the network, and on a
+//! thin path the three transfers would overflow the router's queue. The lost packets then delay the
+//! writes of B, C and D, which wait for A's acknowledgements.
+//!
+//! So A cancels a large first sync if another running merge brings nearly the same writes, and is
+//! not much slower. That merge is the *source* of the cancelled one. A requests the cancelled sync
+//! again once the source has delivered all entries, has broken off, or is unresponsive. The second
+//! response lacks all that A has received meanwhile, so it is usually tiny.
+//!
+//! Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
+//!
+//! # Sites
+//!
+//! In a zonal table, a difference should cross the line between two sites only once. So only the
+//! leader of a site syncs with the peers of other sites, one after the other (rule "Sites"). For
+//! its followers, it is the *gateway* to those peers.
 
 pub(crate) mod initial_sync;
 pub(crate) mod reports;
@@ -62,7 +108,7 @@ impl SyncWindow {
     pub const UNLIMITED: SyncWindow = SyncWindow { is_full: false, chunk_bytes: usize::MAX };
 }
 
-/// The replication of all tables.
+/// The anti-entropy state of all tables.
 #[derive(Default, Debug)]
 pub(super) struct Replication {
     tables: BTreeMap<TableId, TableReplication>,
@@ -72,12 +118,13 @@ pub(super) struct Replication {
     ///
     /// Invariant: each is in `responding`, and has sent less than [`SMALL_RESPONSE_BYTES`].
     small_responses: BTreeMap<(Incarnation, TableId), usize>,
-    /// For each peer, the order in which its responses are worked on.
+    /// For each peer, the order in which the responses to it get their steps.
     response_turns: BTreeMap<Incarnation, SyncTurns>,
-    /// The responses that have arrived, and whose end is being applied.
+    /// The syncs whose response has arrived completely, and whose final phase is under way.
     finishing: BTreeSet<(Incarnation, TableId)>,
     finish_turns: SyncTurns,
-    /// The bytes that each running join is expected to add to its table (rule 19).
+    /// The bytes that each running merge is expected to add to its table
+    /// (rule "Memory for a sync").
     reserved: BTreeMap<(Incarnation, TableId), u64>,
     /// The tables that have the content of a snapshot, and were not synced yet.
     restored: BTreeSet<TableId>,
@@ -85,26 +132,27 @@ pub(super) struct Replication {
     has_restored: bool,
 }
 
-/// The replication of one table.
+/// The anti-entropy state of one table.
 #[derive(Default, Debug)]
 pub(super) struct TableReplication {
     /// The linked peers that replicate the table, each with true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
-    /// The peers that were met while this copy was open.
+    /// The peers that began to replicate the table while this copy was open.
     met_open: BTreeSet<Incarnation>,
     admitted: BTreeMap<Incarnation, Admission>,
     /// The peers whose first sync was cancelled, each with the peer that sends the same writes.
     sources: BTreeMap<Incarnation, Incarnation>,
     initial_sync: InitialSync,
     reports: Reports,
-    /// The peers that have seen the same writes and yet have another fingerprint. For each, the
-    /// time at which this was noticed, the difference, and the number of values that had expired.
+    /// The peers that have seen the same writes, but have another fingerprint. Each has the time at
+    /// which that was noticed, the difference of the fingerprints, and the number of values that
+    /// had expired here.
     differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
-    /// For each peer in another site that has reported: its first report, until this copy has those
-    /// writes.
+    /// For each peer in another site that has reported: the writes of its first report, or `None`
+    /// once this copy has them.
     caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
-    /// The peer in another site that was asked for a sync last.
+    /// The peer in another site from which the last sync was requested.
     last_remote: Option<Incarnation>,
 }
 
@@ -138,13 +186,14 @@ impl TableReplication {
         self.admitted.get(&peer).copied()
     }
 
-    /// Returns true if `peer` was sent this node's whole `seen`.
+    /// Returns true if `peer` was sent this node's complete `seen`, so that later reports can be
+    /// deltas.
     pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
         self.reports.has_sent_full_report(peer)
     }
 
-    /// Returns true if the table has the content of the whole cluster: it was synced with an open
-    /// copy, or with every peer that may fill it. When nodes begin a cluster together, none has an
+    /// Returns true if the table has the content of the entire cluster: it was synced with an open
+    /// copy, or with every possible source. When nodes bootstrap a cluster together, none has an
     /// open copy, and each may have records that the others lack.
     pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
         let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
@@ -153,7 +202,7 @@ impl TableReplication {
             || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
     }
 
-    /// Returns true if the table may ask `peer` for its records.
+    /// Returns true if the table may request its records from `peer`.
     fn is_source(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
         cx.may_sync_from(peer) && !self.initial_sync.skips(peer)
     }
@@ -172,7 +221,7 @@ impl TableReplication {
     ) -> Vec<Incarnation> {
         self.leave_to_leader(cx, id);
         let Settings { sync_timeout, sync_interval, .. } = cx.settings;
-        // Neighbours go first, and far peers take turns.
+        // Peers of this site go first, and those of other sites take turns.
         let mut sources: Vec<Incarnation> =
             self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
         let turn =
@@ -181,11 +230,11 @@ impl TableReplication {
         let TableReplication { peers, initial_sync, differs, .. } = self;
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
-            // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
+            // Each pending removal takes memory until `seen` covers it (rule "Slow peers").
             let has_many_pending =
                 table.origins().pending_removals_len() > table.limits().pending_removals;
             let is_first = !initial_sync.has_synced();
-            // A new zonal table may have opened without a filling.
+            // A new zonal table may have opened without an initial sync.
             let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
             let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
             for peer in sources {
@@ -198,10 +247,10 @@ impl TableReplication {
                     differs.remove(&peer);
                 }
                 let lag = table.behind(peer, now);
-                // Too many removed-ahead dots trigger a sync only if the peer is ahead: no peer can
-                // fill the gaps of an origin that died before sending its ops.
+                // Too many pending removals trigger a sync only if the peer is ahead. No peer can
+                // close the gaps of an origin that died before sending its ops.
                 let behind = lag >= sync_interval || has_many_pending && lag > 0;
-                // During its first filling, a table syncs with one peer at a time.
+                // During its initial sync, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !has_begun || !due.is_empty());
                 let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
                 if was_idle && is_wanted && !waits && !rivals.contains(&(peer, id)) || stuck {
@@ -212,8 +261,10 @@ impl TableReplication {
         due
     }
 
-    /// Returns the peers whose fingerprint has long differed, although both have seen the same
-    /// writes. A brief difference is normal: one node removes expired values before the other. A
+    /// Returns the peers whose fingerprint has differed for long, although both nodes have seen the
+    /// same writes.
+    ///
+    /// A brief difference is normal, because one node removes expired values before the other. A
     /// lasting one means that a node lacks dots of a process that died before it had linked with
     /// every node. A sync repairs that.
     fn take_differing(
@@ -230,8 +281,8 @@ impl TableReplication {
             });
             let Some(state) = state else { continue };
             let since = self.differs.entry(peer).or_insert((now, state));
-            // While values expire, or the nodes free cleared members, each at its own pace, the
-            // difference changes. One that needs a repair stays.
+            // The difference keeps changing while each node frees expired or deleted records at its
+            // own pace. A difference that needs a repair stays the same.
             if since.1 != state {
                 *since = (now, state);
             }
@@ -272,7 +323,7 @@ impl Replication {
         self.finishing.retain(|(_, table)| *table != id);
     }
 
-    /// Starts replicating a table with `peer`.
+    /// Starts replicating a table with `peer`: attaches the peer, and requests a sync.
     pub(super) fn add_and_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -282,13 +333,13 @@ impl Replication {
     ) {
         self.add_peer(cx, peer, id);
         cx.effects.push(Effect::Attach { table: id, to: peer });
-        // A table that is still being filled asks one peer after the other.
+        // During its initial sync, a table syncs with one peer after the other.
         if self.is_past_initial_sync(cx, id) {
             self.request_sync(cx, now, peer, id);
         }
     }
 
-    /// Makes `peer` one that replicates the table, without attaching it.
+    /// Adds `peer` to those that replicate the table, without attaching it.
     pub(super) fn add_peer(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -322,7 +373,7 @@ impl Replication {
         self.finishing.retain(|(from, _)| *from != peer);
     }
 
-    /// Pauses a table. Ops are not taken in meanwhile, so each peer must be synced again.
+    /// Pauses a table. It drops ops meanwhile, so each peer must be synced again afterwards.
     pub(super) fn pause(&mut self, cx: &Context<impl TableHost>, id: TableId) {
         cx.catalog.with(id, |table| table.pause());
         let state = self.of(id);
@@ -348,7 +399,8 @@ impl Replication {
         }
     }
 
-    /// Returns true if only another event can give this part anything to do for a table.
+    /// Returns true if ticks have nothing to do for the table in this part, until another event
+    /// arrives.
     pub(super) fn is_at_rest(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let state = &self[id];
         !state.initial_sync.awaits_parts()
@@ -372,9 +424,10 @@ impl Replication {
 
 /// Syncs.
 impl Replication {
-    /// Requests a sync of a table from `peer`, unless one is under way. Does nothing before the
-    /// first filling has begun, or while peers are each sending a part of that filling: a full sync
-    /// would then transfer the other peers' parts again.
+    /// Requests a sync of a table from `peer`, unless one is under way.
+    ///
+    /// Does nothing before the initial sync has begun, or while several peers are each sending a
+    /// part of it. A full sync would then transfer the other peers' parts again.
     pub(super) fn request_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -388,7 +441,7 @@ impl Replication {
             return;
         }
         if !state.may_request(cx, now, id, peer) || state.awaits_source(cx, id, peer) {
-            // So a tick asks again.
+            // Mark the peer as not synced, so that a later tick requests the sync.
             self.of(id).peers.insert(peer, false);
             return;
         }
@@ -398,7 +451,8 @@ impl Replication {
         cx.start_sync(now, peer, id, SyncGoal::Merge);
     }
 
-    /// Abandons the sync with `peer`, and lets a tick ask again: a lease may depend on it.
+    /// Abandons the sync with `peer`, and lets a later tick request it again, because a lease may
+    /// depend on it.
     pub(super) fn postpone(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -409,8 +463,9 @@ impl Replication {
         self.of(id).peers.entry(peer).and_modify(|synced| *synced = false);
     }
 
-    /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
-    /// ahead of this node for too long, even without a gap, except from `rivals` (rule 8).
+    /// Repeats the syncs whose response has stalled, and requests a sync from the peers that have
+    /// been ahead for too long. `rivals` are left out: they have the writes of another side whose
+    /// merge is blocked.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -440,7 +495,7 @@ impl Replication {
         wanted.into_iter().for_each(|(peer, id)| self.request_sync(cx, now, peer, id));
     }
 
-    /// Takes in a message of a sync. `is_open` is true if the copy of the peer `from` is open.
+    /// Handles a message of a sync. `is_open` is true if the copy of the peer `from` is open.
     pub(super) fn on_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -512,7 +567,7 @@ impl Replication {
         self.responding.range((to, TableId(0))..=(to, TableId(u64::MAX))).next().is_some()
     }
 
-    /// Does a bounded step of one response to `to`. The tables that have room take turns.
+    /// Does a bounded step of one response to `to`. The tables whose queues have space take turns.
     pub(super) fn response_step(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -589,8 +644,9 @@ impl Replication {
 
 /// Reports.
 impl Replication {
-    /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the
-    /// table is being filled, because the table then has only a part of its island's content.
+    /// Sends this node's complete `seen` to a peer that requests no sync, because its merge is
+    /// blocked or it is in another site. Does nothing during the initial sync, when the table has
+    /// only a part of its side's content.
     pub(super) fn send_full_report(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -605,21 +661,21 @@ impl Replication {
         cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
     }
 
-    /// Reports to every peer which writes this node has seen, as far as that has changed. A peer
-    /// also gets the reports of members that it has no link to, so that deletes become stable in a
-    /// partial split.
+    /// Sends every peer the changes of this node's `seen` (rule "Stability"). A peer also gets the
+    /// reports of the nodes that it has no link to, so that deletes become stable in a partial
+    /// partition.
     pub(super) fn report(
         &mut self,
         cx: &mut Context<impl TableHost>,
         now: Millis,
         awake: &[TableId],
     ) {
-        // Most ticks find all tables at rest. They must not look at each peer for that.
+        // Most ticks find all tables asleep, and must not visit each peer then.
         if awake.is_empty() {
             return;
         }
         for id in awake.iter().copied() {
-            // Most far peers ask for no sync, whose response would be the first report.
+            // Most peers in other sites request no sync, whose response would be the first report.
             let lacks_full_report = |peer: &Incarnation| {
                 cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
             };
@@ -628,13 +684,14 @@ impl Replication {
             let is_in_initial_sync = self.is_in_initial_sync(cx, id);
             let TableReplication { peers, reports, .. } = self.of(id);
             if is_in_initial_sync {
-                // A held peer gets the whole `seen` once this table speaks for an island.
+                // A blocked peer gets a full report again once this table has the content of its
+                // side.
                 reports.retain_peers(|peer| peers.contains_key(&peer));
             }
             reports.send_news(cx, now, id, peers.keys().copied());
         }
-        // This includes reports that came from other nodes. So the two ends of a chain of nodes
-        // hear of each other.
+        // Forward reports that were themselves forwarded, so that the two ends of a chain of nodes
+        // learn of each other.
         let awaited = cx.nodes.awaited();
         let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
         for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
@@ -658,30 +715,23 @@ impl Replication {
     }
 }
 
-// MERGED: The room in memory for the chunks of a sync (rule 19).
-//
-// The joins of several tables run side by side. Suppose that the tables `a` and `b` need 60 MB
-// each, and that 100 MB are free. If each join looked only at the free memory, both would begin,
-// and both would stop half merged, with parts of transactions.
-//
-// So a join reserves the bytes that it still expects to add, and the joins of other tables count
-// them as used. Here `a` is merged completely, and `b` is held apart before it has changed. The
-// joins of one table do not count each other's bytes, because they mostly bring the same records.
-
-/// The terms of a join that did not fit into the memory at first (rule 19).
+/// The terms on which a merge may go ahead that did not fit into memory at first
+/// (rule "Memory for a sync").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
-    /// It fits without the dead records. The last `stalls` admitted joins have merged nothing.
+    /// The merge fits once the dead records are pruned. The last `stalls` admitted merges have made
+    /// no progress.
     Pruned { stalls: u8 },
-    /// This table evicts keys for it.
+    /// The given table evicts keys to free memory for the merge.
     Evicting(TableId),
-    /// It is merged whatever it takes.
+    /// The merge goes ahead without any further check of memory.
     Forced,
 }
 
 impl Replication {
-    /// Returns false for the first filling of a node that began empty. It has nothing to remove or
-    /// to lose, and stops if the tables do not fit.
+    /// Returns false during the initial sync of a node that started empty. That sync is not checked
+    /// against the memory: the node has nothing to prune or to lose, and stops if the tables do not
+    /// fit.
     fn has_content(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         self.has_restored || cx.join.has_joined() || self.is_past_initial_sync(cx, id)
     }
@@ -691,7 +741,7 @@ impl Replication {
         self.restored.iter().any(|id| self.is_in_initial_sync(cx, *id) && !cx.is_paused(*id))
     }
 
-    /// Returns the memory as a join of the table `id` has to see it: the bytes that the joins of
+    /// Returns the memory that a merge of the table `id` can count on: the bytes that merges of
     /// other tables have reserved count as used. `None` if the node has no limit.
     pub(super) fn memory_for(
         &self,
@@ -704,8 +754,8 @@ impl Replication {
         Some(MemoryUse { used, ..memory })
     }
 
-    /// Sets the bytes that the join with `peer` is expected to add. A join that evicts makes its
-    /// own room, and reserves nothing.
+    /// Sets the bytes that the merge with `peer` is expected to add. A merge that evicts frees its
+    /// own memory, and reserves nothing.
     fn reserve(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
         if bytes == 0 || matches!(self[id].admission(peer), Some(Admission::Evicting(_))) {
             self.reserved.remove(&(peer, id));
@@ -714,7 +764,7 @@ impl Replication {
         }
     }
 
-    /// Ends the reservations of the joins that have broken off.
+    /// Ends the reservations of the merges that have broken off.
     fn release_abandoned(&mut self, cx: &Context<impl TableHost>) {
         self.reserved
             .retain(|(peer, id), _| cx.catalog.with(*id, |it| it.sync_activity(*peer).is_some()));
@@ -748,13 +798,13 @@ impl Replication {
         if let Some(Admission::Evicting(table)) = admission
             && cx.catalog.host().memory().is_some_and(MemoryUse::is_under_pressure)
         {
-            // Twice as much as has come, so that the memory falls again.
+            // Evict twice as much as has arrived, so that the used memory falls again.
             let bytes = 2 * chunk.size();
             cx.effects.push(Effect::Evict { table, bytes });
         }
     }
 
-    /// Lets an open table that can evict do so from `chunk` on, if its join does not fit and has
+    /// Lets an open table that can evict do so from `chunk` on, if its merge does not fit and has
     /// hardly anything to prune.
     fn admit_without_estimate(
         &mut self,
@@ -771,8 +821,8 @@ impl Replication {
         }
     }
 
-    /// Lets the survey of `peer` remove the dead records, and the next join go on these terms.
-    /// The survey has found that the join adds `bytes`.
+    /// Makes the size estimate of `peer` prune the dead records, and admits the next merge on the
+    /// terms `admission`. The estimate has found that the merge adds `bytes`.
     pub(super) fn admit(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -787,20 +837,6 @@ impl Replication {
         self.finishing.insert((peer, id));
     }
 }
-
-// MERGED: Fetches a large difference from one peer, although several peers have it (rule 4).
-//
-// Suppose that node A was cut off while B, C and D took a gigabyte of writes. When the links come
-// back, A requests a sync from each of them. Three gigabytes would cross the network, and on a
-// thin path the three transfers would overflow the router's queue. The lost packets then delay the
-// writes of B, C and D, which wait for A's acknowledgements.
-//
-// So A cancels a large first sync if another running join brings nearly the same writes, and is
-// not much slower. That join is the *source* of the cancelled one. A requests the cancelled sync
-// again once the source has delivered all entries, has broken off, or is unresponsive. The second
-// response lacks all that A has received meanwhile, so it is usually tiny.
-//
-// Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
 
 impl TableReplication {
     /// Returns true if the first sync with `peer` has begun, and was cancelled as a duplicate.
@@ -818,7 +854,7 @@ impl TableReplication {
 }
 
 impl Replication {
-    /// Cancels the sync whose `chunk` has just been merged, if another join makes it redundant.
+    /// Cancels the sync whose `chunk` has just been merged, if another merge makes it redundant.
     fn cancel_duplicate(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -843,11 +879,9 @@ impl Replication {
     }
 }
 
-// MERGED: Syncs between sites (rule 21). A difference crosses once: only the leader of a site fetches it,
-// and from one peer after the other.
-
 impl TableReplication {
-    /// Returns the leader through which this node gets the writes of `peer`, if it asks for none.
+    /// Returns the leader through which this node gets the writes of `peer`, if the peer is in
+    /// another site and this node does not sync with it directly.
     fn gateway_to(
         &self,
         cx: &Context<impl TableHost>,
@@ -897,7 +931,8 @@ impl TableReplication {
             return true;
         }
         if let Some(leader) = self.gateway_to(cx, id, peer) {
-            // Links come up one by one after a cut, so the leader gets some time for its own.
+            // A follower syncs with another site itself only if its leader has no link there. Links
+            // come up one by one after a partition, so the leader gets some time for its own.
             let is_cut = cx.nodes.find(leader).is_none_or(|it| !it.node.linked_to.contains(&peer));
             let behind = cx.catalog.with(id, |table| table.behind(peer, now));
             let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
@@ -916,7 +951,8 @@ impl TableReplication {
         cx.catalog.with(id, |table| others.all(|other| table.sync_activity(other).is_none()))
     }
 
-    /// Leaves the far peers to the leader. Should this node lead one day, it syncs with each.
+    /// Leaves the syncs with other sites to the leader. Their peers stay marked as not synced, so
+    /// that this node syncs with each if it ever leads.
     fn leave_to_leader(&mut self, cx: &Context<impl TableHost>, id: TableId) {
         if !cx.catalog[id].config.is_zonal() {
             return;
@@ -933,7 +969,8 @@ impl TableReplication {
         }
     }
 
-    /// Returns true if the leader has the only work that is left with `peer`.
+    /// Returns true if this node has nothing to do for `peer`, because its leader brings that
+    /// peer's writes.
     fn is_left_to_leader(
         &self,
         cx: &Context<impl TableHost>,
@@ -945,7 +982,8 @@ impl TableReplication {
 }
 
 impl Replication {
-    /// Notes a report of `peer` about itself. The first one on a link has all that it has seen.
+    /// Handles a report of `peer` about itself. The first one on a link has the peer's complete
+    /// `seen`.
     pub(super) fn on_own_report(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -960,9 +998,7 @@ impl Replication {
     }
 }
 
-// MERGED: The times of catching up (rule 16): how long ops and syncs wait, and when the state ends.
-
-/// Applies the ops of a table that need not wait any more, and acknowledges them.
+/// Applies the waiting ops of a table that are in turn now, and acknowledges them.
 pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
     cx.catalog.with(table, |table_state| {
         for peer in table_state.release_ops() {
@@ -973,8 +1009,9 @@ pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
     });
 }
 
-/// Ends the waits that have lasted too long, and catching up if nothing more is to come.
-/// Nothing comes from a peer that `lacks_memory`: one of the two lacks the memory to merge.
+/// Applies the ops and syncs that have waited too long, and ends catching up if no missing write
+/// can arrive (rule "Catching up"). No write arrives from a peer whose merge is blocked because one
+/// of the two nodes `lacks_memory`.
 pub(super) fn tick(
     cx: &mut Context<impl TableHost>,
     now: Millis,
@@ -983,8 +1020,9 @@ pub(super) fn tick(
 ) {
     let calm = cx.settings.sync_interval;
     let missing = cx.catalog.with(table, |table_state| {
-        // Writers wait for the acknowledgements of waiting ops, so the wait is short. None waits
-        // for the leader of a site, whose syncs take longer.
+        // Writers wait for the acknowledgements of waiting ops, so the wait is short. It is longer
+        // at the leader of a site: its syncs with other sites take longer, and no writer waits for
+        // those ops.
         let is_gateway = table_state.leads() && table_state.has_remote_peers();
         table_state.end_waits(now, if is_gateway { calm } else { calm / 4 });
         table_state.end_catching_up(now, calm, |table_state, dot| {
@@ -997,7 +1035,8 @@ pub(super) fn tick(
     release_ops(cx, table);
 }
 
-/// Returns true if a process that may be running has the write `dot`, or cannot be asked.
+/// Returns true if the write `dot` may still arrive: a linked node has it, or a node without a link
+/// may be running.
 fn may_arrive<S: Store>(
     nodes: &MembershipList,
     liveness: &Liveness,

@@ -1,4 +1,15 @@
-//! Reports to the peers of how far each node has seen one table (rule 6).
+//! Sends the *reports* of one table: which writes each node has applied (rule "Stability").
+//!
+//! Peers need reports to find stable writes, and to notice that they lack writes. A peer first gets
+//! this node's complete `seen`, usually at the start of a sync response. After that it gets only
+//! the changes, about ten times a second. For example, after the writes A.8 and A.9, the report is
+//! just `{A: 9}`.
+//!
+//! If node B is linked with A and C, but those two have no link, B also forwards their reports to
+//! each other.
+//!
+//! [`LagHistory`] remembers when the writes that are not stable arrived here. From that and a
+//! node's report, it computes how many milliseconds that node lags behind (rule "Sites").
 
 use crate::causality::{Dot, VersionVector};
 use crate::id::{Incarnation, TableId};
@@ -12,16 +23,16 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::mem;
 
-/// Number of times that are kept. A lag of an hour is then known to about a fifth.
+/// The number of points in time that a [`LagHistory`] keeps. A lag of an hour is then known to
+/// about a fifth.
 const MAX_LAG_SAMPLES: usize = 64;
 
 /// The reports of one table that were sent.
 #[derive(Default, Debug)]
 pub(crate) struct Reports {
-    /// The peers that were sent our whole `seen`, at the start of a sync response or because they
-    /// are held. Changes of `seen` mean nothing to others.
+    /// The peers that were sent this node's complete `seen`. Only they can use the changes of it.
     sent: BTreeMap<Incarnation, SentReport>,
-    /// The `seen` and the fingerprint of other members, as last relayed to each peer.
+    /// The `seen` and the fingerprint of other nodes, as last relayed to each peer.
     relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
     pub(crate) lag: LagHistory,
 }
@@ -31,14 +42,16 @@ pub(crate) struct Reports {
 struct SentReport {
     /// The last fingerprint sent.
     fingerprint: u64,
-    /// The components that the next report repeats. It may overtake the sync response that has
-    /// them, and would count although the peer lacks these writes.
+    /// The components of `seen` that the next report repeats. A report may overtake the sync
+    /// response that has them. Without them, it would count for stability although the peer lacks
+    /// those writes.
     repeated: VersionVector,
 }
 
 impl Reports {
-    /// Notes that `peer` is sent our whole `seen`. Later reports only carry its changes. `in_sync`
-    /// has the components that travel in a sync response, and that the peer may lack.
+    /// Records that `peer` is sent this node's complete `seen`, so that later reports only carry
+    /// its changes. `in_sync` has the components that are sent in a sync response, and that the
+    /// peer may lack.
     pub(crate) fn note_full_report(
         &mut self,
         peer: Incarnation,
@@ -58,8 +71,8 @@ impl Reports {
         self.sent.retain(|peer, _| stays(*peer));
     }
 
-    /// Reports what moved in our own `seen` since the last call. Offers a sync to the `peers` if
-    /// the table has kept reclaimed records.
+    /// Reports the changes of this node's `seen` since the last call. If the table has kept or
+    /// restored reclaimed records, first offers a sync to the `peers`.
     pub(crate) fn send_news(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -68,19 +81,21 @@ impl Reports {
         peers: impl Iterator<Item = Incarnation>,
     ) {
         let about = cx.me();
-        // Taken once for all peers: each was told everything until the last report.
+        // Take the changes once for all peers, because each has everything up to the last report.
         let (news, fingerprint, has_kept) = cx
             .catalog
             .with(table, |it| (it.take_news(), it.fingerprint(), it.take_restore_syncs()));
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
-        // The offer goes first. The report tells the reclaimer that nothing is to come back.
+        // Send the offer first. The report tells the node that reclaimed the records that none of
+        // them will come back.
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
         for (to, sent) in &mut self.sent {
-            // A table also changes when values expire, or come without all before them.
+            // The fingerprint can change without `seen`: when values expire, or arrive beyond a
+            // gap.
             if !news.is_empty() || sent.fingerprint != fingerprint {
                 sent.fingerprint = fingerprint;
                 let mut seen = mem::take(&mut sent.repeated);
@@ -90,7 +105,7 @@ impl Reports {
         }
     }
 
-    /// Passes the reports of the members `unlinked` on, as far as `to` was not told.
+    /// Forwards to the peer `to` the news in the reports of the nodes that are `unlinked` from it.
     pub(crate) fn relay(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -112,8 +127,8 @@ impl Reports {
         });
     }
 
-    /// Forgets the reports that were sent about processes which are no longer awaited. The peers
-    /// forget them as well. If such a process returns, its whole report is sent.
+    /// Forgets the reports that were forwarded about processes which stability no longer waits for.
+    /// The peers forget them too. If such a process returns, its complete report is forwarded.
     pub(crate) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
         self.relayed.retain(|(_, about), _| awaited.contains(about));
     }
@@ -124,9 +139,7 @@ impl Reports {
     }
 }
 
-// MERGED: The times at which a table got the writes that some member lacks (rule 21).
-
-/// The writes of a table that are not stable, by the time at which they came, the oldest first.
+/// The writes of a table that are not stable, grouped by their time of arrival, the oldest first.
 #[derive(Default, Debug)]
 pub(crate) struct LagHistory(Vec<(Millis, VersionVector)>);
 
@@ -144,7 +157,8 @@ impl LagHistory {
         if self.0.len() <= MAX_LAG_SAMPLES {
             return;
         }
-        // Writes that join earlier ones seem older. Choose those for which that matters least.
+        // Merge one group into its predecessor, which makes its writes seem older. Choose the group
+        // for which the relative error is smallest.
         let error = |at: &usize| {
             let [earlier, later] = [at - 1, at + 1].map(|at| now.since(self.0[at].0));
             (earlier << 10) / (later + 1)

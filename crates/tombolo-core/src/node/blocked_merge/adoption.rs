@@ -1,12 +1,18 @@
-//! Nodes without writes of their own take the side of one island (rule 8).
+//! Keeps a node without writes of its own from connecting two sides whose merge is blocked
+//! (rule "Siblings").
 //!
-//! Such a node could join any island, and would connect two if it joined both. So would two such
-//! nodes that replicate with each other. Therefore a copy *adopts* the writes that it begins to
-//! take in from outside: at the end of a hold, or second hand in a sync. From then on it joins only
-//! peers that have them.
+//! Suppose that nodes A and B have both written, and block their merge. Node C has no writes that
+//! either lacks, so it could sync with both. It would then pass A's writes to B, and so merge the
+//! sides behind the operator's back. Two such nodes that replicate with each other would do the
+//! same.
 //!
-//! A peer that replicates the table is a *rival* if it lacks adopted writes, and has other writes
-//! from outside. No sync is taken from it. Two nodes that are rivals of each other part.
+//! So C takes a side. It *adopts* the writes that it begins to receive from outside: when it
+//! unblocks a peer, or second hand in a sync. From then on, it unblocks only peers that have those
+//! writes. If C has adopted A's writes, B stays blocked.
+//!
+//! A peer that already replicates the table is a *rival* if it lacks adopted writes, and has other
+//! writes from outside. No sync is accepted from a rival. Two nodes that are rivals of each other
+//! block their merge.
 
 use super::{BlockStage, BlockedMerges, MergeControl, PeerEnd};
 use crate::causality::VersionVector;
@@ -26,7 +32,7 @@ impl BlockedMerges {
 }
 
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Adopts those of the `writes` of `peer` that this copy lacks.
+    /// Adopts those `writes` of `peer` that this copy lacks.
     pub(super) fn adopt(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let news = self.unseen(id, writes);
         if news.is_empty() || !self.blocks_merges(id) {
@@ -36,7 +42,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         if self.blocked_merges.sources.insert((id, peer)) {
             self.blocked_merges.sources.retain(|(table, source)| *table != id || *source == peer);
         }
-        // The previews of other islands know nothing of the conflicts with these writes.
+        // The previews for other sides do not include the conflicts with these writes, so discard
+        // them.
         for ((table, other), blocked) in &mut self.blocked_merges.blocked {
             if *table == id
                 && blocked.stage == BlockStage::Diverged
@@ -48,8 +55,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Adopts `writes` that `peer` has at second hand, once for each origin. Otherwise a peer that
-    /// only lags would never have them all while clients write.
+    /// Adopts the `writes` that `peer` has got from origins outside of this side, once for each
+    /// origin. Otherwise a peer that only lags would never have all adopted writes while clients
+    /// keep writing.
     fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let is_new =
             |origin| self.blocked_merges.adopted.get(&id).is_none_or(|it| it.seq_of(origin) == 0);
@@ -57,7 +65,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.adopt(peer, id, &news);
     }
 
-    /// Adopts the writes that this island has, and that no sync has brought here yet.
+    /// Adopts the writes that this side has, and that no sync has brought here yet.
     pub(super) fn adopt_from_side(&mut self, id: TableId) {
         for peer in self.replication[id].peers().collect::<Vec<_>>() {
             if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
@@ -71,8 +79,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.blocked_merges.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
     }
 
-    /// Returns true if the table cannot speak for an island yet, because it lacks adopted writes.
-    /// An open one waits only for those that a peer can send.
+    /// Returns true if the table cannot represent a side yet, because it lacks adopted writes. An
+    /// open table waits only for those that a peer can send.
     pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
         let is_coming = || {
             let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return false };
@@ -85,7 +93,8 @@ impl<T: TableHost> MergeControl<'_, T> {
             && (!self.cx.catalog[id].writable || is_coming())
     }
 
-    /// Those of `writes` that are new, and whose origins do not replicate with this copy.
+    /// Returns those `writes` that this copy has neither applied nor adopted, and whose origins do
+    /// not replicate the table with this node.
     fn foreign(&self, id: TableId, writes: &VersionVector) -> VersionVector {
         let adopted =
             |origin| self.blocked_merges.adopted.get(&id).map_or(0, |it| it.seq_of(origin));
@@ -112,8 +121,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.blocks_merges(id) && self.blocked_merges.adopted.contains_key(&id)
     }
 
-    /// Abandons the sync with `peer` if its response shows it to be a rival. Beyond the peer's
-    /// reports, the response may reflect the writes of `high_water_mark` (rule 16).
+    /// Abandons the sync with `peer` if its response shows that the peer is a rival. Otherwise
+    /// adopts the response's writes from outside. `high_water_mark` has the writes that the
+    /// response may reflect beyond the peer's reports.
     pub(crate) fn check_response(
         &mut self,
         (peer, id, session): (Incarnation, TableId, u64),
@@ -132,7 +142,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Tells the rivals in these tables that they are, and returns them with their tables.
+    /// Sends each rival in the `awake` tables the message that its merge is blocked. Returns the
+    /// rivals with their tables.
     pub(crate) fn notify_rivals(&mut self, awake: &[TableId]) -> BTreeSet<(Incarnation, TableId)> {
         awake.iter().for_each(|id| self.trim_adopted(*id));
         let mut sources = mem::take(&mut self.blocked_merges.sources);
@@ -164,8 +175,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         nodes.all(|node| has_reported(node) || cx.liveness.has_ended(node))
     }
 
-    /// Returns true if a closed table has lost its source, and no held peer can go on with the
-    /// initial sync. A node without a link may still be able to: see `has_all_reports`.
+    /// Returns true if a closed table has lost the source of its initial sync, and no blocked peer
+    /// can continue it. A node without a link may still be able to: see `has_all_reports`.
     fn is_stranded(&self, id: TableId) -> bool {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();
@@ -204,7 +215,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         mark.iter().map(|(origin, seq)| (origin, seq.min(available.seq_of(origin)))).collect()
     }
 
-    /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
+    /// Forgets the adopted writes that will never arrive, and all adopted writes once every linked
+    /// peer has them.
     fn trim_adopted(&mut self, id: TableId) {
         let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return };
         let sources = || self.replication[id].peers();
@@ -227,7 +239,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Holds a former rival, and tells it to do the same.
+    /// Blocks a rival that used to replicate the table, and tells it to do the same.
     pub(crate) fn block_rival(&mut self, peer: Incarnation, id: TableId) {
         self.send_blocked(peer, id, true);
         self.block_again(peer, id);

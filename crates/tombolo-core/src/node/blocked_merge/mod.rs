@@ -1,14 +1,25 @@
-//! Islands that are kept apart.
+//! Blocked merges: two sides of a partition are linked again, but do not exchange a table.
 //!
-//! A table may be declared so that two islands which both wrote it do not merge automatically: an
-//! operator wants to look first (`merge=manual`), neither side is to change (`ignore`), or one
-//! island is to take over the other's content (`larger_side_wins`). Then a peer is *held*: neither
-//! its ops nor its syncs are taken in. A peer is also held while either node lacks the memory to
-//! merge.
+//! A table's config may forbid an automatic merge after both sides have written. With
+//! `merge=manual` an operator approves it, with `ignore` an operator chooses a side, and with
+//! `larger_side_wins` the nodes do (rule "Siblings"). Until then the peer is *blocked*: this node
+//! applies neither its ops nor its syncs. A merge is also blocked while either node lacks the
+//! memory for it (rule "Memory for a sync").
 //!
-//! A link does not reveal if two replicas belong to two islands: the link may have been down
-//! briefly while a third node connected both. The writes do reveal it: if the writes that each had
-//! when they met reach the other without this link, both are in one island.
+//! A new link does not reveal whether two nodes were on different sides. The link between A and C
+//! may have been down while B connected both. So every peer of such a table begins as blocked, and
+//! the writes decide:
+//!
+//! 1. **Comparing.** A and C exchange reports. If C gets all writes that A had at that moment, for
+//!    example through B, A unblocks C. The request for a sync then unblocks the other end.
+//! 2. **Diverged.** If that does not happen within three sync intervals, they are on different
+//!    sides. Each previews the merge, and waits for a decision.
+//! 3. **Overriding.** If A's side wins, A overrides the writes that only C's side made, and then
+//!    merges. If the merge is approved instead, the nodes merge at once.
+//!
+//! Invariant: a blocked peer is not among the peers that replicate the table.
+//!
+//! `adoption.rs` keeps a node without writes of its own from connecting two sides.
 
 mod adoption;
 
@@ -27,43 +38,43 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum number of differing keys for which the preview of a join is repeated.
+/// The number of differing keys up to which the preview of a merge is repeated.
 const MAX_KEYS_FOR_REPEATED_PREVIEW: u64 = 10_000;
 
-/// An island: the number of its nodes, and their lowest name.
+/// The size of a side: the number of its nodes, and their lowest name, which breaks ties.
 type SideSize = (u32, String);
 
-/// The linked peers whose tables are held apart. A held peer does not replicate the table.
+/// The blocked peers of all tables.
 #[derive(Default, Debug)]
 pub(super) struct BlockedMerges {
     blocked: BTreeMap<(TableId, Incarnation), BlockedPeer>,
     /// The [adopted](adoption) writes of each table, until every linked peer has them.
     adopted: BTreeMap<TableId, VersionVector>,
-    /// The peers that cannot be rivals, by table: the last one whose writes were adopted,
-    /// and those for which a merge was decided since.
+    /// The peers that cannot be rivals, by table: the last peer whose writes were adopted, and
+    /// those for which a merge was decided since.
     sources: BTreeSet<(TableId, Incarnation)>,
-    /// True if every table is held apart from islands that come back, to see first what a join
-    /// would change.
+    /// True during a rehearsal: every table blocks its merges, so that operators can preview them.
     is_rehearsal: bool,
 }
 
-/// The state of a peer whose table is held apart.
+/// The state of the blocked merge of one table with one peer.
 #[derive(Debug)]
 struct BlockedPeer {
     since: Millis,
-    /// This node's `seen` when the hold began.
+    /// This node's `seen` when the merge was blocked.
     mine: VersionVector,
-    /// The peer's `seen` when the hold began, once the peer has reported it.
+    /// The peer's `seen` when the merge was blocked, once the peer has reported it.
     theirs: Option<VersionVector>,
     stage: BlockStage,
-    /// The last preview of a join, with its time.
+    /// The last preview of the merge, with its time.
     preview: Option<(Preview, Millis)>,
-    /// The peer's island, once the peer has reported it.
+    /// The size of the peer's side, once the peer has reported it.
     side: Option<SideSize>,
-    /// This node's island, as last reported to the peer.
+    /// The size of this node's side, as last sent to the peer.
     last_sent_side: Option<SideSize>,
-    /// The nodes of other islands that have joined this node during the hold. They do not count for
-    /// its island: one that yields would else grow by the winner's nodes, and override the rest.
+    /// The nodes of other sides that have merged with this node since this merge was blocked. They
+    /// do not count for its side. Otherwise a losing side would grow by the winner's nodes, and
+    /// override the remaining ones.
     newcomers: BTreeSet<Incarnation>,
     /// Set if this node lacks the memory to merge.
     need: Option<UnmetNeed>,
@@ -72,25 +83,26 @@ struct BlockedPeer {
     peer_end: PeerEnd,
 }
 
-/// The state of the peer's end of a hold.
+/// Whether the peer blocks the merge at its end too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PeerEnd {
-    /// The peer holds the table too, unless it asks for a join.
+    /// The peer blocks the merge, until it requests a sync.
     Blocks,
-    /// The peer was told to hold the table. Until it attaches, its requests may be older than that.
+    /// The peer was told to block the merge. Until it attaches again, its requests for a sync may
+    /// be older than that message.
     Notified,
-    /// The peer has ended its hold while this table was being filled.
+    /// The peer has unblocked the merge, and waits for this node to finish its initial sync.
     Waits,
 }
 
-/// The stage of a hold.
+/// The stage of a blocked merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum BlockStage {
-    /// The two nodes have just met, and may still turn out to be in one island.
+    /// The two nodes have just linked, and may still turn out to be on the same side.
     Comparing,
-    /// The two nodes are in different islands.
+    /// The two nodes are on different sides.
     Diverged,
-    /// This island has won, and is overriding the writes of the other island.
+    /// This side has won, and is overriding the writes of the other side.
     Overriding,
 }
 
@@ -116,13 +128,13 @@ impl BlockedPeer {
         here.or(self.peer_lacks.map(|bytes| MemoryShortfall { is_here: false, bytes }))
     }
 
-    /// Returns true if the two nodes are known to be in different islands.
+    /// Returns true if the two nodes are known to be on different sides.
     fn is_diverged(&self) -> bool {
         self.stage != BlockStage::Comparing
     }
 
-    /// Returns true if a preview of the join is due. Previews are repeated because both sides keep
-    /// writing, unless so many keys differ that repeating is too expensive.
+    /// Returns true if a preview of the merge is due. Previews are repeated because both sides keep
+    /// writing, unless so many keys differ that this is too expensive.
     fn wants_preview(&self, now: Millis, sync_interval: u64) -> bool {
         self.preview.as_ref().is_none_or(|(preview, previewed_at)| {
             preview.keys() <= MAX_KEYS_FOR_REPEATED_PREVIEW
@@ -132,7 +144,7 @@ impl BlockedPeer {
 }
 
 impl BlockedMerges {
-    /// Returns the holds with the parts that their steps change.
+    /// Borrows the blocked merges together with the other parts that their steps change.
     pub(super) fn at<'a, T>(
         &'a mut self,
         cx: &'a mut Context<T>,
@@ -155,12 +167,12 @@ impl BlockedMerges {
         self.blocked.range(all).map(|((_, peer), blocked)| (*peer, blocked))
     }
 
-    /// The peers that a table is held apart from.
+    /// The blocked peers of a table.
     pub(super) fn peers(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
         self.of(id).map(|(peer, _)| peer)
     }
 
-    /// The holds of these tables.
+    /// Returns the blocked peers of these tables, each with its table.
     fn within(&self, tables: &[TableId]) -> Vec<(Incarnation, TableId)> {
         tables.iter().flat_map(|id| self.peers(*id).map(|peer| (peer, *id))).collect()
     }
@@ -173,17 +185,18 @@ impl BlockedMerges {
         self.get(peer, id).is_some()
     }
 
-    /// Returns true if `peer` is held, and known to be in another island.
+    /// Returns true if `peer` is blocked, and is known to be on another side.
     pub(super) fn is_diverged(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(BlockedPeer::is_diverged)
     }
 
-    /// Returns true if `peer` is held for lack of memory.
+    /// Returns true if `peer` is blocked because one of the two nodes lacks memory.
     pub(super) fn lacks_memory(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).and_then(BlockedPeer::shortfall).is_some()
     }
 
-    /// Returns true if `peer` is held, and gets none of the table's content.
+    /// Returns true if `peer` is blocked, and gets none of the table's content. A peer that is
+    /// being overridden does get it.
     pub(super) fn withholds_content(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(|blocked| blocked.stage != BlockStage::Overriding)
     }
@@ -206,7 +219,8 @@ impl BlockedMerges {
         self.of(id).map(view).collect()
     }
 
-    /// Records that a peer holds the table too, and its island if it has settled.
+    /// Records that `peer` blocks the merge too. `side` is the size of its side, if the peer has
+    /// reported it.
     pub(super) fn on_merge_blocked(
         &mut self,
         peer: Incarnation,
@@ -224,7 +238,7 @@ impl BlockedMerges {
         self.blocked.entry((id, peer)).and_modify(|blocked| blocked.peer_end = peer_end);
     }
 
-    /// Forgets a hold without joining the peer.
+    /// Forgets a blocked peer, without merging with it.
     pub(super) fn forget(&mut self, peer: Incarnation, id: TableId) {
         self.blocked.remove(&(id, peer));
         self.sources.remove(&(id, peer));
@@ -237,7 +251,7 @@ impl BlockedMerges {
     }
 }
 
-/// The holds during one step of the node.
+/// Changes blocked merges during one step of the node. It borrows all parts that this needs.
 pub(super) struct MergeControl<'a, T> {
     blocked_merges: &'a mut BlockedMerges,
     cx: &'a mut Context<T>,
@@ -245,10 +259,10 @@ pub(super) struct MergeControl<'a, T> {
     now: Millis,
 }
 
-/// The beginning and the end of a hold.
+/// Blocking and unblocking a peer.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
-    /// apart.
+    /// Handles a linked peer that also has the table: starts replicating with the peer, or blocks
+    /// it.
     pub(super) fn meet(&mut self, peer: Incarnation, id: TableId) {
         if self.blocks_merges(id) {
             self.block(peer, id);
@@ -258,7 +272,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if islands that have both written the table must not merge by themselves.
+    /// Returns true if two sides that have both written the table must not merge automatically.
     fn blocks_merges(&self, id: TableId) -> bool {
         self.cx.catalog[id].config.holds() || self.blocked_merges.is_rehearsal
     }
@@ -276,7 +290,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.replication.send_full_report(self.cx, peer, id);
     }
 
-    /// Holds a peer that was met before, and whose report may have overtaken the news of the hold.
+    /// Blocks a peer with which the table was shared before. Its report may have overtaken the
+    /// message that blocks the merge, so the last known report counts.
     pub(super) fn block_again(&mut self, peer: Incarnation, id: TableId) {
         self.block(peer, id);
         let theirs = self.reported(peer, id);
@@ -284,25 +299,26 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     fn update_table(&self, id: TableId) {
-        // No side can be chosen while the memory is short.
+        // No side can be chosen in a merge that is blocked for lack of memory.
         let is_merge_blocked =
             self.blocked_merges.of(id).any(|(_, blocked)| blocked.shortfall().is_none());
         self.cx.catalog.with(id, |table| table.set_merge_blocked(is_merge_blocked));
     }
 
-    /// Ends the hold of a peer before the peer has asked for it, and so adopts its writes.
+    /// Unblocks a peer on this node's initiative, and so adopts the peer's writes.
     fn release(&mut self, peer: Incarnation, id: TableId) {
         self.adopt(peer, id, &self.reported(peer, id).unwrap_or_default());
         self.unblock(peer, id);
     }
 
-    /// Ends the hold of a peer, and starts replicating with it.
+    /// Unblocks a peer, and starts replicating with it.
     fn unblock(&mut self, peer: Incarnation, id: TableId) {
         let Some(blocked) = self.blocked_merges.blocked.remove(&(id, peer)) else { return };
         // A preview may be under way, and a table has only one sync with a peer at a time.
         self.cx.catalog.with(id, |table| table.abandon(peer));
         for ((table, _), other) in &mut self.blocked_merges.blocked {
-            // After the first node of another island, its others may join without a decision.
+            // After the first node of another side, its other nodes may be unblocked without a
+            // decision.
             if *table == id && (blocked.is_diverged() || !other.newcomers.is_empty()) {
                 other.newcomers.insert(peer);
             }
@@ -320,7 +336,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if the table is being filled.
+    /// Returns true during the table's initial sync.
     fn is_in_initial_sync(&self, id: TableId) -> bool {
         self.replication.is_in_initial_sync(self.cx, id)
     }
@@ -335,13 +351,14 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.catalog.with(id, |table| writes.beyond(&table.seen()))
     }
 
-    /// Handles the attachment of a peer, which so says that it does not hold the table apart.
+    /// Handles the `Attach` of a peer, which shows that the peer does not block the merge.
     pub(super) fn on_attach(&mut self, from: Incarnation, id: TableId) {
         self.blocked_merges.set_peer_end(from, id, PeerEnd::Blocks);
         self.on_merge_wish(from, id);
     }
 
-    /// Handles a request for a join. It says the same, unless it has crossed the news of the hold.
+    /// Handles the peer's request for a sync. It too shows that the peer does not block the merge,
+    /// unless it has crossed this node's demand to block it.
     pub(super) fn on_sync_request(&mut self, from: Incarnation, id: TableId) {
         let counts = |blocked: &BlockedPeer| {
             blocked.peer_end != PeerEnd::Notified && blocked.shortfall().is_none()
@@ -351,9 +368,11 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Handles a held peer that asks to merge, by decision or because this node has all its writes.
-    /// While this node is being filled from one island, it refuses peers that may bring other
-    /// records: accepting them would connect two islands.
+    /// Handles a blocked peer that wants to merge, after a decision or because this node has all
+    /// its writes.
+    ///
+    /// During its initial sync from one side, this node refuses peers that may bring other records.
+    /// Accepting them would connect two sides.
     fn on_merge_wish(&mut self, from: Incarnation, id: TableId) {
         if !self.blocked_merges.withholds_content(from, id) {
             return;
@@ -362,7 +381,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         if self.blocked_merges.lacks_memory(from, id) {
             self.unblock(from, id);
         } else if is_rehearsed && !self.has_initial_writes(from, id) {
-            // The peer is not rehearsing, but must hold its table as well.
+            // The peer is not in the rehearsal, but must block the merge too.
             self.send_blocked(from, id, true);
             self.blocked_merges.set_peer_end(from, id, PeerEnd::Notified);
         } else if !self.is_in_initial_sync(id)
@@ -375,7 +394,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if this copy has all that `peer` had when the hold began.
+    /// Returns true if this copy has all writes that `peer` had when the merge was blocked.
     fn has_initial_writes(&self, peer: Incarnation, id: TableId) -> bool {
         let theirs = self.blocked_merges.get(peer, id).and_then(|blocked| blocked.theirs.as_ref());
         theirs.is_some_and(|theirs| self.unseen(id, theirs).is_empty())
@@ -386,15 +405,16 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.reported(peer, id).is_some_and(|seen| self.unseen(id, &seen).is_empty())
     }
 
-    /// Returns true if this copy has all that `peer` and its own sources have reported.
-    /// Restored copies that ask each other in a ring would else wait for ever.
+    /// Returns true if this copy has all writes that `peer` and its own sources have reported.
+    /// Without this case, restored copies that request syncs from each other in a ring would wait
+    /// for ever.
     fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
         let mut peers = self.replication[id].peers().chain([peer]);
         peers.all(|peer| self.has_reported_writes(peer, id))
     }
 
-    /// Handles the end of a table's first sync: towards held peers, the table now represents the
-    /// island that filled it.
+    /// Handles the end of a table's first sync. Towards blocked peers, the table now represents the
+    /// side that it was copied from.
     pub(super) fn on_first_sync(&mut self, id: TableId) {
         for (peer, id) in self.blocked_merges.within(&[id]) {
             let seen = self.cx.catalog.with(id, |table| table.seen());
@@ -424,12 +444,15 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.compare(from, id);
     }
 
-    /// Ends a hold if the peer has all that this copy had when they met, or has adopted. The node
-    /// that is ahead waits for that: only the other knows whose side it takes. A table
-    /// that is being filled joins one peer at a time, because it must not connect islands.
+    /// Unblocks `peer` if it has all writes that this copy had when the merge was blocked, and all
+    /// that this copy has adopted.
+    ///
+    /// Only the node that is behind unblocks first, because only that node knows which side it
+    /// takes. A table in its initial sync unblocks nobody, because it must not connect two sides.
     fn compare(&mut self, peer: Incarnation, id: TableId) {
-        // Two nodes that have not joined belong to no island. If they ended their hold, each would
-        // count as being filled, and stay apart from the nodes that have the records.
+        // Two nodes that have not joined belong to no side. If they unblocked each other, each
+        // would count as being in its initial sync, and would keep blocking the nodes that have the
+        // records.
         if !self.cx.may_sync_from(peer) || self.is_in_initial_sync(id) {
             return;
         }
@@ -445,12 +468,13 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 }
 
-/// Holds that last.
+/// The periodic work for merges that stay blocked.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Rechecks every hold. A hold that persists means that the two nodes are in different islands.
+    /// Rechecks the blocked peers of the `awake` tables. A peer that stays blocked is on another
+    /// side.
     pub(super) fn tick(&mut self, awake: &[TableId]) {
         for (peer, id) in self.blocked_merges.within(awake) {
-            // No report could be sent while the table was being filled.
+            // No report could be sent during the initial sync.
             if !self.replication[id].has_sent_full_report(peer) {
                 self.replication.send_full_report(self.cx, peer, id);
             }
@@ -474,7 +498,7 @@ impl<T: TableHost> MergeControl<'_, T> {
                 blocked.stage = BlockStage::Diverged;
                 self.cx.effects.notify(Notice::MergeBlocked { table: id, peer });
             }
-            // A preview would miss the conflicts with the writes that are on their way.
+            // A preview would miss the conflicts with the adopted writes that are still in flight.
             if self.blocked_merges.withholds_content(peer, id) && self.is_changing_sides(id) {
                 continue;
             }
@@ -484,10 +508,10 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if the hold has lasted so long that no message in flight could still end it.
-    /// A peer without other writes is no island, unless it says so.
+    /// Returns true if the merge has been blocked for so long that no message in flight could still
+    /// unblock it. A peer without writes of its own is not another side, unless it says so.
     fn has_diverged(&self, peer: Incarnation, id: TableId) -> bool {
-        // Three intervals leave time for the reports that may end the hold.
+        // Three intervals leave time for the reports that may unblock the merge.
         let long = 3 * self.cx.settings.sync_interval;
         let lasts = |blocked: &BlockedPeer| {
             blocked.theirs.is_some() && self.now.since(blocked.since) >= long
@@ -498,7 +522,7 @@ impl<T: TableHost> MergeControl<'_, T> {
                 || !self.has_reported_writes(peer, id))
     }
 
-    /// The island of this node for the table, in its contest with `other`.
+    /// The size of this node's side for the table, in its contest with the peer `other`.
     fn side(&self, other: Incarnation, id: TableId) -> SideSize {
         let blocked = self.blocked_merges.get(other, id);
         let counts =
@@ -508,14 +532,14 @@ impl<T: TableHost> MergeControl<'_, T> {
         (names().count() as u32 + 1, names().fold(&*self.cx.settings.id.name, Ord::min).into())
     }
 
-    /// Tells a peer that it is held apart, with the size and lowest name of this island.
+    /// Sends a peer the message that its merge is blocked, with the size of this side.
     fn send_blocked(&mut self, to: Incarnation, table: TableId, must_block: bool) {
         let (nodes, lowest) = self.side(to, table);
         self.cx.effects.send(to, Message::MergeBlocked { table, nodes, lowest, must_block });
     }
 
-    /// Sends a held peer the size and lowest name of this island whenever they change. With a stale
-    /// size, each island might expect the other to override it.
+    /// Sends a blocked peer the size of this side whenever it changes. With a stale size, each side
+    /// might expect the other to override it.
     fn send_side(&mut self, to: Incarnation, id: TableId) {
         let side = self.side(to, id);
         let blocked = self
@@ -547,7 +571,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.start_sync(self.now, peer, id, goal);
     }
 
-    /// Stores the completed preview of a join.
+    /// Stores the completed preview of a merge.
     pub(super) fn on_previewed(&mut self, peer: Incarnation, id: TableId, preview: Preview) {
         if let Some(blocked) = self.blocked_merges.get_mut(peer, id) {
             blocked.preview = Some((preview, self.now));
@@ -556,18 +580,15 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 }
 
-// MERGED: The decisions that bring islands together: those of `larger_side_wins`, and those of an
-// operator.
-
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Ends the hold of a peer, whatever its island has written.
+    /// Unblocks a peer by decision, whatever its side has written.
     pub(super) fn merge(&mut self, peer: Incarnation, id: TableId) {
         self.blocked_merges.sources.insert((id, peer));
         self.release(peer, id);
     }
 
-    /// Applies the policy `larger_side_wins`. Islands without a conflict merge. Otherwise the
-    /// island with more nodes wins, and on a tie the island whose lowest node name is greater.
+    /// Applies the policy `larger_side_wins`. Sides without a conflict merge. Otherwise the side
+    /// with more nodes wins, and on a tie the side whose lowest node name is greater.
     fn apply_larger_side_wins(&mut self, peer: Incarnation, id: TableId) {
         if self.cx.catalog[id].config.policy != Policy::LargerSideWins {
             return;
@@ -586,7 +607,7 @@ impl<T: TableHost> MergeControl<'_, T> {
             return self.merge(peer, id);
         }
         let mine = self.side(peer, id);
-        // The node with the lowest name decides for its island. If it has no link to the peer,
+        // The node with the lowest name decides for its side. If it has no link to the peer,
         // another node decides after a while.
         let leads = mine.1 == self.cx.settings.id.name;
         let long = self.now.since(*since) >= 10 * self.cx.settings.sync_interval;
@@ -595,9 +616,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Makes this island win: the peer gets all writes that are made here from now on. Before any
-    /// of the peer's data is taken in, the writes that only its island made are found and
-    /// overridden.
+    /// Makes this side win. The peer gets all writes that are made here from now on. Before any of
+    /// the peer's data is applied, the writes that only its side made are found and overridden.
     fn begin_override(&mut self, peer: Incarnation, id: TableId) {
         // Attach only once: a second attachment would move `acked` past ops that the peer never
         // acknowledged.
@@ -615,18 +635,18 @@ impl<T: TableHost> MergeControl<'_, T> {
 
 /// The decisions of an operator.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Merges a table with every peer that it is held apart from.
+    /// Merges a table with all its blocked peers.
     pub(super) fn approve(&mut self, name: &str) -> Result<(), AdminError> {
         self.blocked_peers_of(name)?.into_iter().for_each(|(peer, id)| self.merge(peer, id));
         Ok(())
     }
 
-    /// Lets this island's content replace that of every peer that the table is held apart from.
+    /// Makes this side's content replace that of all blocked peers of the table.
     pub(super) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
         let mut blocked = self.blocked_peers_of(name)?;
         blocked.retain(|(peer, id)| !self.blocked_merges.lacks_memory(*peer, *id));
         let table = self.cx.catalog.id_of(name);
-        // A table that is being filled cannot be chosen as a side yet.
+        // A table in its initial sync cannot be chosen as a side yet.
         if blocked.is_empty() || !self.cx.catalog[table].writable {
             return Err(AdminError::NoBlockedMerge(name.into()));
         }
@@ -641,7 +661,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         if blocked.is_empty() { Err(AdminError::NoBlockedMerge(name.into())) } else { Ok(blocked) }
     }
 
-    /// Starts or ends a rehearsal. At its end, tables with `merge=auto` join.
+    /// Starts or ends a rehearsal. At its end, the tables with `merge=auto` merge.
     pub(super) fn rehearse(&mut self, on: bool) {
         self.blocked_merges.is_rehearsal = on;
         let blocked: Vec<_> = self.blocked_merges.blocked.keys().copied().collect();
@@ -656,25 +676,24 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 }
 
-// MERGED: Holds for lack of memory (rule 19).
-
-/// The last survey of a join that does not fit.
+/// The last size estimate of a merge that does not fit into memory.
 #[derive(Clone, Copy, Debug)]
 struct UnmetNeed {
     /// Bytes by which the table would grow.
     bytes: u64,
     /// Bytes by which the limit is too low for that.
     missing: u64,
-    /// The time of the next survey.
+    /// The time of the next size estimate.
     due: Millis,
 }
 
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Holds `peer`, because a join would make the table grow by `bytes`, and tells it so.
+    /// Blocks `peer`, because a merge would make the table grow by `bytes`, and informs the peer.
     pub(super) fn on_need(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
         let missing = self.missing(id, bytes).max(1);
         let earlier = self.blocked_merges.get(peer, id).and_then(|blocked| blocked.need);
-        // A survey transfers all that differs, so surveys take a tenth of the time at most.
+        // An estimate transfers the entire difference, so estimates may take at most a tenth of the
+        // time.
         let took = earlier.map_or(0, |need| self.now.since(need.due));
         let due = self.now.plus(10 * took.max(self.cx.settings.sync_interval));
         self.note_shortfall(peer, id, |blocked| {
@@ -683,7 +702,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.send_missing_bytes(peer, id, missing);
     }
 
-    /// Holds `peer`, which lacks `missing` bytes. With 0 it has found room.
+    /// Blocks `peer`, which lacks `missing` bytes for the merge. 0 means that it has enough memory
+    /// again.
     pub(super) fn on_out_of_memory(&mut self, peer: Incarnation, id: TableId, missing: u64) {
         if missing > 0 {
             self.note_shortfall(peer, id, |blocked| blocked.peer_lacks = Some(missing));
@@ -692,17 +712,18 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Ends the hold of `peer`, for which this node has found room.
+    /// Handles that this node now has enough memory to merge with `peer`.
     pub(super) fn on_enough_memory(&mut self, peer: Incarnation, id: TableId) {
         if !self.cx.catalog[id].config.holds() {
             return self.release(peer, id);
         }
-        // Both sides may have written meanwhile, and such a table then needs a decision.
+        // Both sides may have written meanwhile, and this table's config then needs a decision.
         self.send_missing_bytes(peer, id, 0);
         self.restart_comparison(peer, id, |blocked| blocked.need = None);
     }
 
-    /// Begins an ordinary hold, if `change` ends the last shortage.
+    /// Applies `change`. If neither node lacks memory afterwards, starts to compare the two copies
+    /// again, as on a new link.
     fn restart_comparison(
         &mut self,
         peer: Incarnation,
@@ -739,7 +760,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.replication.memory_for(self.cx, id).map_or(0, |memory| memory.missing(bytes))
     }
 
-    /// Ends the hold if the join fits now. Repeats the survey, because the peer may have shrunk.
+    /// Checks whether the merge fits now. Repeats the size estimate when that is due, because the
+    /// peer's table may have shrunk.
     fn recheck_memory(&mut self, peer: Incarnation, id: TableId) {
         let Some(need) = self.blocked_merges.get(peer, id).and_then(|blocked| blocked.need) else {
             return;

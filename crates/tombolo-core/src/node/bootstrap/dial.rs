@@ -1,4 +1,13 @@
-//! The addresses to dial, and the result of the last attempt at each.
+//! Decides which addresses to dial and when, and remembers what each dial found.
+//!
+//! Addresses come from discovery, and from the nodes that advertise them in gossip. An address that
+//! is not linked is dialled again with exponential backoff, by default from 100 ms up to 3 s.
+//!
+//! The results also decide whether a new node may bootstrap a cluster. For example, a closed port
+//! shows that no node runs there, and stops being an obstacle after 3 s. An address that does not
+//! respond at all may hide a running cluster, and is an obstacle for the entire bootstrap timeout.
+//!
+//! Invariant: each address has at most one dial in flight.
 
 use crate::id::NodeId;
 use crate::membership::NodeInfo;
@@ -9,21 +18,20 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Number of addresses of forgotten members that are still dialled.
+/// Number of addresses of forgotten nodes that are still dialled.
 const MAX_FORGOTTEN_ADDRESSES: usize = 16;
 
-/// Maximum number of concurrent dial attempts. Members may advertise addresses where nobody
-/// listens.
+/// Maximum number of concurrent dial attempts. Nodes may advertise addresses where nobody listens.
 const MAX_CONCURRENT_DIALS: usize = 64;
 
-/// Factor by which the longest dial backoff grows for the address of a forgotten member.
+/// Factor by which the longest dial backoff grows for the address of a forgotten node.
 const FORGOTTEN_BACKOFF_FACTOR: u64 = 20;
 
 /// The addresses that this node wants to link to.
 ///
-/// An address is retried for as long as discovery or any member knows it, however long its node has
-/// been gone. A forgotten member's address is retried less often: after a long split the member may
-/// be alive, and unknown to every other node.
+/// An address is retried for as long as discovery or any node knows it, however long its node has
+/// been gone. A forgotten node's address is retried less often, but still: after a long partition
+/// that node may be alive, and unknown to every other node.
 #[derive(Debug)]
 pub(crate) struct Dials {
     me: NodeId,
@@ -32,7 +40,7 @@ pub(crate) struct Dials {
     /// See [`Settings::reconnect`](crate::node::Settings::reconnect).
     reconnect: Option<u64>,
     addresses: BTreeMap<String, AddressState>,
-    /// True once every discovery back-end has answered.
+    /// True once every discovery back-end has replied.
     complete: bool,
 }
 
@@ -40,20 +48,21 @@ pub(crate) struct Dials {
 struct AddressState {
     /// True if discovery lists the address.
     discovered: bool,
-    /// The member that advertises this address, or that answered there.
+    /// The node that advertises this address, or that was found there.
     owner: Option<NodeId>,
     /// True if `owner` advertises this address, and has not said goodbye.
     advertised: bool,
     /// True if `owner` was forgotten.
     forgotten: bool,
     linked: bool,
-    /// The fixed pause that applies because the link to this address was lost.
+    /// The fixed pause between dials that replaces the backoff, because the link to this address
+    /// was lost.
     reconnect: Option<u64>,
     dialling: bool,
-    /// The outcome of the last attempt; none before the first has ended.
+    /// The result of the last dial. `None` before the first one has ended.
     met: Option<DialResult>,
-    /// The last time that another process answered at the address, or else the time that the
-    /// address became known.
+    /// The last time that a dial found another process at the address, or else the time at which
+    /// the address became known.
     process_found_at: Millis,
     /// The last time that a dial found anything other than a closed port or this node itself, or
     /// else the time that the address became known.
@@ -87,24 +96,26 @@ impl AddressState {
         self.discovered || self.advertised
     }
 
-    /// True if only a forgotten member has this address.
+    /// True if only a forgotten node has this address.
     fn is_abandoned(&self) -> bool {
         self.forgotten && !self.discovered
     }
 
-    /// True if a link to `peer` counts as one to this address. The owner may still be an earlier
-    /// process of the peer. If it is a later one, that process has yet to be dialled.
+    /// Returns true if a link to `peer` counts as a link to this address. The address's owner may
+    /// be an earlier process of the peer. If it is a later one, that process still has to be
+    /// dialled.
     fn leads_to(&self, peer: &NodeId) -> bool {
         self.owner.as_ref().is_some_and(|owner| owner.name == peer.name && !owner.supersedes(peer))
     }
 
-    /// True if a cluster may be behind the address, so that this node must not begin another.
+    /// Returns true if a cluster may be running behind the address, so that this node must not
+    /// bootstrap another.
     fn is_obstacle(&self, me: &NodeId, rule: &BootstrapRule, now: Millis) -> bool {
         let long = rule.after.is_some_and(|after| now.since(self.process_found_at) >= after);
         let closed = rule.after.is_some() && now.since(self.other_found_at) >= rule.after_closed;
         match &self.met {
-            // Operators forget members that will not come back. Their addresses must not hold up a
-            // new cluster.
+            // Operators forget nodes that will not come back. Their addresses must not delay a
+            // bootstrap.
             _ if self.is_abandoned() => false,
             None => true,
             Some(_) if rule.at_once => false,
@@ -139,7 +150,7 @@ impl Dials {
         }
     }
 
-    /// Replaces the addresses from discovery. `complete` is true once every back-end has answered.
+    /// Replaces the addresses from discovery. `complete` is true once every back-end has replied.
     pub(crate) fn discovered(&mut self, addresses: Vec<String>, complete: bool, now: Millis) {
         self.complete |= complete;
         for dial in self.addresses.values_mut() {
@@ -152,12 +163,12 @@ impl Dials {
         self.addresses.retain(|_, dial| dial.is_wanted());
     }
 
-    /// Records the address that a member advertises.
+    /// Records the address that a node advertises.
     pub(crate) fn add_node(&mut self, node: &NodeInfo, now: Millis) {
         if node.id.name == self.me.name || node.address == self.own || node.address.is_empty() {
             return;
         }
-        // Every peer gossips about every member, so most calls bring nothing new.
+        // Every peer gossips about every node, so most calls bring nothing new.
         let is_current = |dial: &AddressState| {
             dial.owner.as_ref() == Some(&node.id) && dial.advertised && !dial.forgotten
         };
@@ -188,7 +199,7 @@ impl Dials {
         }
     }
 
-    /// Notes that a member was forgotten, so that its address is dialled less often.
+    /// Notes that a node was forgotten, so that its address is dialled less often.
     pub(crate) fn forget(&mut self, gone: &NodeId) {
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref() == Some(gone)) {
@@ -224,27 +235,28 @@ impl Dials {
             dial.linked = false;
             dial.reconnect = self.reconnect;
             dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
-            // A process was at this address until now, so the waiting times of `BootstrapRule` start
-            // again.
+            // A process was at this address until now, so the waiting times of `BootstrapRule`
+            // start again.
             dial.process_found_at = now;
             dial.other_found_at = now;
         }
     }
 
-    /// Records the result of a dial. A node that answered becomes the owner of the address, even if
+    /// Records the result of a dial. A node that replied becomes the owner of the address, even if
     /// it is linked under another address, or is this node itself.
     pub(crate) fn ended(&mut self, address: &str, met: DialResult, linked: bool, now: Millis) {
         let Some(dial) = self.addresses.get_mut(address) else {
             return;
         };
-        // A forgotten member may live behind a long split, so its address is tried now and then.
+        // A forgotten node may be alive behind a long partition, so its address is still tried now
+        // and then.
         let rarely = dial.is_abandoned();
         let longest = self.pause.1 * if rarely { FORGOTTEN_BACKOFF_FACTOR } else { 1 };
         dial.dialling = false;
         dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
         // Exponential backoff: the doubled pause follows the next failure. A link resets the pause.
         dial.pause = (dial.pause * 2).min(longest);
-        // An address that led back here may be a name that leads elsewhere next time.
+        // An address that led to this node itself may be a DNS name that leads elsewhere next time.
         let back = matches!(&met, DialResult::Node(peer) if *peer == self.me);
         if !back && met != DialResult::Closed {
             dial.other_found_at = now;
@@ -269,7 +281,7 @@ impl Dials {
             dial.is_wanted() && !dial.linked && !dial.dialling && dial.next <= now
         };
         let mut due: Vec<_> = self.addresses.iter_mut().filter(|(_, dial)| is_due(dial)).collect();
-        // Dial discovered addresses first: those that members advertise may be bogus.
+        // Dial discovered addresses first: those that nodes advertise may be bogus.
         due.sort_by_key(|(_, dial)| (!dial.discovered, dial.next));
         let now = due.into_iter().take(MAX_CONCURRENT_DIALS.saturating_sub(under_way));
         now.map(|(address, dial)| {
@@ -287,18 +299,18 @@ impl Dials {
         self.addresses.values().filter(is_wanted).all(is_slow)
     }
 
-    /// True once every discovery back-end has answered.
+    /// True once every discovery back-end has replied.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// True once every discovery back-end has answered and every address was tried.
+    /// True once every discovery back-end has replied and every address was tried.
     pub(crate) fn all_tried(&self) -> bool {
         self.complete && self.addresses.values().all(|dial| dial.met.is_some())
     }
 
-    /// The addresses behind which a cluster may exist, and which so keep this node from beginning
-    /// one.
+    /// Returns the addresses behind which a cluster may be running. They keep this node from
+    /// bootstrapping one.
     pub(crate) fn obstacles(&self, rule: &BootstrapRule, now: Millis) -> Vec<UnreadyReason> {
         self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
     }
@@ -465,7 +477,7 @@ mod tests {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["seed:1".to_string()], true, Millis(0));
         for number in 0..100 {
-            // The seed is the oldest process, so its address would make room first.
+            // The seed is the oldest process, so its address would be dropped first.
             let name = if number == 0 { "seed".to_string() } else { alloc::format!("n{number}") };
             let id = NodeId { name: name.clone(), started: number };
             let node = NodeInfo::with_address(id, alloc::format!("{name}:1"));
@@ -494,7 +506,7 @@ mod tests {
         dials.due(Millis(0));
         dials.ended("name:1", DialResult::Node(id("b")), true, Millis(0));
         dials.unlinked(&id("b"), Millis(0));
-        // The next process dials by itself, and tells another address.
+        // The next process dials by itself, and advertises another address.
         let next = NodeId { started: id("b").started + 1, ..id("b") };
         dials.linked(&next);
         assert!(dials.due(Millis(60_000)).is_empty());

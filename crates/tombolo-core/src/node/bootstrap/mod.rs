@@ -1,29 +1,29 @@
-//! Joining a cluster, and beginning one.
+//! Joining a cluster, or bootstrapping a new one (rule "Joining a cluster").
 //!
-//! A process starts with empty tables, or with the content of its snapshots. Until it has joined,
-//! its tables are closed, it cannot be leader, and no other new process is filled from it. It joins
-//! by syncing every table with a peer that has joined. If no such peer exists, several new nodes
-//! that are linked begin a cluster together.
+//! A process starts with empty tables, or with the content of its snapshots. Until it has *joined*,
+//! its tables are closed, it cannot lead, and no other new process syncs from it. It joins by
+//! syncing every table with a peer that has joined. If there is no such peer, the new nodes that
+//! are linked bootstrap a cluster together.
 //!
-//! A cluster that begins beside a live one serves empty tables and grants locks twice. So a node
-//! begins a cluster only if no other cluster can be behind any known address: each address leads to
-//! a linked node that has not joined either, or has had no process for long enough. A process that
-//! answers without linking (it refuses this node, or stays silent) blocks the node for as long as
-//! that lasts.
+//! Suppose that node C restarts while it cannot reach A and B. If C bootstrapped a second cluster,
+//! it would serve empty tables and grant locks twice. So a node bootstraps only if no cluster can
+//! be running behind any known address: each address leads to a linked node that has not joined
+//! either, or has had no process for long enough. A process that accepts connections without
+//! linking blocks the bootstrap for as long as that lasts.
 //!
 //! # Restarting a site
 //!
 //! That caution would stop a site for as long as a network partition lasts. Suppose that the nodes
 //! `eu1` and `eu2` lose their power, and return before the line to the site `us` does. `expect`
 //! counts the nodes of `us`, and a proxy in front of `us` accepts connections, so neither node may
-//! begin a cluster. Yet a zonal table must take writes whatever the other sites do.
+//! bootstrap. Yet a zonal table must accept writes whatever the other sites do.
 //!
-//! `eu1` does not need to begin a cluster, because its snapshots prove that it already has one. So
-//! a node with a site and the snapshot of a zonal table *restarts its site*: it counts as joined
+//! `eu1` does not need to bootstrap a cluster, because its snapshots prove that it already has one.
+//! So a node with a site and the snapshot of a zonal table *restarts its site*: it counts as joined
 //! once it has reached no joined node for the bootstrap timeout. It is then in the state of a node
 //! that has run through the partition, without the writes after its snapshots. Its tables open
-//! after a sync with each linked peer, so the newest snapshot of the site takes effect. `eu2` may
-//! have lost its disk: it joins `eu1` as it would join any cluster.
+//! after a sync with each linked peer, so the newest snapshot of the site takes effect. If `eu2`
+//! has lost its disk, it joins `eu1` as it would join any cluster.
 //!
 //! Invariant: a node without the snapshot of a zonal table never restarts a site.
 //!
@@ -43,23 +43,27 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use dial::Dials;
 
-/// This node's way into its cluster.
+/// This node's progress in joining or bootstrapping a cluster.
+///
+/// Invariant: `started` and `joined` never become false again.
 #[derive(Debug)]
 pub(super) struct JoinProgress {
     searching_since: Millis,
-    /// Every address that was known at the start was tried, or the time for that is over.
+    /// True once every known address was tried, or the startup timeout has passed. Initial syncs
+    /// wait for this.
     started: bool,
-    /// The node has every table of its cluster, or has begun the cluster.
+    /// True once the node has every table of its cluster, or has bootstrapped the cluster.
     joined: bool,
     /// True if peers refuse this process because its name is in use. It must take no writes then:
     /// they would be lost when it stops.
     name_taken: bool,
     /// The table that last kept the node from joining.
     lacking: TableId,
-    /// The state that each linked peer was told last.
+    /// The join state that was last sent to each linked peer.
     last_sent: BTreeMap<Incarnation, JoinState>,
-    /// The names that an operator has forgotten on this node before it joined. They are no longer
-    /// expected. Members that are forgotten after a time do not count: they may be beyond a split.
+    /// The names that an operator has forgotten on this node before it joined, so that the
+    /// bootstrap no longer expects them. Nodes that are forgotten after a timeout do not count,
+    /// because they may be running behind a partition.
     not_expected: BTreeSet<String>,
     /// True if a zonal table was restored from a snapshot.
     has_zonal_snapshot: bool,
@@ -111,8 +115,8 @@ impl JoinProgress {
         }
     }
 
-    /// Lets tables be filled once all addresses were tried, so that several peers can send a part
-    /// each. Returns true if that happens now.
+    /// Allows initial syncs once all addresses were tried, so that several peers can each send a
+    /// part. Returns true if this call allows them.
     pub(super) fn start(&mut self, now: Millis, settings: &Settings, dials: &Dials) -> bool {
         let waited = self.age(now) >= settings.startup_timeout;
         let starts = !self.started && !self.name_taken && (waited || dials.all_tried());
@@ -125,7 +129,7 @@ impl JoinProgress {
         !self.joined && !self.name_taken
     }
 
-    /// Stops waiting for the node `name`, as long as it is not linked.
+    /// Stops expecting the node `name` for the bootstrap, as long as it is not linked.
     pub(super) fn stop_expecting(&mut self, name: &str) {
         if self.is_pending() {
             self.not_expected.insert(name.into());
@@ -137,8 +141,8 @@ impl JoinProgress {
         self.joined = true;
     }
 
-    /// The table at which the search for an unfilled one resumes. Tables are filled in the order of
-    /// their ids, so a search from the start after every event would take quadratic time.
+    /// The table at which the search for an unsynced table resumes. Tables are synced in the order
+    /// of their ids, so a search from the start after every event would take quadratic time.
     pub(super) fn lacking(&self) -> TableId {
         self.lacking
     }
@@ -147,8 +151,8 @@ impl JoinProgress {
         self.lacking = table;
     }
 
-    /// Sends the state to the peers that do not know it. Only a node that has joined fills others
-    /// and writes outcomes.
+    /// Sends the join state to the peers that do not know it. Only a node that has joined is a
+    /// source of initial syncs, and writes conflict resolutions.
     pub(super) fn announce(&mut self, links: &Links, effects: &mut Effects) {
         let state = self.state(links);
         for to in links.peers() {
@@ -158,7 +162,7 @@ impl JoinProgress {
         }
     }
 
-    /// Forgets what `peer` was told, because its link is gone or new.
+    /// Forgets what was sent to `peer`, because its link is gone or new.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.last_sent.remove(&peer);
     }
@@ -180,7 +184,7 @@ impl JoinProgress {
         settings.begin.after.filter(|_| is_entitled && self.is_pending() && !dials.is_refused())
     }
 
-    /// Returns true if the node may restart its site now. Discovery need not have answered, because
+    /// Returns true if the node may restart its site now. Discovery need not have replied, because
     /// its server may be in another site.
     pub(super) fn may_restart_site(
         &self,
@@ -194,11 +198,11 @@ impl JoinProgress {
         self.started
             && now.since(cut_off_since) >= timeout
             && dials.are_unreachable(timeout, now)
-            // A peer that is joining has reached the cluster, and will fill this node.
+            // A peer that is joining has reached the cluster, and will bring this node the tables.
             && links.iter().all(|(_, link)| link.join == Some(JoinState::Searching))
     }
 
-    /// Lists the reasons against beginning a cluster, for a node without a peer that has joined.
+    /// Lists the reasons against bootstrapping a cluster, for a node without a joined peer.
     pub(super) fn obstacles(
         &self,
         now: Millis,
@@ -230,8 +234,8 @@ impl JoinProgress {
                 missing.extend(dials.obstacles(rule, now));
             }
         }
-        // A peer that has joined, or will soon, can fill this node. A second cluster would have to
-        // merge.
+        // A peer that has joined, or soon will, can give this node the tables. A second cluster
+        // would have to merge with the first.
         let unresolved = links.iter().filter(|(_, link)| link.join != Some(JoinState::Searching));
         missing.extend(unresolved.map(|(_, link)| UnreadyReason::Peer(link.peer.clone())));
         missing

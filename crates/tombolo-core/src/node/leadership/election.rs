@@ -1,11 +1,31 @@
-//! The choice of a table's leader, and the leases that let the leader execute requests (rule 12).
+//! The election of a table's leader, and the leases that let it execute requests
+//! (rule "Requests to the leader").
 //!
-//! Every node announces its route to the best leader that it knows, and chooses among the routes of
-//! its peers. So nodes that are connected at all form one tree, whose root is the leader. Leases
-//! climb that tree. A node grants its lease to its parent when all its peers follow the same
-//! leader, and it has synced with each child since the child's lease arrived. The leader executes
-//! on the same condition, and syncs in the same way with its other peers, once for each of their
-//! routes. So an earlier leader has stopped by then, and its writes have arrived.
+//! # Routes
+//!
+//! The election is a path-vector protocol. Every node announces its *route*: the shortest chain of
+//! links to the best leader that it knows. It then picks the best among its peers' routes and
+//! itself. The best leader has the highest priority, and then the lowest id. So all connected nodes
+//! form one tree, whose root is the leader.
+//!
+//! # Leases
+//!
+//! Knowing the leader is not enough: the previous leader may still be executing, and may have
+//! writes that the new one lacks. So *leases* climb the tree. They are not timed, and end when a
+//! route changes or a link breaks.
+//!
+//! For example, A is linked with B, and B with C, and A becomes the leader:
+//!
+//! 1. C sees that all its peers follow A, and grants its lease to its parent B.
+//! 2. B syncs with C, and then grants its lease to A.
+//! 3. A syncs with B, and starts to execute requests.
+//!
+//! A peer of the leader that follows it through another node is a *newcomer*. The leader also waits
+//! for its lease and syncs with it, once for each of its routes.
+//!
+//! Invariant: when a leader executes, every earlier leader in its tree has stopped, and that
+//! leader's writes have arrived. The exceptions are a flapping peer, for which a leader waits only
+//! [`FLAPPING_PEER_TIMEOUT`], and the unresponsive peers that the election skips.
 
 use crate::id::{Incarnation, NodeId};
 use crate::message::{Following, LeaderPriority, Route};
@@ -16,13 +36,14 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// Cost of a link that keeps breaking: more than that of any detour over steady links.
+/// The cost of a flapping link. It exceeds that of any detour over healthy links.
 const FLAPPING_LINK_COST: u32 = 1 << 16;
 
-/// The facts about a node that its choice of a leader depends on.
+/// The facts about this node and its peers on which its choice of a route depends.
 pub(crate) struct ElectionInput<'a> {
     pub(crate) me: &'a NodeId,
-    /// `None` while this node's copy of the table is not open, so that it cannot lead.
+    /// This node's priority. `None` while its copy of the table is not open, so that it cannot
+    /// lead.
     pub(crate) priority: Option<LeaderPriority>,
     /// The linked peers that replicate the table, are in this site, and have merged.
     pub(crate) peers: &'a BTreeSet<Incarnation>,
@@ -33,7 +54,10 @@ pub(crate) struct ElectionInput<'a> {
     pub(crate) excluded: &'a BTreeSet<Incarnation>,
 }
 
-/// The leadership of one table, as this node knows it.
+/// This node's state in the election of one table's leader.
+///
+/// Invariant: `mine.serial` grows with every change of `mine.route`, and such a change withdraws
+/// the lease.
 #[derive(Default, Debug)]
 pub(crate) struct Election {
     /// The linked peers that have announced that their copy of the table is open.
@@ -45,14 +69,14 @@ pub(crate) struct Election {
     mine: Following,
     /// True if this node has granted its lease before, in the leader's current term.
     had_granted: bool,
-    /// The linked peers that know `mine`.
+    /// The linked peers that were sent the current value of `mine`.
     informed: BTreeSet<Incarnation>,
     /// The last announcement of each linked peer.
     peer_routes: BTreeMap<Incarnation, PeerRoute>,
-    /// The newest route of each node, as far as this node has seen it.
+    /// The latest known route of each other node.
     requesters: BTreeMap<Incarnation, RequesterRoute>,
     /// The leader in another site that this node followed before the table became zonal, and true
-    /// once a sync with it has begun. This node grants no lease before that sync is complete.
+    /// once a sync with it has begun. This node grants no lease until that sync is complete.
     former: Option<(Incarnation, bool)>,
 }
 
@@ -62,7 +86,7 @@ struct PeerRoute {
     sync: LeaseSync,
 }
 
-/// The sync that must follow the lease of a child, or of a newcomer.
+/// The progress of the sync that must follow the lease of a child, or of a newcomer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaseSync {
     Due,
@@ -74,16 +98,19 @@ enum LeaseSync {
 struct RequesterRoute {
     /// The highest [`Following::serial`] of the node.
     serial: u64,
-    /// The path from this node back to the asker of the last relayed request.
+    /// The path from this node back to the requester, as taken by its last forwarded request.
     way_back: Vec<Incarnation>,
-    /// The serial with which the node has stopped being a newcomer, in the present term.
+    /// The serial of the node's route for which this leader has stopped treating it as a newcomer,
+    /// in the current term.
     welcomed: Option<u64>,
-    /// The serial with which the node is a newcomer, and since when, also across broken links.
+    /// The serial of the route with which the node is a newcomer, and the start of the wait for it.
+    /// Both outlast a broken link.
     awaited: Option<(u64, Millis)>,
 }
 
 impl Election {
-    /// Makes this node take part in the choice of a leader. Its announcement does so for the peers.
+    /// Makes this node take part in the election. Its announcement then makes its peers take part
+    /// too.
     pub(crate) fn want(&mut self) {
         self.is_wanted = true;
     }
@@ -92,7 +119,7 @@ impl Election {
         self.is_wanted
     }
 
-    /// This node's choice, as its peers are told.
+    /// This node's route and lease, as it announces them.
     pub(crate) fn following(&self) -> &Following {
         &self.mine
     }
@@ -126,19 +153,20 @@ impl Election {
         self.route_of(peer).is_some_and(|route| route.parent().is_none())
     }
 
-    /// Notes that this node's leader is none any more, if `is_remote` says so.
+    /// Remembers the current leader as `former`, if the table has become zonal and that leader is
+    /// in another site.
     pub(crate) fn part_from_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
         let leader = self.mine.route.as_ref().map(|route| route.path[0]);
         self.former = leader.filter(|it| is_remote(*it)).map(|it| (it, false)).or(self.former);
     }
 
-    /// The leader of which this node must fetch the last writes.
+    /// The former leader in another site, from which this node must still fetch the last writes.
     pub(crate) fn former(&self) -> Option<Incarnation> {
         self.former.map(|(leader, _)| leader)
     }
 
-    /// Notes that a sync with [`Election::former`] begins. The declaration is ahead of it on the
-    /// link, so that node executes nothing for this site after its response has begun.
+    /// Records that a sync with [`Election::former`] begins. The new config precedes the request on
+    /// the link, so that node executes nothing for this site once its response has begun.
     pub(crate) fn on_former_sync_begun(&mut self) {
         self.former = self.former.map(|(leader, _)| (leader, true));
     }
@@ -147,7 +175,7 @@ impl Election {
         self.ready.insert(peer);
     }
 
-    /// Takes in the announcement of a linked peer.
+    /// Stores the announcement of a linked peer. A route with an inconsistent path counts as none.
     pub(crate) fn on_following(&mut self, peer: Incarnation, mut following: Following) {
         self.want();
         following.route.take_if(|route| {
@@ -168,14 +196,15 @@ impl Election {
         self.former.take_if(|(leader, _)| *leader == peer);
     }
 
-    /// Forgets the routes of processes that are not members any more.
+    /// Forgets the routes of processes that are no longer in the membership list.
     pub(crate) fn keep_requesters(&mut self, is_node: impl Fn(Incarnation) -> bool) {
         self.requesters.retain(|requester, _| is_node(*requester));
     }
 
     /// Chooses the best route. Returns true if it has changed.
     pub(crate) fn choose(&mut self, input: &ElectionInput<'_>) -> bool {
-        // A peer that is held apart for a time writes meanwhile, so its lease needs a new sync.
+        // A peer that is out of the election, for example during a blocked merge, may write
+        // meanwhile. So its lease needs a new sync.
         for (_, peer_routes) in
             self.peer_routes.iter_mut().filter(|(peer, _)| !input.peers.contains(peer))
         {
@@ -216,10 +245,11 @@ impl Election {
     /// The route that leads through `peer`, if it can be used.
     fn through(&self, peer: Incarnation, input: &ElectionInput<'_>) -> Option<Route> {
         let me = input.me.incarnation();
-        // A copy that is being filled cannot sync with children.
+        // A node whose copy is not open cannot sync with children, so no route leads through it.
         let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
-        // The word of a node on the path is newer than the offer. Without this check, nodes would
-        // try every path to a leader that has ended.
+        // What a peer on the path has announced itself is newer than this offer. Without this
+        // check, nodes would try every path to a leader that has ended (the "count to infinity"
+        // problem).
         let is_outdated = |node: &Incarnation| {
             let says = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
             says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
@@ -264,7 +294,8 @@ impl Election {
                 .is_none_or(|requester| requester.welcomed != Some(following.serial))
     }
 
-    /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
+    /// Returns true if this node has the lease of `peer`, and has synced with the peer since it
+    /// arrived.
     fn holds_lease(&self, peer: Incarnation) -> bool {
         self.lease_sync(peer) == Some(LeaseSync::Done)
     }
@@ -298,9 +329,11 @@ impl Election {
         }
     }
 
-    /// Grants or withdraws this node's lease. `flapping` has the peers whose links keep breaking.
-    /// `sync_activity` returns when a peer last sent a piece of a sync that is under way. The node
-    /// also waits for the merging peers in `awaited`.
+    /// Grants or withdraws this node's lease.
+    ///
+    /// The lease needs the consent of all `peers`, and no merging peer may be `awaited`.
+    /// `sync_activity` returns when a peer last sent a message of a running sync. A node that has
+    /// granted its lease before does not wait for the stalled sync of a `flapping` peer.
     pub(crate) fn update_lease(
         &mut self,
         now: Millis,
@@ -318,8 +351,9 @@ impl Election {
             if self.is_child(peer) {
                 return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
             }
-            // The leader waits for every peer. Others do not hold it up for a peer that is being
-            // filled, nor for a new link.
+            // The leader waits for every peer. A follower does not wait for a peer whose copy is
+            // not open. Nor does it withdraw its lease for a new link that has announced no route
+            // yet.
             match self.route_of(peer) {
                 Some(route) if self.follows_as(route) => !self.is_newcomer(peer),
                 _ if self.leads() => false,
@@ -338,8 +372,8 @@ impl Election {
         }
     }
 
-    /// Ends the wait for a newcomer whose lease this node holds, or that `is_stuck` since the wait
-    /// began.
+    /// Stops treating `peer` as a newcomer once this node has its lease, or if `is_stuck` is true
+    /// for the start of the wait.
     fn welcome(&mut self, peer: Incarnation, now: Millis, is_stuck: impl Fn(Millis) -> bool) {
         if !self.is_newcomer(peer) {
             return;
@@ -354,7 +388,7 @@ impl Election {
         }
     }
 
-    /// Returns the peers that must be told that this node's copy is open.
+    /// Returns the peers that must be sent `Ready`, and records them as informed.
     pub(crate) fn take_uninformed_ready(
         &mut self,
         peers: &BTreeSet<Incarnation>,
@@ -367,9 +401,11 @@ impl Election {
         take_uninformed(&mut self.informed, peers)
     }
 
-    /// Returns true if a message that `path` has relayed to this node is to be answered, and notes
-    /// the way back. An attempt on an older route must not be executed: a later attempt may have
-    /// told the asker that nothing was done.
+    /// Returns true if a message that was forwarded along `path` may be handled, and stores the way
+    /// back.
+    ///
+    /// An attempt on an older route must not be executed, because a later attempt may already have
+    /// told the requester that nothing was done.
     pub(crate) fn admit(&mut self, path: &[Incarnation], serial: u64) -> bool {
         let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
             return false;
@@ -384,7 +420,7 @@ impl Election {
         true
     }
 
-    /// The path from this node to an asker whose requests are relayed.
+    /// The path from this node to a requester whose requests are relayed.
     pub(crate) fn way_back(&self, requester: Incarnation) -> Option<&[Incarnation]> {
         self.requesters
             .get(&requester)

@@ -1,10 +1,10 @@
 //! Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
-//! (rule 12, "Merging peers").
+//! (rule "Requests to the leader").
 //!
 //! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
 //! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
-//! group that it is part of. If A joined the election as soon as its links were back, B and C
-//! would take no write until the gigabyte had reached A.
+//! group that it is part of. If A joined the election as soon as its links were back, B and C would
+//! take no write until the gigabyte had reached A.
 //!
 //! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
 //! no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
@@ -12,8 +12,8 @@
 //! same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
 //! they elect one leader. The syncs of that election only carry the last few writes.
 //!
-//! Until then, a side goes on executing requests, with two exceptions. In both, the side would
-//! only add a second leader, and serve data that it knows to be outdated:
+//! Until then, a side goes on executing requests, with two exceptions. In both, the side would only
+//! add a second leader, and serve data that it knows to be outdated:
 //!
 //! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
 //!   such as A in the example, unless a client wrote to A. If it has more nodes than the other
@@ -87,7 +87,8 @@ enum MergeStage {
     CaughtUp,
 }
 
-/// What this node was when it met a merging peer. That decides whether it waits for the merge.
+/// The situation of this node's copy when it met a merging peer. It decides whether this node waits
+/// for the merge.
 #[derive(PartialEq, Debug)]
 enum MergeRole {
     /// This copy was not open.
@@ -123,8 +124,8 @@ impl PeerMerges {
         self.merging.keys().copied()
     }
 
-    /// Returns true if `peer` is merging, and keeps this node from granting its lease, or from
-    /// executing requests if it leads.
+    /// Returns true if `peer` is merging, and this node must wait for that: it must not grant its
+    /// lease, or execute requests if it leads.
     pub(crate) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
@@ -147,7 +148,7 @@ impl PeerMerges {
             && !self.deferring.contains(&peer)
     }
 
-    /// The peers that serve while this node waits for its merge with them.
+    /// The peers that keep serving while this node waits for its merge with them.
     pub(crate) fn deferred_to(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
     }

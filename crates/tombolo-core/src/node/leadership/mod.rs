@@ -1,5 +1,41 @@
-//! The node's side of rule 12: connects each table's [`Election`] and [`Requests`] with the
-//! links, the members and the table itself.
+//! Leadership: who executes the requests of each table, and how requests get there
+//! (rule "Requests to the leader").
+//!
+//! Atomic operations, and all writes of an `ordered` table, need one node that executes them in
+//! order. Unlike Raft, this needs no majority: each side of a partition has its own leader, and the
+//! sides merge later. But nodes that are connected at all, even indirectly, agree on one leader.
+//!
+//! For example, nodes A, B and C are linked, and A has the lowest id. B and C sync with A and grant
+//! it their *leases*, and A starts to execute. If A crashes, B takes over once it has C's lease,
+//! and has synced with C. So B has every write of A that reached either of them.
+//!
+//! Each table has a [`TableLeadership`], which connects three state machines with the links and the
+//! table:
+//!
+//! - `merging.rs` keeps a new peer out of the election until it has nearly caught up.
+//! - `election.rs` chooses the leader, and passes leases up the tree of routes.
+//! - `requests.rs` sends this node's requests, and repeats them safely.
+//!
+//! # Skipping unresponsive peers
+//!
+//! [`skippable_peers`] decides which unresponsive peers an election may skip.
+//!
+//! An election waits for every peer. Suppose that the follower C is suspended, and the leader A is
+//! killed. B cannot get the lease of C, so it would take no write until its link to C times out.
+//!
+//! But B cannot tell a suspended node from one that runs behind a new network partition. So B skips
+//! C only if no other leader can be executing requests there:
+//!
+//! - **C has not announced that it leads.** A leader is replaced only when its links have ended.
+//! - **C hides no other node.** Each node that C is linked with takes part in B's election, or has
+//!   ended. So C is not the only connection to a running leader.
+//! - **B and its responsive peers are a majority.** C may find B unresponsive too, but two disjoint
+//!   groups cannot both be a majority. Exactly half is a majority if it has the lowest id.
+//! - **B has all writes that C has reported.** Otherwise C may have the only copy of a lock.
+//!
+//! Skipping is not remembered. Once C replies again, the leader waits for the lease of C and syncs
+//! with C, as with any peer. The guarantee that a request is executed at most once does not depend
+//! on this module: see [`requests`](crate::node::leadership::requests).
 
 pub(crate) mod election;
 pub(crate) mod merging;
@@ -29,9 +65,9 @@ use requests::{RequestFacts, Requests};
 pub(super) struct Leaders {
     tables: BTreeMap<TableId, TableLeadership>,
     last_request: u64,
-    /// True if this node leads before those that are not preferred.
+    /// True if this node has the priority `Preferred`.
     is_preferred: bool,
-    /// True while this node executes nothing, because it has been suspended for long.
+    /// True while this node executes nothing, because it is catching up after a long pause.
     is_stalled: bool,
 }
 
@@ -41,16 +77,16 @@ struct TableLeadership {
     table: TableId,
     election: Election,
     merges: PeerMerges,
-    /// The duty that the table was given last.
+    /// The role that was last passed to the table.
     role: LeaderRole,
-    /// True if the table was last told that it has merging peers.
+    /// The value that was last passed to `Table::set_has_merging_peers`.
     has_merging_peers: bool,
     requests: Requests,
     /// True while work of this node on the table is overdue.
     is_overdue: bool,
 }
 
-/// The members and one table, as its requests see them.
+/// Gives the requests of one table access to that table and to the failure detector.
 struct TableFacts<'a, T> {
     host: &'a T,
     table: TableId,
@@ -105,7 +141,7 @@ impl Leaders {
         self.tables.entry(table).and_modify(|state| state.is_overdue = is_overdue);
     }
 
-    /// Returns the test for a linked peer that has said that its copy of the table is open.
+    /// Returns a predicate that is true for the linked peers whose copy of the table is open.
     pub(super) fn open_copies(&self, table: TableId) -> impl Fn(Incarnation) -> bool + '_ {
         let election = &self.tables[&table].election;
         |peer| election.is_ready(peer)
@@ -150,7 +186,7 @@ impl Leaders {
         RequestId { origin: cx.me(), number: self.last_request }
     }
 
-    /// Makes the nodes choose a leader of `table`, unless they do so already.
+    /// Starts the election of a leader for `table`, unless it is running already.
     pub(super) fn want(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -184,7 +220,7 @@ impl Leaders {
         }
     }
 
-    /// Handles a message of rule 12 from the peer `from`.
+    /// Handles a message about elections or requests from the peer `from`.
     pub(super) fn on_message(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -196,7 +232,7 @@ impl Leaders {
         self.of(table).on_message(cx, now, from, body);
     }
 
-    /// Handles this node's own reply to a request.
+    /// Handles the reply that this node has produced as the leader.
     pub(super) fn on_reply(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -213,8 +249,8 @@ impl Leaders {
         self.of(table).election.on_synced(peer);
     }
 
-    /// Makes the requests due again that were given to `peer`, because its link is gone or has
-    /// dropped messages.
+    /// Schedules the requests for a retry that were sent through `peer`, because its link is gone
+    /// or has dropped messages.
     pub(super) fn resend_requests(&mut self, now: Millis, peer: Incarnation, table: TableId) {
         self.of(table).requests.interrupt(now, peer);
     }
@@ -233,10 +269,11 @@ impl Leaders {
     /// Returns true if `peer` may serve a table without this node, or may be about to join a side
     /// that does.
     pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
-        // A peer that waits in one table takes no clients, whatever it does in the other tables.
+        // A peer that defers in one table accepts no clients, whatever it does in the other tables.
         let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
         self.tables.values().any(|state| {
-            // Such a peer counts for the side that it waits for, but not for two sides.
+            // A deferring peer counts for this side's majority, unless this node is merging with a
+            // third side too.
             let serves = |it| !(defers && it == peer);
             state.merges.merging().any(|it| it == peer) && state.other_sides(cx).any(serves)
         })
@@ -266,7 +303,7 @@ impl Leaders {
         self.tables[&table].merges.awaits_first_merge(peer)
     }
 
-    /// Takes the steps that follow from time and from a change of links, routes or tables.
+    /// Advances the merges, elections and requests of the `concerned` tables.
     pub(super) fn drive(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -284,7 +321,7 @@ impl Leaders {
         }
     }
 
-    /// Tells each peer that has said goodbye when no request depends on the peer any more.
+    /// Sends `Released` to each leaving peer on which no request depends any more.
     pub(super) fn release(&self, cx: &mut Context<impl TableHost>) {
         let is_free = |peer| !self.tables.values().any(|state| state.requests.needs(peer));
         for peer in cx.links.take_leaving(is_free) {
@@ -307,7 +344,8 @@ impl Leaders {
             || election.is_wanted() && !election.following().lease && !state.side(cx).is_empty()
     }
 
-    /// Returns true if only another event can give this part anything to do for a table.
+    /// Returns true if ticks have nothing to do for the table in this part, until another event
+    /// arrives.
     pub(super) fn is_at_rest(
         &self,
         cx: &Context<impl TableHost>,
@@ -315,7 +353,7 @@ impl Leaders {
         table: TableId,
     ) -> bool {
         let TableLeadership { election, requests, .. } = &self.tables[&table];
-        // Routes change when a peer is trusted again, or when an unresponsive one can be skipped.
+        // Routes change when a peer stops flapping, or when an unresponsive peer can be skipped.
         let trusts_all = || {
             let flapping = cx.liveness.flapping();
             let is_trusted = |peer| !flapping.contains(&peer) && !cx.liveness.is_unresponsive(peer);
@@ -367,7 +405,7 @@ impl TableLeadership {
             AtomicMessage::ProbeReply { serial, serves } => {
                 self.requests.on_echo(now, serial, serves)
             }
-            // The table tells the asker to retry if this node does not serve.
+            // If this node does not lead, the table's reply tells the requester to retry.
             AtomicMessage::Request(request) => {
                 cx.effects.push(Effect::Serve { table: self.table, to: from, request });
             }
@@ -375,7 +413,8 @@ impl TableLeadership {
                 self.on_reply(cx, now, (id, attempt), reply)
             }
             AtomicMessage::Relayed { path, serial, body } => {
-                // This check also ends a message whose path has a circle.
+                // The sender must precede this node on the path. This check also drops a message
+                // whose path has a cycle.
                 let position = path.iter().position(|node| *node == cx.me());
                 let Some(position) = position.filter(|at| path[..*at].last() == Some(&from)) else {
                     return;
@@ -391,7 +430,7 @@ impl TableLeadership {
         }
     }
 
-    /// Handles a message that has reached the end of its path.
+    /// Handles a forwarded message that has reached the end of its path.
     fn on_relayed(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -421,7 +460,7 @@ impl TableLeadership {
         }
     }
 
-    /// Sends a message to a node whose requests are relayed.
+    /// Sends a message back along the path on which the requester's messages arrive.
     fn send_back(&self, requester: Incarnation, body: AtomicMessage, effects: &mut Effects) {
         if let Some(path @ [_, next, ..]) = self.election.way_back(requester) {
             let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
@@ -462,7 +501,8 @@ impl TableLeadership {
         if entry.config.is_leased() {
             self.election.want();
         }
-        // An `eventual` table needs a leader from its first request on, which may come at any time.
+        // Merges advance even without an election, because an `eventual` table may need a leader at
+        // any time.
         self.advance_merges(cx, now, replicated);
         if !self.election.is_wanted() {
             return;
@@ -495,7 +535,8 @@ impl TableLeadership {
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 
-    /// The peers with which this node chooses a leader.
+    /// The peers that take part in this node's election: those that have merged, and are not in
+    /// another site of a zonal table.
     fn side(&self, cx: &Context<impl TableHost>) -> BTreeSet<Incarnation> {
         self.merges
             .merged()
@@ -505,7 +546,7 @@ impl TableLeadership {
             .collect()
     }
 
-    /// Takes up new peers, and moves the merging ones towards a common leader.
+    /// Registers new peers as merging, and advances the merges towards a common leader.
     fn advance_merges(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -543,7 +584,8 @@ impl TableLeadership {
         }
     }
 
-    /// Begins the syncs that must follow the leases which have arrived.
+    /// Requests a sync from each peer that has just granted its lease. The lease counts only after
+    /// that sync.
     fn sync_after_leases(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -573,7 +615,8 @@ impl TableLeadership {
         }
     }
 
-    /// Grants or withdraws this node's lease, and tells the table and then the peers.
+    /// Grants or withdraws this node's lease. Passes the resulting role to the table first, and
+    /// then announces it to the peers.
     fn apply_lease(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -607,25 +650,6 @@ impl TableLeadership {
     }
 }
 
-// MERGED: Decides which unresponsive peers the election of a table's leader may skip (rule 12).
-//
-// An election waits for every peer. Suppose that the follower C is suspended, and the leader A is
-// killed. B cannot get the lease of C, so it would take no write until its link to C times out.
-//
-// But B cannot tell a suspended node from one that runs behind a new network partition. So B
-// skips C only if no other leader can be executing requests there:
-//
-// - **C has not announced that it leads.** A leader is replaced only when its links have ended.
-// - **C hides no other node.** Each node that C is linked with takes part in B's election, or has
-//   ended. So C is not the only connection to a running leader.
-// - **B and its responsive peers are a majority.** C may find B unresponsive too, but two disjoint
-//   groups cannot both be a majority. Exactly half is a majority if it has the lowest id.
-// - **B has all writes that C has reported.** Otherwise C may have the only copy of a lock.
-//
-// Skipping is not remembered. Once C answers again, the leader waits for the lease of C and syncs
-// with C, as with any peer. The guarantee that a request is executed at most once does not depend
-// on this module: see [`requests`](crate::node::leadership::requests).
-
 /// Returns the unresponsive peers that an election among this node and `electors` may skip.
 fn skippable_peers(
     cx: &Context<impl TableHost>,
@@ -651,8 +675,8 @@ fn is_in_other_site(cx: &Context<impl TableHost>, table: TableId, node: Incarnat
     cx.catalog[table].config.is_zonal() && cx.liveness.is_in_other_site(node)
 }
 
-/// Returns true if this node and the responsive `electors` are a majority of the members that may
-/// still be running. A member that has said goodbye counts for neither part.
+/// Returns true if this node and the responsive `electors` are a majority of the nodes that may
+/// still be running. A node that has said goodbye counts for neither part.
 fn is_responsive_majority(
     cx: &Context<impl TableHost>,
     table: TableId,
@@ -672,8 +696,8 @@ fn is_responsive_majority(
     !responsive.is_empty() && (responsive.len(), has_lowest) > (absent.len(), false)
 }
 
-/// Returns true if each node that `peer` is linked with, or reaches its leader through, is an
-/// elector or has ended.
+/// Returns true if every node that `peer` is linked with, or reaches its leader through, takes part
+/// in this election or has ended.
 fn hides_no_node(
     cx: &Context<impl TableHost>,
     table: TableId,

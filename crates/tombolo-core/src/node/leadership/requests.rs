@@ -1,8 +1,25 @@
-//! This node's requests to the leader of one table, from the call to the answer (rule 12).
+//! This node's requests to the leader of one table, from the call to the reply
+//! (rule "Requests to the leader").
 //!
-//! A request is sent only while the leader is known to answer on the current route. A *probe*
-//! checks that: on a new route, after a refusal, and when replies are late. So few requests are on
-//! their way when a leader is lost.
+//! # Probes
+//!
+//! A request that is in flight when its leader is lost has an uncertain result. To keep those few,
+//! requests are sent only while the leader is known to reply on the current route. A *probe* checks
+//! that: on a new route, after a refusal, and when replies are late.
+//!
+//! # Retries
+//!
+//! Suppose that node B sends `INCR` to leader A, and the link breaks before the reply. The attempt
+//! is now *in doubt*:
+//!
+//! - If A is still the leader, B simply repeats the request. A remembers its id, and does not
+//!   execute it twice.
+//! - If C is the new leader, A may have executed the request on another side of a partition. So B
+//!   waits briefly for A to return, and then sends C a *lookup-only* request. C repeats the reply
+//!   if it has A's op, and otherwise replies `Uncertain`.
+//!
+//! Invariant: while an attempt at one leader is in doubt, no other leader is asked to execute the
+//! request. So a request takes effect at most once.
 
 use crate::causality::Dot;
 use crate::id::{Incarnation, TableId};
@@ -18,14 +35,17 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Number of requests that may be sent from the oldest unanswered one on. Every node remembers the
-/// results of that many.
+/// The number of requests that may be in flight, counted from the oldest one without a reply. Every
+/// node may have to remember that many replies.
 const REQUEST_WINDOW: u64 = 1_024;
 
-/// Bytes of unanswered requests beyond which no more are sent: half of a link's queue.
+/// The bytes of requests in flight beyond which no more are sent. That is half of a link's queue.
 const REQUEST_WINDOW_BYTES: usize = 4 << 20;
 
-/// The requests of this node to one table that have no answer yet.
+/// This node's requests to one table that have no reply yet.
+///
+/// Invariant: every request in `open` has a lower number than those in `queue`, so the first one in
+/// `open` is the floor. `open_bytes` is the size of the calls in `open`.
 #[derive(Debug)]
 pub(crate) struct Requests {
     table: TableId,
@@ -49,12 +69,13 @@ struct LeaderPath {
     serial: u64,
 }
 
-/// The state of the conversation with the leader.
+/// Whether the leader is known to reply on the current route.
 #[derive(Clone, Copy, Debug)]
 enum LeaderContact {
-    /// Requests are sent. The leader has owed a reply since this time, if it owes one.
+    /// Requests are sent. If any is in flight, the node has waited for a reply since this time.
     Open { since: Millis },
-    /// Replies are late: the leader is busy or lost. The time limits of requests do not run.
+    /// Replies are late, so the leader is busy or lost. New requests wait, but their timeouts do
+    /// not run.
     Late { probe_at: Millis },
     /// There is no leader, or it has not said that it executes requests.
     Absent { probe_at: Millis },
@@ -65,12 +86,13 @@ struct PendingRequest {
     request: Request,
     timeout: u64,
     created: Millis,
-    /// Position among the admitted requests.
+    /// The value of `Requests::admitted` when the request was first sent.
     position: u64,
     stage: RequestStage,
     /// Start of the wait for a leader, which `timeout` limits.
     leaderless: Option<Millis>,
-    /// The leaders that left an attempt unanswered, and so may have executed the request.
+    /// The attempts that got no reply, one for each leader. Those leaders may have executed the
+    /// request.
     in_doubt: Vec<InDoubtAttempt>,
 }
 
@@ -83,7 +105,7 @@ enum RequestStage {
         by: Incarnation,
         at: Millis,
     },
-    /// The leader has answered, and this node lacks the write that the reply names.
+    /// The leader has replied, but this node does not have the write that the reply names yet.
     Arriving {
         leader: Incarnation,
         reply: Reply,
@@ -93,17 +115,17 @@ enum RequestStage {
 #[derive(Clone, Copy, Debug)]
 struct InDoubtAttempt {
     leader: Incarnation,
-    /// The first attempt that this leader left unanswered.
+    /// The first attempt at this leader that got no reply.
     attempt: u32,
     since: Millis,
 }
 
-/// Facts outside of the requests that decide their fate.
+/// The facts about the table and the peers that the requests depend on.
 pub(crate) trait RequestFacts {
     /// Returns true if this node has the write `dot`, and all earlier writes of its origin.
     fn has(&self, dot: Dot) -> bool;
 
-    /// Returns true if the process seems to have ended, so that no answer is expected from it.
+    /// Returns true if the process seems to have ended, so that no reply is expected from it.
     fn has_ended(&self, process: Incarnation) -> bool;
 }
 
@@ -132,7 +154,8 @@ impl LeaderPath {
 }
 
 impl PendingRequest {
-    /// Notes that the last attempt may get no reply.
+    /// Records that the last attempt may get no reply, so that the request is due again and that
+    /// attempt is in doubt.
     fn interrupt(&mut self, now: Millis) {
         let RequestStage::Sent { leader, .. } = self.stage else { return };
         self.stage = RequestStage::Unsent;
@@ -150,10 +173,11 @@ impl PendingRequest {
         }
     }
 
-    /// Returns true if `leader` may answer only from its memory; `None` while it is better to wait.
+    /// Returns true if the next attempt at `leader` must be lookup-only, because an attempt at
+    /// another leader is in doubt. `None` while it is better to wait for that other leader.
     ///
     /// Nothing proves that the write of another leader is gone. A firewall can make a process seem
-    /// to have ended, and the write of one that has ended may return with its snapshot.
+    /// to have ended, and the write of a process that has ended may return with its snapshot.
     fn is_lookup_only(
         &self,
         now: Millis,
@@ -210,7 +234,8 @@ impl PendingRequest {
         Effect::Replied { id: self.request.id, reply, executor: self.suspect() }
     }
 
-    /// The answer to a request that ends without a reply.
+    /// The effect for a request that ends without a reply: `Uncertain` if a leader may have
+    /// executed it, and otherwise `Retry`.
     fn no_reply_effect(&self) -> Effect {
         self.reply_effect(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Retry })
     }
@@ -233,7 +258,8 @@ impl Requests {
         self.queue.is_empty() && self.open.is_empty()
     }
 
-    /// Returns true if requests are sent to `peer`, or wait for its answer.
+    /// Returns true if `peer` is the first hop to the leader, or if a request in flight was sent
+    /// through it.
     pub(crate) fn needs(&self, peer: Incarnation) -> bool {
         let is_with_peer =
             |it: &PendingRequest| matches!(it.stage, RequestStage::Sent { by, .. } if by == peer);
@@ -281,7 +307,7 @@ impl Requests {
         );
     }
 
-    /// Drops a request without an answer.
+    /// Drops a request, without a reply to its caller.
     pub(crate) fn cancel_request(&mut self, id: RequestId) {
         if self.close(id.number).is_none()
             && let Ok(at) = self.position_in_queue(id)
@@ -306,7 +332,8 @@ impl Requests {
         self.queue.binary_search_by_key(&id.number, |it| it.request.id.number)
     }
 
-    /// Sends a call at once, however full the window is. It is not repeated, and gets no answer.
+    /// Sends a call at once, however full the window is. It is not repeated, and its reply is
+    /// ignored.
     pub(crate) fn send_unqueued(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
         let request = Request {
             id,
@@ -322,7 +349,7 @@ impl Requests {
         out.extend(self.leader_path.as_ref().map(|leader_path| leader_path.send(self.table, body)));
     }
 
-    /// Answers all requests, because their table is gone.
+    /// Ends all requests, because their table is gone.
     pub(crate) fn end(self, out: &mut Effects) {
         out.extend(self.open.values().chain(&self.queue).map(PendingRequest::no_reply_effect));
     }
@@ -333,8 +360,8 @@ impl Requests {
         Some(pending)
     }
 
-    /// Takes a new route. A request that went over a link of this node's own is still answered
-    /// there. One that was relayed may not be.
+    /// Switches to a new route. A request that was sent directly to its leader still gets its reply
+    /// on that link. A forwarded request may not, and is in doubt.
     pub(crate) fn reroute(&mut self, now: Millis, following: &Following) {
         let path = following.route.as_ref().map(|it| it.path.iter().rev().copied().collect());
         self.leader_path = path.map(|path| LeaderPath { path, serial: following.serial });
@@ -355,7 +382,7 @@ impl Requests {
         }
     }
 
-    /// Takes the leader's answer to a probe on the route with the number `serial`.
+    /// Handles the leader's reply to a probe on the route with the number `serial`.
     pub(crate) fn on_echo(&mut self, now: Millis, serial: u64, serves: bool) {
         if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
             let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
@@ -367,7 +394,7 @@ impl Requests {
         }
     }
 
-    /// Takes the reply to an attempt of a request.
+    /// Handles the reply to one attempt of a request.
     pub(crate) fn on_reply(
         &mut self,
         now: Millis,
@@ -377,7 +404,8 @@ impl Requests {
         out: &mut Effects,
     ) {
         let Some(pending) = self.open.get_mut(&id.number) else { return };
-        // The last attempt may still be executed if an earlier one did nothing.
+        // Ignore "nothing was done" for an earlier attempt, because the last attempt may still be
+        // executed.
         if attempt != pending.request.attempt && !reply.has_written() {
             return;
         }
@@ -404,8 +432,8 @@ impl Requests {
         }
     }
 
-    /// Takes the steps that follow from time, from a new route, and from writes that have arrived.
-    /// The cost grows with the number of requests.
+    /// Ends, repeats and sends the requests that are due, and probes the leader. The cost grows
+    /// with the number of requests.
     pub(crate) fn drive(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
         self.finish(now, facts, out);
         self.retry(now, facts, out);
@@ -413,7 +441,7 @@ impl Requests {
         self.probe(now, out);
     }
 
-    /// Answers the requests whose write has arrived, or whose time is over.
+    /// Ends the requests whose write has arrived, or that have timed out.
     fn finish(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
         let is_absent = matches!(self.contact, LeaderContact::Absent { .. });
         let current = self.leader_path.as_ref().map(LeaderPath::leader);
@@ -471,7 +499,7 @@ impl Requests {
         }
     }
 
-    /// Sends new requests, as far as the window has room.
+    /// Sends queued requests, as far as the window allows.
     fn admit(&mut self, now: Millis, out: &mut Effects) {
         let (LeaderContact::Open { since }, Some(leader_path)) =
             (&mut self.contact, &self.leader_path)
@@ -490,7 +518,7 @@ impl Requests {
             && let Some(mut pending) = self.queue.pop_front()
         {
             let number = pending.request.id.number;
-            // Leaders forget the requests below the floor, because nobody asks for them again.
+            // Leaders forget the requests below the floor, because this node never repeats them.
             let floor = self.open.keys().next().copied().unwrap_or(number);
             pending.position = self.admitted;
             self.admitted += 1;
@@ -500,7 +528,8 @@ impl Requests {
         }
     }
 
-    /// Probes the leader if that is due. This node needs no probe to know if it serves itself.
+    /// Probes the leader if that is due. A node that leads needs no probe to know whether it
+    /// serves.
     fn probe(&mut self, now: Millis, out: &mut Effects) {
         let Some(leader_path) =
             self.leader_path.as_ref().filter(|leader_path| leader_path.path.len() > 1)

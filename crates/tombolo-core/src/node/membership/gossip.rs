@@ -1,9 +1,18 @@
-//! Gossip about members: each peer is sent the entries that changed since its last update.
+//! Sends and receives gossip about the membership.
 //!
-//! An entry also lists the links of its member. When `n` nodes start at once, each of these lists
+//! # Sending
+//!
+//! Each peer is sent the entries of the membership list that have changed since its last update. An
+//! entry also lists the links of its node. When `n` nodes start at once, each of these lists
 //! changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
-//! entries. So changes of links are collected for a while, and are passed on only to peers that
-//! cannot get them from the member itself.
+//! entries. So [`Gossip`] batches the changes of links, and sends them only to peers that cannot
+//! get them from the node itself. For example, A does not tell B about C's links while B is linked
+//! with C.
+//!
+//! # Receiving
+//!
+//! A faulty peer could invent any number of nodes, or a start time that supersedes every real
+//! process. [`FloodGuard`] ignores such start times, and reports a peer that floods this node.
 
 use crate::id::Incarnation;
 use crate::membership::{MembershipList, NodeInfo, latest_believed_start};
@@ -17,24 +26,24 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Changes of links are batched for one more report interval per this many peers.
+/// Changes of links are batched for one report interval for each this many peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
-/// Number of different members that one link may report beyond a full member list. An honest peer
-/// stays far below: its own list has the same limit as this node's.
+/// The number of different nodes that one link may report after the membership list is full. An
+/// honest peer stays far below, because its own list has the same limit as this node's.
 const MAX_REJECTED_NODES: usize = 4_096;
 
-/// The member entries that were sent, by link.
+/// For each link, the entries that were sent on it.
 #[derive(Default, Debug)]
 pub(crate) struct Gossip(BTreeMap<Incarnation, SentEntries>);
 
-/// The member entries that were sent to one peer.
+/// The node entries that were sent to one peer.
 #[derive(Default, Debug)]
 struct SentEntries {
     entries: BTreeMap<Incarnation, EntryVersion>,
-    /// The members at the last comparison, without their links.
+    /// The membership list at the last comparison, without the lists of links.
     summary: ListSummary,
-    /// Version of the member list at the last comparison.
+    /// Version of the node list at the last comparison.
     version: u64,
     /// True if changes of links were deferred at the last comparison.
     lacks_links: bool,
@@ -58,8 +67,8 @@ impl SentEntries {
         self.version != version || self.lacks_links && now >= self.quiet_until
     }
 
-    /// Returns the entries to send now, and notes them as sent. `learns_directly` returns true if the peer
-    /// learns a process's links directly from that process.
+    /// Returns the entries to send now, and records them as sent. `learns_directly` returns true if
+    /// the peer gets a process's list of links from that process itself.
     fn take_news(
         &mut self,
         all: &[(Incarnation, NodeInfo)],
@@ -99,7 +108,7 @@ impl Gossip {
         self.0.remove(&peer);
     }
 
-    /// Sends every peer the member entries that it has not received yet.
+    /// Sends every peer the entries of the membership list that it has not received yet.
     pub(crate) fn announce(&mut self, cx: &mut Context<impl TableHost>) {
         // Operator commands carry no time. The time of the last round of reports is recent enough.
         let now = cx.active_tables.last_round();
@@ -138,23 +147,21 @@ impl Gossip {
     }
 }
 
-// MERGED: Reports of peers about members, and the limits of what a node believes.
-
-/// The members that this node has heard of, by link.
+/// For each link, the unknown nodes that it has reported.
 #[derive(Default, Debug)]
 pub(crate) struct FloodGuard(BTreeMap<Incarnation, ReportedNames>);
 
 #[derive(Default, Debug)]
 struct ReportedNames {
-    /// Names of the members that the link reported first, at most [`MAX_REJECTED_NODES`].
+    /// Names of the nodes that the link reported first, at most [`MAX_REJECTED_NODES`].
     introduced: BTreeSet<String>,
-    /// Reported members that were turned down since the member list became full.
+    /// The reported nodes that were rejected since the membership list became full.
     turned_down: BTreeSet<Incarnation>,
 }
 
 impl FloodGuard {
-    /// Takes in what the process `from` reports about itself and about other members. Returns true
-    /// if the members have changed.
+    /// Applies the gossip of the process `from`, about itself and about other nodes. Returns true
+    /// if the membership list has changed.
     pub(crate) fn learn(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -172,7 +179,7 @@ impl FloodGuard {
                 true => cx.nodes.learn(node),
                 false => cx.nodes.learn_from_others(node),
             };
-            // Nobody is expected at the address of a former member.
+            // Nobody is expected at the address of a former node.
             match cx.nodes.named(&node.id.name) {
                 Some(entry) => dials.add_node(&entry.node, now),
                 None => dials.forget(&node.id),
@@ -188,7 +195,7 @@ impl FloodGuard {
         changed
     }
 
-    /// Reports a peer that floods this node with members, and forgets those that it introduced.
+    /// Reports a peer that floods this node with nodes, and forgets those that it introduced.
     /// Returns true if there was a flood.
     fn end_flood(&mut self, cx: &mut Context<impl TableHost>, from: Incarnation) -> bool {
         let reported = self
@@ -198,7 +205,7 @@ impl FloodGuard {
         let Some((reported, link)) = reported.zip(cx.links.get(from)) else { return false };
         let peer = link.peer.clone();
         for name in core::mem::take(reported).introduced {
-            // This fails for a member that is up, which therefore is no invention.
+            // This fails for a node that is up, which therefore is real.
             let _ = cx.forget_node(&name);
         }
         cx.effects.notify(Notice::Flood { peer });

@@ -1,4 +1,13 @@
-//! Changes of the members (rule 1): what causes them, and who learns of them.
+//! Applies changes of the membership to the rest of the node (rule "Joining a cluster").
+//!
+//! The list of nodes changes through handshakes, gossip, lost links, timeouts and operators. Each
+//! change must reach several parts. For example, when node C is forgotten, stability must stop
+//! waiting for C, its clock must stop voting, its address is dialled less often, and the peers must
+//! learn of it. [`Membership`] makes all such changes, so that none of these steps is missed. It
+//! also turns the failure detector's decisions into notices.
+//!
+//! [`ClusterEncounters`] notices when two clusters merge that have never met. They merge like the
+//! sides of a partition. But the cause may be a wrong address, so the operator gets a notice.
 
 // The parts that follow the replication, or start and stop it.
 pub(crate) mod gossip;
@@ -20,7 +29,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use gossip::{FloodGuard, Gossip};
 
-/// The only part that changes the members.
+/// The part of the node that changes the membership list, and spreads the changes.
 #[derive(Debug)]
 pub(super) struct Membership {
     dials: Dials,
@@ -51,13 +60,13 @@ impl Membership {
         cx.effects.extend(self.dials.due(now).into_iter().map(|address| Effect::Dial { address }));
     }
 
-    /// Dials the lost peers that wait for the interval of reconnects.
+    /// Dials the lost peers now, instead of after the fixed pause of `Settings::reconnect`.
     pub(super) fn reconnect(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
         self.dials.reconnect(now);
         self.dial(cx, now);
     }
 
-    /// Records what a dial attempt revealed about the member that is expected at `address`.
+    /// Records what a dial attempt revealed about the node that is expected at `address`.
     pub(super) fn on_dialled(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -67,7 +76,7 @@ impl Membership {
         met: DialResult,
     ) {
         let evidence = match &met {
-            // Another node at the address shows that the member listens there no more.
+            // Another node at the address shows that the expected node no longer listens there.
             DialResult::Node(_) | DialResult::Closed | DialResult::NotTombolo => {
                 Some(Evidence::Refused)
             }
@@ -89,7 +98,7 @@ impl Membership {
         self.dials.ended(address, met, linked, now);
     }
 
-    /// Takes in what the process `from` reports about itself and about other members.
+    /// Applies the gossip of the process `from`, about itself and about other nodes.
     pub(super) fn learn(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -103,7 +112,7 @@ impl Membership {
         }
     }
 
-    /// Takes in the handshake of a new link, which brought the `nodes` that the peer knows.
+    /// Handles a new link, whose handshake has brought the `nodes` that the peer knows.
     pub(super) fn on_linked(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -144,8 +153,8 @@ impl Membership {
         self.dials.unlinked(peer, now);
     }
 
-    /// Applies the timeouts of the failure detector, and forgets the members that have been down
-    /// for long enough.
+    /// Applies the timeouts of the failure detector, and forgets the nodes that have been down for
+    /// long enough.
     pub(super) fn advance(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -161,7 +170,7 @@ impl Membership {
         }
     }
 
-    /// Forgets a member that is down, on all nodes.
+    /// Forgets a node that is down, on all nodes.
     pub(super) fn forget(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -184,12 +193,12 @@ impl Membership {
         self.announce(cx);
     }
 
-    /// Sends every peer the member entries that it has not received yet.
+    /// Sends every peer the entries of the membership list that it has not received yet.
     pub(super) fn announce(&mut self, cx: &mut Context<impl TableHost>) {
         self.gossip.announce(cx);
     }
 
-    /// Makes stability wait for the present members.
+    /// Passes a changed membership list to the tables, the clocks and the failure detector.
     fn nodes_changed(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -206,24 +215,24 @@ impl Membership {
         self.update_liveness(cx, now);
     }
 
-    /// Passes the members and their lists of links to the failure detector.
+    /// Passes the nodes and their lists of links to the failure detector.
     fn update_liveness(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
         let changes = cx.liveness.update(cx.nodes.others().map(|entry| &entry.node), now);
         self.publish_changes(cx, changes);
-        // This effect follows the notices, so that the driver still has the path to a member when
-        // it learns that the member has left.
+        // This effect follows the notices, so that the driver still has the path to a node when it
+        // learns that the node has left.
         if cx.liveness.take_paths_changed() {
             cx.effects.push(Effect::PathsChanged);
         }
     }
 
-    /// Tells the operator and the tables of members that went up or down.
+    /// Notifies the operator and the tables of the nodes that went up or down.
     fn publish_changes(&mut self, cx: &mut Context<impl TableHost>, changes: Vec<StateChange>) {
         // Walking the records of owners costs time, so do it only after a change.
         if changes.is_empty() {
             return;
         }
-        // A leader notes which members have ended.
+        // Requests and elections may be waiting for a node that has now ended.
         cx.wake_all();
         for StateChange { node, before, after } in changes {
             if after == Some(NodeState::Up) {
@@ -232,7 +241,7 @@ impl Membership {
                 let cause = match after {
                     Some(NodeState::Left) => DownCause::Left,
                     None if cx.nodes.successor(&node).is_some() => DownCause::Superseded,
-                    // Other nodes may have forgotten the member while it was still up here.
+                    // Other nodes may have forgotten the node while it was still up here.
                     _ => DownCause::Silent,
                 };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
@@ -247,27 +256,23 @@ impl Membership {
     }
 }
 
-// MERGED: Noticing that two clusters which never met are merging.
-//
-// They merge like the islands of a split. That may be a mistake of the configuration, so the
-// operator is told. Nothing here changes what is replicated.
-
-/// The links to peers that may be of another cluster.
+/// The new links whose peers may belong to another cluster.
 #[derive(Default, Debug)]
 pub(super) struct ClusterEncounters(Vec<Encounter>);
 
-/// A link from this node, which has data, to a peer with which it shares no member. The peer may
-/// still turn out to be a new node, or to have no data.
+/// A link from this node, which has data, to a peer that knows none of this cluster's nodes. The
+/// peer may still turn out to be a new node, or to have no data.
 #[derive(Debug)]
 struct Encounter {
     peer: NodeId,
-    /// The processes that the peer knew. A table may be filled by any of them.
+    /// The processes that the peer knew. The other cluster's records may come from any of them.
     theirs: BTreeSet<Incarnation>,
     since: Millis,
 }
 
 impl ClusterEncounters {
-    /// Begins a meeting if the peer may be of another cluster. Call it before learning `nodes`.
+    /// Begins an encounter if the peer may belong to another cluster. Call this before `nodes` are
+    /// added to the membership list.
     pub(super) fn begin(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -284,22 +289,22 @@ impl ClusterEncounters {
         }
     }
 
-    /// Ends the meeting with a peer that is in no cluster yet.
+    /// Ends the encounter with a peer that has not joined any cluster yet.
     pub(super) fn on_join_state(&mut self, from: Incarnation, state: JoinState) {
         if state != JoinState::Joined {
             self.0.retain(|encounter| encounter.peer.incarnation() != from);
         }
     }
 
-    /// Handles a table's first sync with `from`, which brings records. Tells the operator, once, if
-    /// that node is of another cluster.
+    /// Handles a table's first sync with `from`, which brings records. If that node belongs to
+    /// another cluster, notifies the operator once.
     pub(super) fn on_records(&mut self, from: Incarnation, effects: &mut Effects) {
         if let Some(at) = self.0.iter().position(|encounter| encounter.theirs.contains(&from)) {
             effects.notify(Notice::OtherCluster { peer: self.0.remove(at).peer });
         }
     }
 
-    /// Ends the meetings whose first syncs are over, and have brought no records.
+    /// Ends the encounters whose first syncs are over, and have brought no records.
     pub(super) fn tick(
         &mut self,
         cx: &Context<impl TableHost>,

@@ -36,7 +36,8 @@ pub enum LeasePhase {
     Incomplete,
     /// The node has reclaimed the grant, and is reclaiming the records.
     Freeing,
-    /// Only records are left that an absent member lacks. That member may be renewing the lease.
+    /// Only records are left that an absent node lacks. That node may be renewing the lease, so
+    /// they are kept.
     Waiting,
     /// The grant was deleted, and the node is removing the other entries.
     Revoked,
@@ -49,7 +50,7 @@ pub enum LeasePhase {
 pub struct LeaseInfo {
     /// The id of the lease.
     pub id: LeaseId,
-    /// The user, the span and the end of the term. `None` if the node does not have the grant.
+    /// The user, the duration and the end of the term. `None` if the node does not have the grant.
     pub granted: Option<ClientLease>,
     /// The state of the lease on this node.
     pub phase: LeasePhase,
@@ -70,7 +71,8 @@ pub(crate) struct LeaseIndex {
     pub(super) by_user: BTreeSet<(u64, LeaseId)>,
     /// The leases whose phase has to be computed again.
     pub(super) changed: Vec<LeaseId>,
-    /// The leases that may have unsettled keys, each with the first key that was not visited.
+    /// The leases that have ended or returned, and whose keys are not all settled. Each has the
+    /// first key that was not visited.
     pub(super) unsettled: BTreeMap<LeaseId, Box<[u8]>>,
     /// Invariant: a lease is visible if and only if its phase is `Live`.
     pub(crate) visible: VisibleOwners,
@@ -86,10 +88,13 @@ pub(crate) struct LeaseIndex {
 #[derive(Default, Debug)]
 pub(super) struct LeaseState {
     pub(super) phase: LeasePhase,
-    /// The position in the queue of `phase`: the end of the term (`Live`, `TimedOut`), the time of
-    /// entering the phase (`Incomplete`, `Freed`), the time of the next pass (`Freeing`), or
-    /// `LeaseReclaiming::generation` at the last pass (`Waiting`). An incomplete lease for which
-    /// the peers had no grant has the end of its term.
+    /// The sort key in the queue of `phase`:
+    ///
+    /// - `Live`, `TimedOut`: the end of the term.
+    /// - `Incomplete`, `Freed`: the time of entering the phase. An incomplete lease for which no
+    ///   peer had the grant has the end of its term instead.
+    /// - `Freeing`: the time of the next pass over its records.
+    /// - `Waiting`: `LeaseReclaiming::generation` at the last pass.
     pub(super) order: u64,
     pub(super) granted: Option<ClientLease>,
     /// The dot of the grant and the time at which it was written. They outlast the grant.
@@ -105,11 +110,12 @@ pub(super) struct LeaseState {
     pub(super) turns: u32,
     /// True if an entry has arrived since the phase was computed.
     pub(super) has_arrival: bool,
-    /// True if the peers were asked for the grant since the term has changed.
+    /// True if this node has requested a sync for the missing grant since the term last changed.
     pub(super) has_requested_grant: bool,
     /// The time until which unstable records are not reclaimed.
     pub(super) grace_end: Millis,
-    /// The value of `LeaseReclaiming::reclaims` after the last reclaim of an entry, or a later one.
+    /// At least the value of `LeaseReclaiming::reclaims` after the last reclaim of one of the
+    /// lease's entries.
     pub(super) last_reclaim: u64,
 }
 
@@ -173,8 +179,8 @@ impl LeaseIndex {
         }
     }
 
-    /// Makes all waiting leases due for a pass. This must follow the death of a reclaimed grant,
-    /// because such a revocation changes no stored entry of its lease.
+    /// Makes all waiting leases due for another pass. Call this when a reclaimed grant becomes
+    /// dead, because such a revocation changes no stored entry of its lease.
     pub(crate) fn revisit_waiting(&mut self) {
         self.reclaiming.begin_generation();
     }
@@ -251,22 +257,20 @@ pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
     LeaseId::of_owner(owner).or_else(|| LeaseId::of_keeper(owner).filter(is_bookkeeping))
 }
 
-// MERGED: The state of reclaiming that belongs to no single lease: the absent members, the pass under way,
-// and the notes of records that may be lost. `reclaiming.rs` and `losses.rs` have the rules that
-// use this state.
-
-/// The progress of reclaiming, and the members that it has to consider.
+/// The state of freeing leases that belongs to no single lease: the absent nodes, the current pass,
+/// and the loss notes. `reclaiming.rs` has the rules.
 #[derive(Default, Debug)]
 pub(super) struct LeaseReclaiming {
-    /// No absent member knows a lease that was granted after this time.
+    /// The time of the last contact with the absent nodes. None of them knows a lease that was
+    /// granted later. `None` if no node is absent.
     pub(super) absent_since: Option<Millis>,
-    /// The stable writes. Empty if no member is absent.
+    /// The stable writes. Empty if no node is absent.
     pub(super) stable: VersionVector,
-    /// Number of the changes of `absent_since`, `stable` and `forgotten`, and of the possible
-    /// revocations of reclaimed grants. Each makes all waiting leases due.
+    /// Counts the changes of `absent_since`, `stable` and `forgotten`, and the possible revocations
+    /// of reclaimed grants. Each change makes all waiting leases due for another pass.
     pub(super) generation: u64,
     pub(super) forgotten: Vec<ForgottenNode>,
-    /// The last time at which a member was absent or forgotten.
+    /// The last time at which a node was absent or forgotten.
     pub(super) last_absence: Millis,
     /// The lease whose records are being visited, and the next key.
     pub(super) pass: Option<(LeaseId, Box<[u8]>)>,
@@ -274,25 +278,27 @@ pub(super) struct LeaseReclaiming {
     pub(super) reclaims: u64,
     /// The highest `last_reclaim` of the leases that the index has dropped.
     pub(super) forgotten_reclaims: u64,
-    /// The latest time of writing among the records that were reclaimed before their grant arrived.
-    /// A record follows its grant, so no lease that was granted later has lost such a record.
+    /// The latest write time among the records that were reclaimed before their grant arrived. A
+    /// record is written after its grant, so a lease that was granted later has lost no such
+    /// record.
     pub(super) latest_record_without_grant: Millis,
     /// The loss notes: records that were reclaimed although another side may lack them.
     pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
-    /// The live leases that have a loss note, each with the time since which that is known.
+    /// The live leases that have a loss note, each with the time at which that was noticed.
     pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
-    /// Number of the records that may be lost, and that were not counted as an overrun yet.
+    /// The number of records that may be lost, and that the table has not counted as an overrun
+    /// yet.
     pub(super) dropped_count: u64,
 }
 
 /// Decides when a loss note is dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NoteAge {
-    /// No absent member was known to need the note when it was made.
+    /// No absent node was known to need the note when it was made.
     Provisional,
-    /// An absent or forgotten member may need the note.
+    /// An absent or forgotten node may need the note.
     Kept,
-    /// All members have been present since before this time.
+    /// All nodes have been present since before this time.
     AgingSince(Millis),
 }
 

@@ -1,4 +1,8 @@
-//! The index of a table's client leases.
+//! The client leases of a table: their phases, and what readers and watchers see of them.
+//!
+//! # Phases
+//!
+//! Each lease is in one [`LeasePhase`].
 //!
 //! A table may have 100,000 leases and millions of other records. Work for one lease must depend on
 //! neither number. So the index lists the keys of each lease, and keeps each lease in one queue,
@@ -16,9 +20,23 @@
 //!
 //! The index is derived from the records, so a snapshot or a sync rebuilds it. Each change of a key
 //! passes [`LeaseIndex::note_change`], which counts the entries and notes the leases whose phase
-//! may change. [`Replica::refresh_leases`] then moves those leases. `visibility.rs` explains how
-//! readers and watchers learn that a lease has ended, and `reclaiming.rs` how its records are
-//! freed. `losses.rs` ends a lease that returns without one of its records.
+//! may change. [`Replica::refresh_leases`] then moves those leases. `reclaiming.rs` explains how
+//! the records of an ended lease are freed.
+//!
+//! # Ending and returning
+//!
+//! A lease *turns* when it ends, or becomes live again. Readers see a turn at once, because the
+//! store gets a new snapshot of the visible owners. But watchers need one event for each key, and
+//! `DBSIZE` needs the number of hidden keys. A lease may have a million keys, so these follow key
+//! by key, in short steps. A key for which that has happened is *settled*.
+//!
+//! Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
+//! must get `expired` and then `set`, although the steps may not have reached `k`. So every change
+//! of a key settles that key first.
+//!
+//! Invariant: a key is settled if `IndexedKey::settled_turns` equals `LeaseState::turns` for each
+//! lease that has a value under the key. All keys of a lease are settled, unless
+//! `LeaseIndex::unsettled` lists the lease.
 
 mod index;
 mod reclaiming;
@@ -74,7 +92,8 @@ impl<S: Store> Replica<S> {
         !self.owners.leases.changed.is_empty()
     }
 
-    /// Moves the leases whose entries have changed to their phases. Returns those that have turned.
+    /// Recomputes the phases of the leases whose entries have changed. Returns the leases that have
+    /// ended or become live.
     pub fn refresh_leases(&mut self) -> Vec<LeaseId> {
         let mut changed = core::mem::take(&mut self.owners.leases.changed);
         changed.retain(|id| self.refresh_lease(*id));
@@ -104,8 +123,8 @@ impl<S: Store> Replica<S> {
         if self.allows_leases { self.expiry_time() } else { Millis(u64::MAX) }
     }
 
-    /// Reads the grant and the term of a lease, and moves it to its phase. Returns true if the
-    /// lease has turned.
+    /// Reads the grant and the term of a lease, and moves the lease to its phase. Returns true if
+    /// the lease has ended or become live.
     fn refresh_lease(&mut self, id: LeaseId) -> bool {
         let (granted, until) = self.read_lease(id);
         let time = self.lease_time();
@@ -120,7 +139,7 @@ impl<S: Store> Replica<S> {
         }
         if granted.is_none() && until > state.until {
             state.has_requested_grant = false;
-            // Another node may have the lease, so a reclaimed grant must not die of age here.
+            // Another node may have the lease, so a reclaimed grant must stay restorable for long.
             self.reclaimed.note_possibly_shared();
         }
         state.granted = granted;
@@ -133,8 +152,8 @@ impl<S: Store> Replica<S> {
             _ if state.records + state.bookkeeping == 0 => (LeasePhase::Freed, now.0),
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),
             (None, LeasePhase::Freeing | LeasePhase::Waiting) if !has_arrival => unchanged,
-            // A new lease is `Incomplete` too, but has no position yet.
-            // A lease that waited for the end of its term is due earlier after a change.
+            // A new lease is `Incomplete` too, but has no queue position yet. A lease that was put
+            // off until the end of its term becomes due again after a change.
             (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
@@ -199,25 +218,8 @@ impl<S: Store> Replica<S> {
     }
 }
 
-// MERGED: Tells readers and watchers that a lease has *turned*: it has ended, or has become live again.
-//
-// Readers see a turn at once, because the store gets a new [`VisibleOwners`] snapshot. Watchers
-// need one event for each key, and `DBSIZE` needs the number of hidden keys. A lease may have a
-// million keys, so these follow key by key, in short steps. A key for which that has happened is
-// *settled*.
-//
-// Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
-// must get `expired` and then `set`, although the steps may not have reached `k`. So every change
-// of a key settles that key first.
-//
-// Invariant: a key is settled if `IndexedKey::settled_turns` equals `LeaseState::turns` for each
-// lease that has a value under the key. All keys of a lease are settled, unless
-// `LeaseIndex::unsettled` lists the lease.
-//
-// [`VisibleOwners`]: crate::VisibleOwners
-
-/// The leases that have turned since a key was last settled, as owners. Each has true if it was
-/// live then.
+/// The leases that have ended or returned since a key was last settled, by their owner ids. The
+/// value is true if the lease was live at that time.
 pub type TurnedLeases = BTreeMap<Incarnation, bool>;
 
 impl LeaseIndex {
@@ -228,7 +230,7 @@ impl LeaseIndex {
 }
 
 impl<S: Store> Replica<S> {
-    /// Publishes the visible owners after `leases` have turned.
+    /// Publishes the visible owners to readers, after `leases` have ended or returned.
     fn show_turned_leases(&mut self, leases: &[LeaseId]) {
         if !leases.is_empty() && self.owners.are_watched() {
             let turned: Vec<Incarnation> = leases.iter().map(|id| id.owner()).collect();
@@ -246,13 +248,13 @@ impl<S: Store> Replica<S> {
         self.store.show_hidden_keys(count);
     }
 
-    /// Returns true if a key may be unsettled.
+    /// Returns true if a lease has ended or returned, and some of its keys are not settled yet.
     #[inline]
     pub fn has_unsettled_keys(&self) -> bool {
         !self.owners.leases.unsettled.is_empty()
     }
 
-    /// Returns false if `owner` is a lease that has turned since `key` was last settled.
+    /// Returns false if `owner` is a lease that has ended or returned since `key` was last settled.
     pub fn is_key_settled(&self, key: &[u8], owner: Incarnation) -> bool {
         let index = &self.owners.leases;
         let id = LeaseId::of_owner(owner).filter(|id| index.unsettled.contains_key(id));
@@ -279,7 +281,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Settles `key`, and returns the leases that the caller must report to the feed.
+    /// Updates the count of hidden keys for `key`. Returns the leases that have ended or returned,
+    /// which the caller must pass to the feed.
     pub fn settle_key(&mut self, key: &[u8]) -> TurnedLeases {
         let mut owners = Vec::new();
         self.store.entries(key, &mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
@@ -302,8 +305,6 @@ impl<S: Store> Replica<S> {
     }
 }
 
-// MERGED: Compares the index of leases with the records, for tests and simulators.
-
 fn compare<T: PartialEq + Debug>(what: &str, indexed: T, stored: T) -> Result<(), String> {
     if indexed == stored {
         return Ok(());
@@ -316,7 +317,7 @@ impl<S: Store> Replica<S> {
     pub fn check_leases(&self) -> Result<(), String> {
         let index = &self.owners.leases;
         let mut keys: BTreeMap<(LeaseId, Box<[u8]>), u32> = BTreeMap::new();
-        // For each lease: its records, and its grants and terms.
+        // For each lease: the number of its records, and the number of its grants and terms.
         let mut counts: BTreeMap<LeaseId, [usize; 2]> = BTreeMap::new();
         let mut is_key_hidden: BTreeMap<Box<[u8]>, bool> = BTreeMap::new();
         let mut hidden_values = 0;

@@ -1,4 +1,4 @@
-//! Frees the entries of leases that have ended, without a write and without waiting for a member.
+//! Frees the entries of leases that have ended, without a write and without waiting for a node.
 //!
 //! Node A cannot tell a dead node B from one that is cut off and still gets the renewals. If A
 //! deleted a lease that has timed out, the heal would end that lease on B too. If A waited for B,
@@ -12,15 +12,41 @@
 //!    whose op arrives after records of its lease were reclaimed is reclaimed at once.
 //! 3. **Records that only this side has wait.** An unstable record waits for a grace period, in
 //!    case a partition is not noticed yet. After that it waits only if the lease is *exposed*: it
-//!    was granted before the last contact with a member that is absent. Memory pressure ends both
-//!    waits. A forgotten member is awaited too, but for a limited time and number of records.
-//! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/join.rs`.
-//! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was short
-//!    or a limit was reached, the node notes the record's dot. If the lease returns without that
-//!    record, the lease is revoked. See `losses.rs`.
+//!    was granted before the last contact with a node that is absent. Memory pressure ends both
+//!    waits. A forgotten node is awaited too, but for a limited time and number of records.
+//! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/merge.rs`.
+//! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was under
+//!    pressure or a limit was reached, the node notes the record's dot. If the lease returns
+//!    without that record, the lease is revoked. See below.
 //!
 //! Invariant: a replica reclaims no entry of a lease while it has the lease's grant, and does not
 //! begin to free a lease whose term is running.
+//!
+//! # Loss notes
+//!
+//! A lease that has lost a record must end, so that its client writes the records again.
+//!
+//! Suppose that a client writes `ada` through node A during a partition, and then renews only
+//! through node B. A runs short of memory, and frees `ada`. After the heal, B's lease would go on
+//! without `ada`, and the client would never learn of it.
+//!
+//! A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
+//! so an idle node that is cut off would end leases which are complete on the other side.
+//!
+//! Instead, each node that frees a record which another side may lack keeps a *loss note*: the
+//! lease and the dot of the record. The notes travel with the reclaimed dots, at the end of every
+//! snapshot and sync response. So they outlast the process that made them, and reach B with the
+//! heal. If a lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable
+//! node has that record. Any node that finds this revokes the lease.
+//!
+//! Notes must not take the place of the records that were freed, so three rules limit them:
+//!
+//! - A note that was made only because a partition might not be noticed yet is *provisional*. It is
+//!   dropped after the grace period, unless an absent or forgotten node may then know the lease.
+//!   All other notes are dropped two minutes after the last node has returned.
+//! - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
+//!   the lease if it returns, even if the other side has all its records.
+//! - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
 
 use super::index::{LeasePhase, LeaseReclaiming, LeaseState, NoteAge};
 use crate::causality::{Dot, VersionVector};
@@ -36,10 +62,10 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Number of waiting records beyond which none waits for a forgotten member.
+/// Number of waiting records beyond which none waits for a forgotten node.
 const MAX_WAITING_RECORDS: usize = 32_768;
 
-/// Number of loss notes beyond which a new note names only its lease, and no record.
+/// The number of loss notes beyond which a new note names only its lease, and no record.
 const MAX_RECORD_NOTES: usize = 32_768;
 
 /// Maximum number of loss notes in a table. They take at most 4 MB of a snapshot's last frame.
@@ -49,7 +75,7 @@ const MAX_NOTES: usize = MAX_RECORD_NOTES + 131_072;
 pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
 
 impl LeaseState {
-    /// Returns true if a node may know the lease whose last contact with this node was at `since`.
+    /// Returns true if a node whose last contact with this node was at `since` may know the lease.
     fn is_exposed(&self, since: Millis) -> bool {
         self.grant.is_none_or(|(_, granted_at)| granted_at <= since)
     }
@@ -58,7 +84,7 @@ impl LeaseState {
 /// Choosing the next lease, and visiting its entries.
 impl<S: Store> Replica<S> {
     /// See [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` is empty if no
-    /// member is absent.
+    /// node is absent.
     pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
@@ -73,7 +99,8 @@ impl<S: Store> Replica<S> {
             reclaiming.begin_generation();
         }
         if reclaiming.forgotten != forgotten {
-            // Otherwise each member that is forgotten for good would leave its notes for ever.
+            // Otherwise each node that is forgotten for good would leave its loss notes here for
+            // ever.
             reclaiming.losses.retain(|(id, dot), _| may_be_missing(&self.reclaimed, *id, *dot));
         }
         reclaiming.absent_since = absent_since;
@@ -114,7 +141,7 @@ impl<S: Store> Replica<S> {
         self.owners.leases.first_due(LeasePhase::Incomplete, arrived)
     }
 
-    /// Returns a lease without a grant whose records are due for a pass. If memory `is_under_pressure`, all
+    /// Returns a lease without a grant whose records are due for a pass. Under memory pressure, all
     /// such leases are due.
     pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
@@ -128,8 +155,9 @@ impl<S: Store> Replica<S> {
             .or_else(|| index.first_due(LeasePhase::Waiting, generation?))
     }
 
-    /// Returns true if the peers should be asked for the grant of an incomplete lease: somebody is
-    /// renewing the lease, and this node may have reclaimed the grant. The lease then waits again.
+    /// Returns true if this node should request a sync for the grant of an incomplete lease: a
+    /// client is renewing the lease, and this node may have reclaimed the grant. The lease then
+    /// waits again.
     pub fn begin_requesting_grant(&mut self, id: LeaseId) -> bool {
         let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
         let now = self.expiry_time();
@@ -143,7 +171,8 @@ impl<S: Store> Replica<S> {
         requests
     }
 
-    /// Puts an incomplete lease off until the end of its term. Returns false if the term is over.
+    /// Postpones freeing an incomplete lease until the end of its term. Returns false if the term
+    /// is over.
     ///
     /// A running term has replaced an older one, which may be running too. For example, node A has
     /// the grant and the term `t1`. Node B has lost the grant, and gets the term `t2` from node C.
@@ -175,8 +204,8 @@ impl<S: Store> Replica<S> {
         found
     }
 
-    /// Returns the records under the next `limit` keys of a lease, and the key that follows. The
-    /// keys continue the present pass, if that concerns the lease.
+    /// Returns the records under the next `limit` keys of a lease, and the key that follows them.
+    /// If a pass over this lease is under way, the keys continue that pass.
     pub fn lease_records(&self, id: LeaseId, limit: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
         let index = &self.owners.leases;
         let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
@@ -194,27 +223,28 @@ impl<S: Store> Replica<S> {
         });
     }
 
-    /// Returns true if the unstable records of a lease have to wait, unless memory is short.
+    /// Returns true if the unstable records of a lease have to wait, unless memory is under
+    /// pressure.
     pub fn do_unstable_records_wait(&self, id: LeaseId) -> bool {
         let is_in_grace = |state: &LeaseState| self.expiry_time() < state.grace_end;
         self.owners.leases.leases.get(&id).is_some_and(is_in_grace) || self.is_exposed(id)
     }
 
-    /// Returns true if an absent member may know the lease.
+    /// Returns true if an absent node may know the lease.
     fn is_exposed(&self, id: LeaseId) -> bool {
         let index = &self.owners.leases;
         let found = index.leases.get(&id).zip(index.reclaiming.absent_since);
         found.is_some_and(|(state, since)| state.is_exposed(since))
     }
 
-    /// Returns true if the record `dot` of a lease has to wait for a forgotten member, unless
-    /// memory is short. That member no longer counts for stability.
+    /// Returns true if the record `dot` of a lease has to wait for a forgotten node, unless memory
+    /// is under pressure. That node no longer counts for stability.
     pub fn waits_for_forgotten_node(&self, id: LeaseId, dot: Dot) -> bool {
         self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
             && self.awaited_nodes(id).any(|node| !node.confirmed.covers(dot))
     }
 
-    /// Returns the forgotten members that are still awaited, and may know the lease.
+    /// Returns the forgotten nodes that are still awaited, and may know the lease.
     fn awaited_nodes(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenNode> {
         let index = &self.owners.leases;
         let state = index.leases.get(&id);
@@ -233,7 +263,8 @@ impl<S: Store> Replica<S> {
         let exceeds_limit = state.phase == LeasePhase::Freeing
             && index.waiting_values + state.records > MAX_WAITING_RECORDS;
         let (phase, order) = match is_exposed {
-            // The lease is due again at once, and that pass counts its records as waiting.
+            // Too many records would wait. The lease is due again at once, and that pass frees
+            // those that wait only for a forgotten node.
             true if is_awaited && exceeds_limit => (LeasePhase::Waiting, 0),
             true => (LeasePhase::Waiting, index.reclaiming.generation),
             false => (LeasePhase::Freeing, state.grace_end.0),
@@ -257,7 +288,8 @@ impl<S: Store> Replica<S> {
             let Some(state) = index.leases.remove(&id) else { continue };
             let reclaiming = &mut index.reclaiming;
             reclaiming.forgotten_reclaims = reclaiming.forgotten_reclaims.max(state.last_reclaim);
-            // Without memory pressure, the records would have been freed by now, without a note.
+            // No absent node can know the lease. So its records would have been freed by now even
+            // without memory pressure, and need no note.
             let forgotten = reclaiming.forgotten.iter().map(|node| node.since);
             if !forgotten.chain(reclaiming.absent_since).any(|since| state.is_exposed(since)) {
                 reclaiming.drop_provisional_losses(id);
@@ -292,10 +324,10 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns the lease whose grant is the new `entry` of `key`, if this node may have reclaimed
-    /// records of that lease while the grant was on its way.
+    /// records of that lease while the grant was in flight.
     ///
-    /// The index may have dropped the lease since, so this compares times. It can therefore also
-    /// name a lease that is complete, but only one whose grant is as late as such a grant.
+    /// The index may have dropped the lease since, so this compares write times. The result can
+    /// therefore be a false positive, but only for a grant that is equally late.
     #[inline]
     pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
         let id = LeaseId::of_keeper(entry.meta.owner?)?;
@@ -307,7 +339,7 @@ impl<S: Store> Replica<S> {
 
     /// Notes that the entry `dot` of a lease is about to be reclaimed.
     ///
-    /// `is_stable` is true if the caller knows that every member has the entry. The replica's own
+    /// `is_stable` is true if the caller knows that every node has the entry. The replica's own
     /// knowledge of that is up to a second old.
     pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         let index = &mut self.owners.leases;
@@ -330,7 +362,7 @@ impl<S: Store> Replica<S> {
         let is_exposed = reclaiming.absent_since.is_some_and(|since| state.is_exposed(since));
         let mut forgotten = reclaiming.forgotten.iter().filter(|it| state.is_exposed(it.since));
         if is_exposed || forgotten.clone().next().is_some() {
-            // The dot must not die of age while the other side may renew the lease.
+            // The dot must stay restorable while the other side may renew the lease.
             self.reclaimed.note_possibly_shared();
         }
         let absent_lacks = is_record && is_exposed && !is_stable && !reclaiming.stable.covers(dot);
@@ -353,39 +385,15 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.get(&id).is_none_or(|state| state.last_reclaim > reclaims)
     }
 
-    /// Returns the number of records that were reclaimed since the last call although they may
-    /// exist nowhere else, and of the leases that had to end for that reason.
+    /// Returns the number of losses since the last call: records that were reclaimed although they
+    /// may exist nowhere else, and leases that had to end for that reason.
     pub fn take_lost_records(&mut self) -> u64 {
         core::mem::take(&mut self.owners.leases.reclaiming.dropped_count)
     }
 }
 
-// MERGED: Ends a lease that has lost a record, so that its client writes the records again.
-//
-// Suppose that a client writes `ada` through node A during a partition, and then renews only
-// through node B. A runs short of memory, and frees `ada`. After the heal, B's lease would go on
-// without `ada`, and the client would never learn of it.
-//
-// A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
-// so an idle node that is cut off would end leases which are complete on the other side.
-//
-// Instead, each node that frees a record which another side may lack keeps a *loss note*: the
-// lease and the dot of the record. The notes travel with the reclaimed dots, at the end of every
-// snapshot and sync response. So they outlast the process that made them, and reach B with the
-// heal. If a lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable
-// node has that record. Any node that finds this revokes the lease.
-//
-// Notes must not take the place of the records that were freed, so three rules limit them:
-//
-// - A note that was made only because a partition might not be noticed yet is *provisional*. It is
-//   dropped after the grace period, unless an absent or forgotten member may then know the lease.
-//   All other notes are dropped two minutes after the last member has returned.
-// - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
-//   the lease if it returns, even if the other side has all its records.
-// - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
-
-/// Returns the dot that stands for any record of a lease. No write has this dot, because a lease
-/// is no process.
+/// Returns the dot that stands for any record of a lease. No write has this dot, because a lease is
+/// no process.
 fn any_record(id: LeaseId) -> Dot {
     Dot { origin: id.owner(), seq: 1 }
 }
@@ -430,7 +438,7 @@ impl LeaseReclaiming {
         }
     }
 
-    /// Drops the loss notes of leases that cannot return any more, because all members are present.
+    /// Drops the loss notes of leases that cannot return any more, because all nodes are present.
     fn age_losses(&mut self, now: Millis) {
         if self.absent_since.is_some() || !self.forgotten.is_empty() {
             self.last_absence = now;
