@@ -19,9 +19,9 @@ pub enum Budget {
     /// The recent deletes that are remembered so that a concurrent TTL update cannot undo them
     /// (rule "Expiry and clocks").
     Deletes,
-    /// The range tombstones of large collections (rule "Range tombstones").
+    /// The range tombstones, each of which deletes a large collection (rule "Range tombstones").
     RangeTombstones,
-    /// The gaps in a stream that a consumer group has yet to go back to.
+    /// The gaps in a stream for which a consumer group may still have to deliver entries.
     Gaps,
 }
 

@@ -150,7 +150,7 @@ impl ClusterClock {
         self.peers.values().any(|reading| reading.linked)
     }
 
-    /// Notes that a link to `peer` is up. The handshake has found that both nodes have the same
+    /// Records that a link to `peer` is up. The handshake has found that both nodes have the same
     /// time. The handshake counts as a measurement until there is a better one, so that a jump of
     /// the peer's clock is noticed from the start.
     pub fn linked(&mut self, peer: Incarnation) {
@@ -158,7 +158,7 @@ impl ClusterClock {
         self.peers.entry(peer).or_insert(agreed).linked = true;
     }
 
-    /// Notes that the link to `peer` is gone.
+    /// Records that the link to `peer` is gone.
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;

@@ -78,8 +78,8 @@ impl EntryRef<'_> {
     }
 
     /// Returns true if this version ranks above `other` (rule "Last writer wins"). The higher
-    /// timestamp wins, and the origin breaks ties. A version of a later config version always ranks
-    /// higher, so that the order agrees with the rules of the config versions on every node.
+    /// timestamp wins, and the origin breaks ties. But a write that was made under a later config
+    /// always ranks higher, so that all nodes agree on the order across an alteration.
     pub fn wins_over(&self, other: &EntryRef<'_>) -> bool {
         self.rank() > other.rank()
     }
@@ -222,7 +222,7 @@ pub enum Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// The value that the key holds after the change.
+    /// The value that the key has after the change.
     #[inline]
     pub fn value(self) -> Option<&'a [u8]> {
         match self {

@@ -20,7 +20,8 @@
 //!
 //! - A *record* is the unit of replication: a string key, or one element of a collection.
 //! - A *version* ([`Entry`]) is one stored write of a record. Concurrent versions of one record are
-//!   *siblings*.
+//!   *siblings*. Most functions of this crate call the encoded key of a record simply `key`. A
+//!   *client key* is a key as clients know it, with all its records.
 //! - A [`Dot`] is the id of a write: its *origin* (the process that wrote) and a sequence number.
 //!   In examples, A.7 is the seventh write of node A.
 //! - `seen` is the [`VersionVector`] of the writes that a table has applied without a gap.

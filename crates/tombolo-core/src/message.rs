@@ -168,7 +168,7 @@ pub enum Message {
 
 impl Message {
     /// Returns true if the message is queued in order with the ops of the data connection. Like
-    /// ops, such a message is dropped when the queue overflows. Nothing is lost, because the
+    /// ops, such a message is dropped when the queue overflows. That does no harm, because the
     /// requester retries.
     pub fn goes_with_ops(&self) -> bool {
         matches!(self, Message::Atomic { body, .. } if body.is_request_or_reply())
@@ -250,18 +250,18 @@ pub struct SyncEnd {
 }
 
 impl SyncEnd {
-    /// Returns true if `dot` is known to have been live at the responder's capture.
+    /// Returns true if `dot` is known to have been live on the responder when its response began.
     pub(crate) fn is_live(&self, dot: Dot) -> bool {
         self.live.iter().any(|theirs| theirs.origin == dot.origin && theirs.live.contains(dot.seq))
     }
 
-    /// Returns true if `dot` is known to be dead at the responder, which has `seen`.
+    /// Returns true if `dot` is known to be dead on the responder, whose version vector is `seen`.
     pub(crate) fn is_dead(&self, dot: Dot, seen: &VersionVector) -> bool {
         self.is_gone(dot, seen) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Returns true if `dot` is known to have been dead or reclaimed at the start of the response
-    /// of the responder, which has `seen`.
+    /// Returns true if `dot` is known to have been dead or reclaimed on the responder, whose
+    /// version vector is `seen`.
     pub(crate) fn is_gone(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
         seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))

@@ -86,7 +86,7 @@ impl PeerSet {
         Some(!is_known)
     }
 
-    /// Notes that the ops of `peer` on this link continue after `seq`. Returns true if ops were
+    /// Records that the ops of `peer` on this link continue after `seq`. Returns true if ops were
     /// dropped and a sync must bring them.
     pub fn on_attach<S: Store>(
         &mut self,
@@ -207,11 +207,12 @@ impl PeerSet {
 /// Invariant: `acked` is at least `base` and `reported`, and never decreases while the link is up.
 #[derive(Clone, Default, Debug)]
 pub struct PeerProgress {
-    /// Our last op before the peer was attached. The peer need not acknowledge ops up to this one.
+    /// This node's last op before the peer was attached. The peer need not acknowledge ops up to
+    /// this one.
     base: u64,
-    /// The last op of ours that the peer acknowledged (rule "Stability").
+    /// The last op of this node that the peer has acknowledged (rule "Stability").
     acked: u64,
-    /// Our last op that the peer's reported `seen` covers.
+    /// The last op of this node that the peer's reported `seen` covers.
     reported: u64,
     /// Writers do not wait for the peer until it has acknowledged this op.
     skipped_until: u64,
@@ -230,7 +231,7 @@ pub struct PeerProgress {
 /// Invariant: `from <= to + 1`, and `ack <= to`.
 #[derive(Clone, Debug)]
 struct ReceivedRange {
-    /// The start of the link's first interval. Unlike `from`, it stays when ops are dropped.
+    /// The first op of the link. Unlike `from`, it does not change when ops are dropped.
     first: u64,
     from: u64,
     to: u64,
@@ -242,8 +243,8 @@ struct ReceivedRange {
 }
 
 impl PeerProgress {
-    /// Starts tracking acknowledgements of our ops after `base`, and keeps the record of the peer's
-    /// ops.
+    /// Starts tracking the acknowledgements of this node's ops after `base`. The range of received
+    /// ops stays.
     fn starting_at(self, base: u64) -> PeerProgress {
         // A sync brings the older ops, so no writer waits for their acknowledgement.
         PeerProgress { base, acked: base, reported: 0, last_at_previous_check: base, ..self }
@@ -267,43 +268,43 @@ impl PeerProgress {
         self.relayed.contains_key(&origin)
     }
 
-    /// Our last op that the peer has acknowledged, or that predates the link and needs no
-    /// acknowledgement.
+    /// The last op of this node that the peer has acknowledged, or that predates the link and needs
+    /// no acknowledgement.
     pub fn acked(&self) -> u64 {
         debug_assert!(self.base.max(self.reported) <= self.acked);
         self.acked
     }
 
-    /// Returns true if the peer is known to have our op `seq`.
+    /// Returns true if the peer is known to have this node's op `seq`.
     pub fn has(&self, seq: u64) -> bool {
-        // `acked` starts at `base`, but the peer acknowledged nothing up to there.
+        // `acked` starts at `base`, but the peer has not acknowledged the ops up to `base`.
         seq <= self.reported || (self.base < seq && seq <= self.acked)
     }
 
     /// Returns true if the peer has acknowledged every op that existed at the previous call. `last`
-    /// is our latest op.
+    /// is this node's latest op.
     pub(crate) fn has_caught_up(&mut self, last: u64) -> bool {
         let marked = core::mem::replace(&mut self.last_at_previous_check, last);
         self.acked >= marked
     }
 
-    /// Keeps writers from waiting for the peer until it has acknowledged our op `seq`.
+    /// Keeps writers from waiting for the peer until it has acknowledged this node's op `seq`.
     pub(crate) fn skip_until(&mut self, seq: u64) {
         self.skipped_until = seq;
     }
 
-    /// Notes that the peer acknowledged our ops up to `seq`.
+    /// Records that the peer acknowledged this node's ops up to `seq`.
     pub(crate) fn on_ack(&mut self, seq: u64) {
         self.acked = self.acked.max(seq);
     }
 
-    /// Notes that the peer has reported seeing our ops up to `seq`.
+    /// Records that the peer has reported seeing this node's ops up to `seq`.
     pub(crate) fn on_reported(&mut self, seq: u64) {
         self.reported = self.reported.max(seq);
         self.acked = self.acked.max(seq);
     }
 
-    /// Notes that the peer's ops on this link continue after `seq`. Returns true if ops were
+    /// Records that the peer's ops on this link continue after `seq`. Returns true if ops were
     /// dropped.
     fn on_attach(&mut self, seq: u64) -> bool {
         match &mut self.received {
@@ -321,7 +322,7 @@ impl PeerProgress {
         }
     }
 
-    /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
+    /// Records that the peer's op `seq` came in. Returns true if ops before it were dropped.
     fn on_op(&mut self, seq: u64) -> bool {
         let Some(received) = &mut self.received else {
             // Forwarded ops come without an `Attach` message. It is always safe to treat all
@@ -340,16 +341,16 @@ impl PeerProgress {
         dropped
     }
 
-    /// Returns true if the peer's op `seq` is in the interval that arrived on this link.
+    /// Returns true if the peer's op `seq` is in the range that has arrived on this link.
     fn has_applied(&self, seq: u64) -> bool {
         self.received.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
     }
 
-    /// Extends `seen` by the interval of arrived ops, if no gap lies between them. Returns the new
-    /// `seen`.
+    /// Returns `seen` extended by the received range, if no gap lies between them, and otherwise
+    /// `seen` itself.
     fn extend_seen(&mut self, seen: u64) -> u64 {
         match &mut self.received {
-            // The interval adjoins or overlaps `seen`, so no op is missing in between.
+            // The range adjoins or overlaps `seen`, so no op is missing in between.
             Some(received) if received.from <= seen.saturating_add(1) => {
                 received.is_contiguous = true;
                 seen.max(received.to)
@@ -383,13 +384,13 @@ impl PeerProgress {
 }
 
 impl ReceivedRange {
-    /// Notes that the next op comes after `seq`. If that leaves a gap, the interval restarts after
-    /// the gap, which a sync must fill. Returns true for a gap.
+    /// Records that the next op comes after `seq`. If that leaves a gap, the range restarts after
+    /// the gap, which a sync must close. Returns true for a gap.
     fn skip_to(&mut self, seq: u64) -> bool {
         debug_assert!(self.from <= self.to.saturating_add(1), "the interval is at worst empty");
         let is_gap = seq > self.to;
         if is_gap {
-            // One interval is enough: the sync that fills this gap also covers the ops before it.
+            // One range is enough: the sync that closes this gap also brings the ops before it.
             self.from = seq.saturating_add(1);
             self.to = seq;
             self.is_contiguous = false;

@@ -32,10 +32,12 @@ pub struct Stability {
 /// Invariant: `later` is empty if `waiting` is.
 #[derive(Default, Debug)]
 struct NodeReports {
-    /// The reported version vector that counts for stability, because our own `seen` covers it.
+    /// The reported version vector that counts for stability, because this node's own `seen` covers
+    /// it.
     counted: VersionVector,
-    /// The oldest reported changes that our `seen` does not cover yet. Waiting only for the newest
-    /// report would starve in a busy table, where our `seen` is always a little behind.
+    /// The oldest reported changes that this node's `seen` does not cover yet. In a busy table
+    /// `seen` is always a little behind, so if only the newest report were kept, none would ever
+    /// count.
     waiting: VersionVector,
     /// The time since which the oldest uncounted changes have been waiting.
     waiting_since: Millis,
@@ -113,7 +115,7 @@ impl Stability {
         self.count(replica, now);
     }
 
-    /// Counts the reports that our own `seen` covers by now.
+    /// Counts the reports that this node's own `seen` covers by now.
     pub fn count<S: Store>(&mut self, replica: &Replica<S>, now: Millis) {
         for reports in self.reports.values_mut() {
             reports.count(|waiting| replica.origins().covers_all(waiting), now);

@@ -154,7 +154,7 @@ impl Default for LivenessTimeouts {
 }
 
 impl LivenessTimeouts {
-    /// Returns true if each setting is in its range, and a single late answer breaks no link.
+    /// Returns true if each setting is in its range, and a single late reply breaks no link.
     pub fn is_valid(&self) -> bool {
         let times = [self.ping_interval, self.node_timeout, self.suspicion_timeout];
         times.iter().all(|time| RANGE.contains(time)) && self.node_timeout >= 2 * self.ping_interval

@@ -223,7 +223,7 @@ mod tests {
             let mut live = LiveDots::default();
             let mut plain = DotSet::new();
             for (step, (removes, seq)) in changes.into_iter().enumerate() {
-                // Later steps reach higher numbers.
+                // Later steps use higher numbers.
                 let seq = seq.min(step as u64) * gap;
                 if removes {
                     plain.remove(seq);

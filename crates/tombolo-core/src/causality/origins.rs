@@ -350,7 +350,7 @@ impl Origins {
     pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
         let mut parts = alloc::vec![0u64; DIGEST_PARTS];
         let mut add = |origin: Incarnation, seen: u64, checksum: u64| {
-            // An origin without versions must not count, because one of the two nodes may not know
+            // An origin without writes must not count, because one of the two nodes may not know
             // it.
             if (seen > 0 || checksum != 0) && !named(origin) {
                 let part = &mut parts[digest_part(origin)];

@@ -42,7 +42,8 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Creates an empty record of conflicts, whose conflict log keeps at most `conflict_log_bytes`.
+    /// Creates the conflict tracking of an empty table. The conflict log keeps at most
+    /// `conflict_log_bytes`.
     pub fn new(conflict_log_bytes: usize, config: &TableConfig) -> Conflicts {
         Conflicts {
             siblings: Siblings::default(),
@@ -237,7 +238,7 @@ pub enum Resolution<'a> {
     Amend {
         /// The value that replaces the siblings.
         value: &'a [u8],
-        /// The sibling whose original and expiry the value gets.
+        /// The sibling from which the value takes its original write and its expiry.
         sibling: &'a Entry,
     },
     /// Deletes all siblings.
@@ -271,7 +272,7 @@ impl Siblings {
         self.alarms
     }
 
-    /// Notes that `key` now holds `values` values. Returns true if this change ends an alarm.
+    /// Records that `key` now has `values` values. Returns true if this change ends an alarm.
     fn count(&mut self, key: &[u8], values: usize) -> bool {
         let before = if values > 1 {
             // A changed set of siblings is a new conflict, so the old alarm ends here too.
@@ -393,8 +394,7 @@ pub struct Conflict {
     pub outcome: Outcome,
     /// The version that won the merge. `None` for a delete, and while the conflict is unresolved.
     pub kept: Option<Entry>,
-    /// The versions that the key no longer holds. While the conflict is unresolved, all its
-    /// siblings.
+    /// The versions that were discarded. While the conflict is unresolved, all its siblings.
     pub lost: Vec<Entry>,
     /// The time at which an unresolved conflict was decided.
     pub settled: Option<Millis>,
@@ -511,7 +511,7 @@ impl ConflictLog {
         }
     }
 
-    /// Notes that the unresolved conflict of `key` was decided.
+    /// Records that the unresolved conflict of `key` was decided.
     pub(crate) fn settle(&mut self, key: &[u8], now: Millis) {
         let open = |conflict: &&mut Conflict| {
             conflict.outcome == Outcome::Unresolved && conflict.settled.is_none()

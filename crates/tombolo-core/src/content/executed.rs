@@ -114,7 +114,7 @@ impl ExecutedRequests {
         if id.number >= requester.floor
             && let Entry::Vacant(slot) = requester.executions.entry(id.number)
         {
-            // Keep an old request old. Otherwise two nodes could refresh each other's copy with
+            // An old request stays old. Otherwise two nodes could refresh each other's copy with
             // every sync.
             let span = self.span.saturating_sub(old.into());
             slot.insert(Execution { dot, payload, is_payload_lost, learned: self.next, span });
@@ -205,7 +205,7 @@ mod tests {
         let dot = Dot { origin, seq: 1 };
         let mut now = Millis(0);
         for number in 0..20 {
-            // The worst moment is just before a span ends.
+            // The worst moment is just before a period ends.
             now = Millis((now.0 / REQUEST_MEMORY_SPAN + 10 + number) * REQUEST_MEMORY_SPAN - 1);
             let id = RequestId { origin, number };
             // A peer whose table has been idle may mark even a fresh request as `old`.

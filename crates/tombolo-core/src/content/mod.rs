@@ -103,7 +103,8 @@ impl<S: Store> TableContent<S> {
         &self.replica
     }
 
-    /// The replica, for steps that change no key: clocks, batches and the causal context.
+    /// Mutable access to the replica, only for steps that change no record: clocks, batches and the
+    /// causal context.
     pub fn replica_mut(&mut self) -> &mut Replica<S> {
         &mut self.replica
     }
@@ -219,7 +220,7 @@ impl<S: Store> TableContent<S> {
         self.conflicts.alarm(&self.replica, resolvable, now, cause)
     }
 
-    /// See [`Conflicts::end_alarms`].
+    /// Clears all alarms. See [`Conflicts::end_alarms`].
     pub fn end_alarms(&mut self) {
         self.conflicts.end_alarms(self.replica.time());
     }
@@ -426,10 +427,11 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Does [`TableContent::merge`] for all `records` of `page` at once. Returns false, and changes
-    /// nothing, if they must be merged one by one.
+    /// Merges all `records` of `page` at once. Returns false, and changes nothing, if they must be
+    /// merged one by one.
     pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
-        // Watchers get the values before and after each change.
+        // Watchers need the values before and after each change, so their tables merge record by
+        // record.
         let is_followed = self.replica.delta().is_recording() || self.replica.has_unsettled_keys();
         if is_followed || !self.replica.adopt_page(page, records) {
             return false;

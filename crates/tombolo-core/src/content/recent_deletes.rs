@@ -118,8 +118,9 @@ impl RecentDeletes {
         }
     }
 
-    /// Remembers the values that `delete` has removed, and notes their TTL updates that `key` still
-    /// has. `delete` must be the replica's last change, and `named` is the original in its mark.
+    /// Remembers the values that `delete` has removed, and finds their TTL updates that `key` still
+    /// has. `delete` must be the replica's last change, and `named` is the original in its
+    /// metadata.
     fn on_delete<S: Store>(
         &mut self,
         key: &[u8],

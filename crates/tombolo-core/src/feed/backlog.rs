@@ -35,7 +35,7 @@ pub(super) struct Backlog {
     /// Invariant: the numbers have no gaps, and the feed's oldest change follows the last one.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
-    /// Bytes that the present step has added.
+    /// Bytes that the current step has added.
     step_bytes: usize,
     /// The highest value of `step_bytes` since the backlog was last empty.
     largest_step: usize,
@@ -56,7 +56,7 @@ impl Backlog {
         self.free_read();
     }
 
-    /// Notes that `reader` has the changes up to the number `read`.
+    /// Records that `reader` has the changes up to the number `read`.
     pub(super) fn advance(&mut self, reader: BacklogReader, read: u64) {
         self.readers.entry(reader).and_modify(|position| *position = read);
         self.free_read();
@@ -82,7 +82,7 @@ impl Backlog {
         }
     }
 
-    /// Notes that the table's lock is released, so that the readers can run.
+    /// Records that the table's lock is released, so that the readers can run.
     pub(super) fn end_step(&mut self) {
         self.step_bytes = 0;
     }

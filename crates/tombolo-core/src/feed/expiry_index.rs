@@ -220,7 +220,7 @@ mod tests {
     use super::*;
     use crate::BTreeStore;
 
-    /// A client may have cached the field while it was back.
+    /// A client may have cached the field while it was visible again.
     #[test]
     fn a_field_is_announced_again_if_the_time_goes_back_before_it_is_published() {
         let mut all = ExpiryIndex { hash_of: |it| it.get(..1), ..ExpiryIndex::new::<BTreeStore>() };

@@ -38,7 +38,7 @@ use alloc::vec::Vec;
 use backlog::Backlog;
 use expiry_index::ExpiryIndex;
 
-/// Bytes that a change applies memory besides its key and its value.
+/// The bytes that a change takes in memory, beside its key and its value.
 const CHANGE_OVERHEAD: usize = 128;
 
 /// Number of expiries that are published in one step.
@@ -677,7 +677,7 @@ fn change_between<S: Store>(
         (None, Some(_)) => ChangeKind::Insert,
         (_, None) => ChangeKind::Delete,
     };
-    // If the key held no value before, watchers cannot know of one, and need no delete.
+    // If the key had no value before, watchers cannot know of one, and need no delete.
     let of = is.last().or(was.last()).copied().or(before.last())?;
     change_of_entry(key, kind, of, contested)
 }

@@ -1,9 +1,9 @@
 //! Failure detection: the one state machine that decides whether another node is alive.
 //!
-//! A node that stops replying may have crashed, may be suspended, or may run on the other side of a
-//! network partition. The parts of Tombolo must react at different speeds. A writer should stop
+//! A node that stops answering may have crashed, may be suspended, or may run on the other side of
+//! a network partition. The parts of Tombolo must react at different speeds. A writer should stop
 //! waiting for the node within a second, but the node's records should be hidden only once no other
-//! node reaches it either. If each part judged for itself, the parts could disagree. [`Liveness`]
+//! node reaches it either. If each part decided for itself, the parts could disagree. [`Liveness`]
 //! therefore keeps one [`PeerState`] for each process, and everything else asks for that state.
 //! `docs/internals/liveness.md` describes the same machine for operators.
 //!
@@ -16,10 +16,10 @@
 //! | `Indirect` | There is no link, but a path of links leads through other nodes. | up |
 //! | `Suspect` | The last path was lost a moment ago, and may come back. | up |
 //! | `Unreachable` | There is no path. The process may run behind a partition. | down |
-//! | `Ended` | There is no path, and the peer's port is closed or the peer said goodbye. | down |
+//! | `Ended` | There is no path, and the peer's port is closed or the peer left. | down |
 //!
-//! Two flags complete the state. A peer that said goodbye is reported as `left` in every state. A
-//! peer whose links keep breaking is *flapping* (see `link.rs`).
+//! Two flags complete the state. A peer that left is reported as `left` in every state. A peer
+//! whose links keep breaking is *flapping* (see `link.rs`).
 //!
 //! # Inputs and transitions
 //!
@@ -33,8 +33,8 @@
 //! | the nodes' lists of links contain a path | any without a link | `Indirect` |
 //! | the lists no longer contain a path | `Indirect` | `Suspect` |
 //! | the suspicion times out | `Suspect` | `Unreachable` |
-//! | a dial is refused, or the peer said goodbye | `Suspect`, `Unreachable` | `Ended` |
-//! | a process replies a dial, but does not link | `Ended` without a goodbye | `Unreachable` |
+//! | a dial is refused, or the peer left | `Suspect`, `Unreachable` | `Ended` |
+//! | a process accepts a dial, but does not link | `Ended` unless it has left | `Unreachable` |
 //! | this process was paused | `Suspect` | `Suspect`, for longer by the pause |
 //!
 //! A node that is known only from gossip begins as `Unreachable`. [`LivenessTimeouts`] has all the
@@ -51,8 +51,8 @@
 //! 3. At 10 s, C's process is killed. B loses its link, and sends A its new list. C is `Suspect` on
 //!    both nodes.
 //! 4. At 10.1 s, B dials C and is refused. C is `Ended` on B, which reports C as down.
-//! 5. A's dials get no answer, because of the cable. At 12.4 s, C is `Unreachable` on A, which now
-//!    reports C as down too.
+//! 5. A's dials get no response, because of the cable. At 12.4 s, C is `Unreachable` on A, which
+//!    now reports C as down too.
 //!
 //! # Invariants
 //!
@@ -318,7 +318,8 @@ impl Peer {
     }
 }
 
-/// The failure detector of one node: the [`PeerState`] of every node and every linked process.
+/// The failure detector of one node. It has the [`PeerState`] of every node in the membership list,
+/// and of every linked process.
 #[derive(Debug)]
 pub struct Liveness {
     me: Incarnation,
@@ -552,10 +553,11 @@ impl Liveness {
         now: Millis,
         has_caught_up: impl Fn(Incarnation) -> bool,
     ) -> bool {
-        // The penalty is waived while this node and its stable peers are no majority. A write that
-        // waits for no peer is lost if this process is killed. And majorities count only awaited
-        // peers, so a cluster whose links all broke would have no master until the penalties end.
-        // The same holds within this node's site, for zonal tables and the failover scope `site`.
+        // The penalty is waived while this node and its peers that are not flapping are no
+        // majority. A write that waits for no peer is lost if this process is killed. And
+        // majorities count only awaited peers, so a cluster whose links all broke would have no
+        // master until the penalties end. The same holds within this node's site, for zonal tables
+        // and the failover scope `site`.
         let is_waived_for_all = self.lacks_stable_majority(|_| true);
         let is_waived_in_site = self.lacks_stable_majority(|peer| peer.is_in_site);
         let mut has_ended_any = false;
@@ -702,7 +704,7 @@ impl Liveness {
     /// Returns true if this node, called `my_name`, is linked with more than half of the nodes,
     /// itself included. Exactly half is a majority if it has the node with the lowest name.
     ///
-    /// All nodes count that have not said goodbye, even those that have ended.
+    /// All nodes count that have not left cleanly, even those that have ended.
     pub fn is_linked_with_majority(&self, my_name: &str) -> bool {
         let nodes = self.peers.values().filter(|peer| peer.is_node && !peer.has_left);
         let (linked, absent): (Vec<&Peer>, Vec<&Peer>) =

@@ -104,7 +104,7 @@ pub fn latest_believed_start(now: Millis) -> u64 {
 }
 
 impl MembershipList {
-    /// Creates a node list that contains only this node.
+    /// Creates a membership list that contains only this node.
     pub fn new(id: NodeId, address: String) -> MembershipList {
         MembershipList {
             me: NodeEntry::new(NodeInfo::with_address(id, address)),
@@ -177,7 +177,7 @@ impl MembershipList {
         self.others.get(name)
     }
 
-    /// Returns true if this node, a node or a former node is called `name`.
+    /// Returns true if this node, another node or a former node is called `name`.
     pub fn knows_name(&self, name: &str) -> bool {
         let is_node = self.me.node.id.name == name || self.others.contains_key(name);
         is_node || self.former.find(name).is_some()
@@ -203,7 +203,8 @@ impl MembershipList {
     /// Merges another node's report about `node`. Returns true if the report had new information.
     ///
     /// Others may be wrong about a linked node. A report that the node was forgotten is refuted at
-    /// once. A goodbye or a newer list of links is deferred until the link is gone.
+    /// once. A report that it has left, or a newer list of links is deferred until the link is
+    /// gone.
     ///
     /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
     /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
@@ -340,10 +341,10 @@ impl MembershipList {
         }
     }
 
-    /// Notes that a link to a process came up. The link proves that the process is alive, whatever
-    /// others reported.
+    /// Records that a link to a process came up. The link proves that the process is alive,
+    /// whatever others reported.
     pub fn linked(&mut self, node: &NodeInfo) {
-        // The node may be unknown, because a node adds only a limited number of nodes from reports.
+        // The node may be unknown, because gossip adds only a limited number of nodes.
         self.learn_of(node);
         if let Some(returned) = self.former.revive(&node.id) {
             // The larger `forgotten` count wins on every node, so the returning node needs the
@@ -355,7 +356,7 @@ impl MembershipList {
         // The newest known process of this name may differ from the linked process.
         if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
             entry.linked = true;
-            // Trust the node itself: a goodbye that others reported may be false.
+            // Trust the node itself: a report of others that it has left may be false.
             entry.node.left = node.left;
             // A false list of links with a high version would hide the node's own lists, so the
             // handshake's list replaces it. But a true list may have overtaken the handshake, so
@@ -370,8 +371,8 @@ impl MembershipList {
         self.update_my_links();
     }
 
-    /// Notes that the link to `id` went down. Returns true if deferred reports, such as that of a
-    /// successor, changed the node list.
+    /// Records that the link to `id` went down. Returns true if deferred reports, such as that of a
+    /// successor, have changed the list.
     pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
         if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
@@ -446,9 +447,9 @@ impl MembershipList {
 /// An entry of the membership list, with the reports about it that are deferred.
 #[derive(Clone, Debug)]
 pub struct NodeEntry {
-    /// The information about the node that nodes exchange.
+    /// The information about this entry's node that is gossiped.
     pub node: NodeInfo,
-    /// True while the node has a link to this node, so that only its own reports count.
+    /// True while the entry's node has a link to this node, so that only its own reports count.
     linked: bool,
     /// Reports of other nodes that are deferred while this process is linked: that it has left, a
     /// newer list of its links, or newer processes of its name. Keyed by the start time of the
@@ -550,7 +551,7 @@ impl FormerNodes {
         Some(NodeId { name: name.into(), started: end.started })
     }
 
-    /// Adds a process that said goodbye or was forgotten.
+    /// Adds a process that left or was forgotten.
     fn add(&mut self, node: &NodeInfo) {
         let end = FormerNode {
             started: node.id.started,
@@ -590,7 +591,7 @@ impl FormerNodes {
         let Some(end) = self.nodes.get_mut(&announced.id.name) else {
             return ReportCheck::Returned;
         };
-        // A goodbye is final, whatever the `forgotten` count says.
+        // A clean exit is final, whatever the `forgotten` count says.
         if end.left || announced.left {
             let outdated = !announced.left || announced.forgotten > end.forgotten;
             end.left = true;
@@ -609,7 +610,7 @@ impl FormerNodes {
         if announced.is_forgotten() { ReportCheck::Confirmed } else { ReportCheck::Returned }
     }
 
-    /// Forgets a process that has said goodbye. Returns false if this name has no such process.
+    /// Forgets a process that has left. Returns false if this name has no such process.
     fn forget(&mut self, name: &str) -> bool {
         let end =
             self.nodes.get_mut(name).filter(|end| end.left && end.forgotten.is_multiple_of(2));

@@ -109,7 +109,7 @@ fn of_a_linked_process_only_its_own_report_counts() {
     nodes.learn_from_others(&NodeInfo { id: b.id.clone(), ..lie });
     assert_eq!(nodes.superseded_by(), None);
     assert_eq!(nodes.named("b").unwrap().node, b);
-    // Once its link is gone, it may really have said goodbye, or have other links. Another link
+    // Once its link is gone, the process may really have left, or have other links. A new link
     // refutes both.
     nodes.unlinked(&b.id);
     let linked_to = alloc::vec![own_successor.id.incarnation()];
@@ -139,7 +139,7 @@ fn restarts_of_a_linked_process_are_remembered_until_the_link_is_gone() {
     nodes.linked(&b);
     let newest = node_info("b", 3);
     nodes.learn_from_others(&newest);
-    // Another peer has not heard of the second restart yet.
+    // Another peer does not know of the second restart yet.
     nodes.learn_from_others(&node_info("b", 2));
     nodes.unlinked(&b.id);
     assert_eq!(nodes.named("b").unwrap().node, newest);
@@ -225,7 +225,7 @@ fn the_outdated_report_of_a_node_that_was_away_takes_no_goodbye_back() {
     }
     gone.leave();
     gossip_to(&mut one, &gone);
-    // Nobody keeps those that said goodbye for ever.
+    // Nodes that have left are not remembered for ever.
     one.forget("gone", |_| false).unwrap();
     exchange(&mut away, &mut one);
     assert!(one.awaited().len() == 1 && away.awaited().len() == 1);

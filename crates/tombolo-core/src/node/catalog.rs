@@ -214,7 +214,7 @@ impl<T: TableHost> Catalog<T> {
         entry.history.clone_from(history);
     }
 
-    /// Notes that the config of a table is in use, here or elsewhere.
+    /// Records that the config of a table is in use, here or elsewhere.
     pub(super) fn settle(&mut self, id: TableId) {
         self.of(id).history.settle();
     }

@@ -178,7 +178,8 @@ impl ClockMonitor {
         sent_at: Millis,
         effects: &mut Effects,
     ) {
-        // The wall clock, not the cluster time: nodes would otherwise confirm each other's errors.
+        // Reply with the wall clock, and not the cluster time. Otherwise the nodes would confirm
+        // each other's errors.
         effects.send(from, Message::ClockReply { sent_at, wall: self.time.wall(now) });
         // Send this node's own probe with the reply, so that three packets measure both directions.
         if 2 * now.since(self.probe(from).sent) >= self.interval {

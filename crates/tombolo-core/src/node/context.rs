@@ -81,7 +81,7 @@ impl<T: TableHost> Context<T> {
         self.catalog[table].config.is_zonal() && self.links.is_remote(peer)
     }
 
-    /// The linked nodes that have joined, and have not said goodbye.
+    /// The linked nodes that have joined, and have not left.
     pub(super) fn joined_peers(&self) -> impl Iterator<Item = &NodeId> {
         let stays = |peer: &&NodeId| {
             let entry = self.nodes.named(&peer.name).filter(|entry| entry.node.id == **peer);
@@ -160,7 +160,7 @@ impl<T: TableHost> Context<T> {
         }
     }
 
-    /// Forgets a node on all nodes, unless it is up.
+    /// Forgets the node `name` in the entire cluster, unless it is up.
     pub(super) fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
         self.nodes.forget(name, |node| self.liveness.report(node).state == NodeState::Up)
     }

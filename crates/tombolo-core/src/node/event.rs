@@ -514,7 +514,7 @@ pub struct BlockedMergeView {
 /// The memory that a node lacks to merge a table (rule "Memory for a sync").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryShortfall {
-    /// True if this node lacks it, and false if the peer does.
+    /// True if this node lacks the memory, and false if the peer does.
     pub is_here: bool,
     /// Bytes by which the limit is too low, at least.
     pub bytes: u64,

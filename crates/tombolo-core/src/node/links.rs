@@ -71,12 +71,12 @@ impl Links {
         self.get(peer).is_some_and(|link| link.is_remote)
     }
 
-    /// Notes that `peer` has said goodbye, and waits to be released.
+    /// Records that `peer` is leaving, and waits for the message `Released`.
     pub(super) fn on_goodbye(&mut self, peer: Incarnation) {
         self.up.entry(peer).and_modify(|link| link.is_leaving = true);
     }
 
-    /// Returns the peers that wait to be released and for which `is_free` holds, each once.
+    /// Returns the leaving peers for which `is_free` is true, each only once.
     pub(super) fn take_leaving(
         &mut self,
         is_free: impl Fn(Incarnation) -> bool,

@@ -1,4 +1,5 @@
-//! [`Node`]: the state machine for everything that concerns more than one step of one table.
+//! The state machine of one node, [`Node`], which makes all decisions that are not on the write
+//! path.
 //!
 //! It decides which addresses to dial, who belongs to the cluster, which tables exist, when to
 //! sync, and who leads. Ops and acknowledgements do not pass through it: they go straight from a
@@ -123,7 +124,7 @@ impl<T: TableHost> Node<T> {
             self.cx.wake(table);
         }
         self.on_event(now, event);
-        // In this order, because each step may make the next one possible.
+        // The order matters, because each step may make the next one possible.
         self.membership.dial(&mut self.cx, now);
         if self.cx.join.start(now, &self.cx.settings, self.membership.dials()) {
             self.cx.wake_all();
@@ -514,8 +515,8 @@ impl<T: TableHost> Node<T> {
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
-            // A peer sends its join state after all its configs, so until then it may have the
-            // table. A peer that sends nothing at all loses its link.
+            // A peer sends its join state after it has declared all its tables, so until then it
+            // may still have this one. A peer that sends nothing at all loses its link.
             let since = link.since.max(entry.created);
             let may_declare = now.since(since) < self.cx.settings.startup_timeout
                 && !self.cx.liveness.is_unresponsive(peer);
@@ -603,8 +604,8 @@ impl<T: TableHost> Node<T> {
 
     fn on_attach(&mut self, now: Millis, from: Incarnation, id: TableId, seq: u64) {
         self.merge_control(now).on_attach(from, id);
-        // The peer also attaches after dropping a full queue, which may have held replies to this
-        // node's requests.
+        // The peer also attaches after dropping a full queue, which may have contained replies to
+        // this node's requests.
         self.leaders.resend_requests(now, from, id);
         if self.cx.catalog.with(id, |table| table.on_attach(from, seq)) == OpArrival::Gap {
             self.replication.request_sync(&mut self.cx, now, from, id);
@@ -649,7 +650,7 @@ impl<T: TableHost> Node<T> {
                 return;
             }
         }
-        // A peer that declares the table differently gets none of its content.
+        // A peer with an incompatible config gets none of the table's content.
         if !self.shares(from, table) {
             return;
         }
@@ -837,7 +838,8 @@ impl<T: TableHost> Node<T> {
         Ok((id, self.cx.effects.take()))
     }
 
-    /// Applies the nodes that an earlier process knew, as [`Node::restore`] does.
+    /// Adds the nodes that an earlier process knew to the membership list, as [`Node::restore`]
+    /// does.
     pub fn restore_nodes(&mut self, now: Millis, nodes: &[NodeInfo]) -> Vec<Effect> {
         self.learn_nodes(now, nodes);
         self.cx.effects.take()
@@ -1027,14 +1029,14 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.notify(Notice::Refused { table: table.into(), peer, error });
     }
 
-    /// Handles a peer whose config is incompatible with ours: the table is not replicated between
-    /// the two nodes, and no write here waits for the peer.
+    /// Handles a peer whose config is incompatible with this node's: the table is not replicated
+    /// between the two nodes, and no write here waits for the peer.
     fn on_mismatch(&mut self, from: Incarnation, id: TableId, found: &Mismatch) {
         if self.shares(from, id) {
             self.part_from(from, id);
         }
         self.cx.catalog.set_mismatch(id, from, Some(found));
-        // Report only a config that is in use: an unused one is soon replaced by ours.
+        // Report only a config that is in use: an unused one is soon replaced by this node's.
         if found.lasts {
             let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
@@ -1179,11 +1181,11 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Forgets a node that is down, on all nodes.
+    /// Forgets the node `name` in the entire cluster. The node must be down.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: the member is unknown, is this node, or is up.
+    /// [`AdminError`]: the node is unknown, is this node, or is up.
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
         let was_node = self.cx.nodes.knows_name(name);
         match self.membership.forget(&mut self.cx, &mut self.replication, name) {

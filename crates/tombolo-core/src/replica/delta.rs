@@ -41,9 +41,9 @@ pub struct Delta {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
-    /// Its share in the fingerprint; `None` for a tombstone.
+    /// The version's hash in the fingerprint. `None` for a tombstone.
     pub(super) fingerprint: Option<u64>,
-    /// Its owner, if that is not its origin.
+    /// The version's owner, if that is not its origin.
     pub(super) owner: Option<Incarnation>,
     pub(super) original: OriginalWrite,
     pub(super) expires: Option<Millis>,
@@ -89,7 +89,7 @@ impl Discarded {
         by_resolution: bool,
     ) -> Option<Discarded> {
         let value = kept.and_then(|version| version.value);
-        // Skip tombstones left by expiry: no client deleted the key.
+        // Leave out the tombstones of expired values, because no client has deleted the key.
         lost.retain(|entry| {
             entry.value.as_deref() != value && (entry.value.is_some() || entry.expires.is_none())
         });
@@ -107,7 +107,8 @@ impl Delta {
         &self.removed
     }
 
-    /// Returns the originals of the removed values, except for those that had expired by `time`.
+    /// Returns the original writes of the removed values, except for values that had expired by
+    /// `time`.
     pub(crate) fn removed_originals(
         &self,
         time: Millis,

@@ -170,7 +170,7 @@ impl<S: Store> Replica<S> {
         self.origins.expire(dot, fingerprint);
         self.tombstones.insert(dot, key, true);
         self.store.note_change(key, None);
-        // The value that expired was counted, so there is at least one.
+        // `values` includes the value that has expired, so it is at least 1.
         self.recount(values, values - 1);
         self.with_removed_versions(|this, removed| {
             this.owners.leases.note_change(key, removed, None);

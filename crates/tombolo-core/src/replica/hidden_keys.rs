@@ -83,7 +83,8 @@ impl<S: Store> Replica<S> {
         self.move_key(&before, &after);
     }
 
-    /// Counts a key whose values belonged to the owners `before`, and now belong to `after`.
+    /// Moves a key between groups, because its values belonged to the owners `before` and now
+    /// belong to `after`.
     fn move_key(&mut self, before: &[Incarnation], after: &[Incarnation]) {
         if before == after {
             return;
@@ -97,7 +98,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Adds a key whose values belong to `owners` to its group (`by` is 1), or removes the key
-    /// (`by` is -1). `was_live` overrides the present state of the leases that it lists.
+    /// (`by` is -1). `was_live` overrides the current state of the leases that it lists.
     pub(super) fn count_in_group(
         &mut self,
         owners: &[Incarnation],

@@ -74,7 +74,7 @@ pub struct Replica<S> {
     /// True if the config allows collections. Otherwise no record key has a special meaning, even
     /// if it looks like that of a range tombstone.
     has_collections: bool,
-    /// See [`Replica::set_small_key_entries`].
+    /// The number of versions up to which a sync changes a client key in one step.
     small_key_entries: usize,
     is_bag: bool,
     /// True if the config has `owner_down=hide`.
@@ -403,7 +403,7 @@ impl<S: Store> Replica<S> {
         &mut self.delta
     }
 
-    /// The values that `key` holds, hidden and expired ones included, the newest last.
+    /// Returns all values of `key`, including hidden and expired ones, the newest last.
     pub fn values(&self, key: &[u8]) -> Vec<Entry> {
         self.matching(key, |entry| entry.value.is_some())
     }

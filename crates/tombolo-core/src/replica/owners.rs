@@ -31,8 +31,8 @@ pub(super) struct Owners {
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     written_for_others: usize,
-    /// By process: the number of live records that the process owns, minus the number that it
-    /// wrote. Entries of 0 are left out.
+    /// For each process, the number of live records that it owns, minus the number that it wrote.
+    /// Entries of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
     pub(super) leases: LeaseIndex,
 }

@@ -46,7 +46,7 @@ pub(super) struct PendingWrites {
 pub(super) struct PendingWrite {
     /// Its value is an empty placeholder. The real value is in `bytes`.
     pub(super) version: EntryRef<'static>,
-    /// See [`Edit::is_stored`].
+    /// False for a delete that leaves no tombstone.
     pub(super) is_stored: bool,
     /// The version that the write has replaced.
     pub(super) removed: Option<RemovedVersion>,

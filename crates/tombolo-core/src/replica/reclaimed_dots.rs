@@ -32,7 +32,7 @@ pub struct ReclaimedDots {
     /// True if a node without a link may have any write that this node has now. The next rotation
     /// then raises `shared`.
     is_possibly_shared: bool,
-    /// See [`ReclaimedDots::take_news`].
+    /// The dots that this node has reclaimed since [`ReclaimedDots::take_news`].
     news: Dots,
 }
 
@@ -74,8 +74,8 @@ impl ReclaimedDots {
         !self.fresh.is_empty() || !self.aging.is_empty()
     }
 
-    /// Returns the dots that this node has freed since the last call, also those that are live
-    /// again or dead by now.
+    /// Returns the dots that this node has reclaimed since the last call, including those that were
+    /// restored or have died since.
     pub(crate) fn take_news(&mut self) -> Dots {
         mem::take(&mut self.news)
     }

@@ -26,8 +26,8 @@ use crate::time::Millis;
 pub enum Reclaimer<'a> {
     /// Nothing is known, because the reclaim came as an op.
     Unknown,
-    /// This node has reclaimed the dot, and a sync brings the record back. Every write in `seen`
-    /// counts as known, also one that a client has made since the sync began.
+    /// This node has reclaimed the dot, and a sync brings the record back. Every write in its
+    /// current `seen` counts as known, even one that a client has made since the sync began.
     ThisNode,
     /// The requester of a sync, which has seen these writes.
     Requester(&'a VersionVector),
@@ -78,14 +78,16 @@ impl<S: Store> Replica<S> {
     /// reclaimed it.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if let Some(id) = LeaseId::of_entry(entry) {
-            // A lease may time out and be renewed during one sync, so its term does not count.
+            // Keep the entry while this node has the grant. The term does not matter, because a
+            // lease may time out and be renewed during one sync.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
                 let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Requester(_));
                 lease.granted.is_some() || awaits_grant && !is_requester
             });
         }
-        // Any other record outside of a collection was reclaimed because its owner seemed gone.
+        // Any other record outside of a collection was reclaimed because its owner seemed gone. It
+        // stays if the owner is up here.
         if self.allows_leases || self.is_bag || !self.is_of_collection(key) {
             return !self.hides(entry.owner());
         }

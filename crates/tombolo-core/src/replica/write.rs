@@ -374,7 +374,7 @@ impl<S: Store> Replica<S> {
         // Advance `seen` after the merge, because `merge` refuses a dot that `seen` covers.
         self.merge(key, &dots, Some(version), true);
         self.origins.advance(self.me, version.dot.seq);
-        // `merge` recorded only the dots that the key held here, but the op must name all replaced
+        // `merge` has listed only the dots that were stored here, but the op must name all replaced
         // dots.
         self.delta.supersede(dots);
         version
@@ -455,7 +455,8 @@ impl<S: Store> Replica<S> {
         let owner = (owner != self.me).then_some(owner);
         let meta =
             WriteMeta { config_version: self.config_version(), owner, ..WriteMeta::default() };
-        // Watchers and leases must see each record right before it changes.
+        // Watchers and leases must see each record right before it changes, so their tables refuse
+        // pages.
         if built.origin != self.me || built.meta != meta || !self.allows_direct() {
             return 0;
         }
@@ -488,8 +489,8 @@ impl<S: Store> Replica<S> {
         (self.last_written() - before) as usize
     }
 
-    /// Returns the version that the next local write gets, without its value. The clock advances
-    /// only when a version is counted.
+    /// Returns the version that the next local write will get, without its value. This does not
+    /// advance the clock.
     fn next_version(&mut self, now: Millis, meta: WriteMeta) -> EntryRef<'static> {
         if !self.precedence.last_writer_wins() {
             self.clock.rewind_to(now);

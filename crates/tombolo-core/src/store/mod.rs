@@ -99,8 +99,8 @@ impl WalkCursor {
 /// The way in which a store makes the changes of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BatchKind {
-    /// Edits collections in place, so their readers wait until the commit. Readers of its strings
-    /// wait during the commit.
+    /// Edits collections in place, so their readers wait until the commit. Readers of the batch's
+    /// strings wait only during the commit.
     Short,
     /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
     Long,
@@ -117,7 +117,7 @@ impl BatchKind {
         if is_under_pressure { BatchKind::Short } else { BatchKind::Long }
     }
 
-    /// Does [`BatchKind::of`] for a batch that writes these values. `None` is a delete.
+    /// Returns the kind for a batch that writes these values. `None` is a delete.
     pub(crate) fn of_values<'v>(values: impl Iterator<Item = Option<&'v [u8]>>) -> BatchKind {
         let sizes = values.take(MAX_SHORT_BATCH + 1).map(|value| value.map_or(0, <[u8]>::len));
         let (records, bytes) =

@@ -26,7 +26,7 @@ use crate::entry::EntryRef;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-/// Estimate of the bytes that a record applies a chunk beside its key and its values.
+/// An estimate of the bytes that a record takes in a chunk, beside its key and its values.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// A page of a collection, as a sync or a snapshot carries it.

@@ -152,9 +152,9 @@ pub(super) fn has_little_to_prune<S: Store>(
 pub struct MemoryNeed {
     /// Bytes by which the rest of the merge would make the table grow at its peak, at least.
     pub bytes: u64,
-    /// True if this table holds records that the peer has not seen.
+    /// True if this table has records that the peer has not seen.
     pub has_own_records: bool,
-    /// True if the merge had merged a part of the response before the memory was full.
+    /// True if the sync had merged a part of the response before the memory was full.
     pub has_merged: bool,
 }
 
@@ -338,7 +338,7 @@ impl SizeEstimate {
             || self.pass == EstimatePass::PruningTtlRecords
                 && !store.hides_elements(&dead.key, time);
         if is_free && !content.replica().awaits_elements(&dead.key) {
-            // The table may have stopped catching up meanwhile.
+            // Raise the mark again, because the table may have stopped catching up meanwhile.
             content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
             merge::remove(content, dead, seen, end);
         }
@@ -408,8 +408,8 @@ fn growth<S: Store>(
     replica.store().growth(&changes, structure)
 }
 
-/// Returns the change of a key, if it gains an entry. Concurrent values stay side by side until the
-/// merge is over, unless the last writer wins.
+/// Returns the change that `chunk_key` would make to its record, if it adds a version. Concurrent
+/// values both stay until the merge is over, unless the last writer wins.
 fn change_by<'a, S: Store>(
     replica: &Replica<S>,
     chunk_key: &'a ChunkKey,

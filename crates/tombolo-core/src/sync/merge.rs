@@ -56,7 +56,7 @@ pub(super) struct MergeSink {
     /// True if the response also has records that this table already has, in order to repair
     /// damaged ones.
     repairs: bool,
-    /// [`Replica::lease_reclaims`] at the request.
+    /// The value of [`Replica::lease_reclaims`] when the sync was requested.
     lease_reclaims: u64,
     /// The reclaimed grants that the response has brought. See [`MergeSink::restore_grants`].
     grants: Vec<(LeaseId, Entry)>,
@@ -92,7 +92,8 @@ struct BufferedPiece {
 }
 
 enum ResponsePiece {
-    /// The keys and the valid pages of a chunk, and what the responder had seen when it read them.
+    /// The records and the validated pages of a chunk, and what the responder had seen when it read
+    /// them.
     Records(Box<Chunk>, VersionVector),
     Dead(Vec<DeadVersion>),
 }
@@ -133,7 +134,7 @@ impl MergeSink {
         estimate
     }
 
-    /// Notes `seen` of the responder at the start of its response.
+    /// Raises the response's high-water mark to the responder's `seen`.
     pub(super) fn on_begin(&mut self, seen: &VersionVector) {
         self.high_water_mark.join(seen);
     }
@@ -414,8 +415,8 @@ impl MergeSink {
     /// Restores some grants if there are too many for the last step, and returns true then. Call
     /// this only after all pieces have arrived.
     ///
-    /// A heal may bring back 100,000 leases. Such a response counts as large: no piece waits, and
-    /// the table is catching up.
+    /// A heal may bring back 100,000 leases. Such a response is not merged in one step: the sink
+    /// switches to streaming, and the table is catching up.
     pub(super) fn restore_surplus_grants<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -455,7 +456,8 @@ impl MergeSink {
                 !grant.dot.is_in(&end.reclaimed)
             } else {
                 // A grant stays beyond a gap for ever if an earlier write of its origin is lost. If
-                // the responder reclaims such a grant, a chunk names it instead of the end.
+                // the responder reclaims such a grant, it names the dot in a chunk, and not in the
+                // end.
                 end.is_live(grant.dot) && !grant.dot.is_in(&self.reclaimed)
             };
             if had_grant && !replica.may_have_reclaimed_since(id, self.lease_reclaims) {
@@ -486,7 +488,7 @@ pub(super) fn claim<S: Store>(
     peers.advance_seen_for_all(replica);
 }
 
-/// Removes a version that is dead or reclaimed at the responder, which has `seen`.
+/// Removes a version that is dead or reclaimed on the responder, which has `seen`.
 pub(super) fn remove<S: Store>(
     content: &mut TableContent<S>,
     dead: &DeadVersion,
@@ -497,7 +499,7 @@ pub(super) fn remove<S: Store>(
     if dot.is_in(&end.reclaimed) {
         content.reclaim(key, dot, content.replica().time(), Reclaimer::Responder(seen, end));
     } else if expires {
-        // The value may have expired at the responder. Expire it here too, so that a tombstone
+        // The value may have expired on the responder. Expire it here too, so that a tombstone
         // keeps older values from reappearing.
         content.expire(key, dot);
     } else {
@@ -529,12 +531,12 @@ impl DamagedOrigins {
     /// Records the origins that have the same live dots on `peer` as here, although their checksums
     /// differ.
     ///
-    /// `sent_at` is this node's `seen` in the request, and `seen` is that of the peer at the start
-    /// of its response.
+    /// `requested_seen` is this node's `seen` in the request, and `seen` is that of the peer at the
+    /// start of its response.
     pub(super) fn search<S: Store>(
         &mut self,
         peer: Incarnation,
-        sent_at: &VersionVector,
+        requested_seen: &VersionVector,
         seen: &VersionVector,
         live: &[LiveSet],
         replica: &Replica<S>,
@@ -543,8 +545,8 @@ impl DamagedOrigins {
         let has_same_dots = |theirs: &&LiveSet| {
             let seen_seq = origins.seen(theirs.origin);
             // While one side has seen more, different checksums do not indicate damage.
-            let is_same_seq =
-                seen.seq_of(theirs.origin) == seen_seq && sent_at.seq_of(theirs.origin) == seen_seq;
+            let is_same_seq = seen.seq_of(theirs.origin) == seen_seq
+                && requested_seen.seq_of(theirs.origin) == seen_seq;
             is_same_seq && origins.live(theirs.origin).as_ref() == Some(&theirs.live)
         };
         let found: BTreeSet<Incarnation> =

@@ -78,7 +78,7 @@ impl PreviewSink {
         }
     }
 
-    /// Counts as deleted the keys whose values are all dead at the responder.
+    /// Counts as deleted the keys whose values are all dead on the responder.
     pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[DeadVersion]) {
         let dots: BTreeSet<Dot> = found.iter().map(|dead| dead.dot).collect();
         let mut last: Option<&[u8]> = None;

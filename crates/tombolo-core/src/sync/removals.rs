@@ -51,7 +51,7 @@ pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 /// records. The docs promise half of that, for the same reason.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
-/// The search for versions that are live here and dead at the responder, in steps of a walk.
+/// The search for versions that are live here and dead on the responder, in steps of a walk.
 pub(super) struct Removals {
     /// The end of the response, with the responder's live dots.
     end: SyncEnd,
@@ -112,7 +112,7 @@ impl Removals {
         &self.end
     }
 
-    /// Returns the value that `op` writes, if that value is dead or reclaimed at the responder.
+    /// Returns the value that `op` writes, if that value is dead or reclaimed on the responder.
     pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<DeadVersion> {
         let dot = op.entry.dot;
         let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);

@@ -92,7 +92,7 @@ pub enum SyncStage {
     Receiving,
     /// All chunks and the responder's live dots have arrived. Nothing was removed yet.
     Ended,
-    /// Versions that are dead at the responder are being removed.
+    /// Versions that are dead on the responder are being removed.
     Removing,
     /// No sync is open: the last sync completed, or was abandoned.
     Closed,
@@ -181,7 +181,7 @@ struct OpenSync {
     last_activity: Millis,
     /// The `seen` that the request carried. The response names only the components that differ.
     requested_seen: VersionVector,
-    /// `seen` of the responder at the start of its response, once the response has begun.
+    /// The responder's `seen`, once the response has begun.
     seen: Option<VersionVector>,
     progress: SyncProgress,
     /// The search for dead versions, once all chunks have arrived.
@@ -200,8 +200,9 @@ impl OpenSync {
         self.progress.expected.saturating_sub(self.progress.received)
     }
 
-    /// Returns true if `other` brings at least three quarters of the writes of this merge, has at
-    /// most twice as many entries left, and arrives at least half as fast.
+    /// Returns true if the sync `other` makes this one redundant: it brings at least three quarters
+    /// of the same writes, has at most twice as many versions left, and arrives at least half as
+    /// fast.
     fn is_duplicate_of(&self, other: &OpenSync, now: Millis) -> bool {
         let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
         else {
@@ -368,8 +369,8 @@ impl Syncs {
         open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
     }
 
-    /// Returns another peer whose running merge makes the merge `session` with `peer` redundant, if
-    /// at least `min_entries` of that merge are still to come.
+    /// Returns another peer whose running sync makes the sync `session` with `peer` redundant, if
+    /// at least `min_entries` versions of that sync are still to come.
     pub(crate) fn find_source(
         &self,
         (peer, session): (Incarnation, u64),
@@ -423,8 +424,8 @@ impl Syncs {
         self.damage.forget(peer);
     }
 
-    /// Notes the beginning of a response. Returns `seen` of the responder at the start of its
-    /// response, if the sync is open.
+    /// Handles the first message of a response. Returns the responder's `seen`, if the sync is
+    /// open.
     pub fn on_begin(
         &mut self,
         peer: Incarnation,
@@ -780,8 +781,8 @@ fn build_request<S: Store>(
             purpose,
         };
     }
-    // Name the origins whose state may still change. All others are gone for good, and usually
-    // equal on both sides.
+    // List the origins whose state may still change. All others are gone for good, and usually
+    // equal on both nodes.
     let is_named = |origin: Incarnation| {
         origin == replica.me()
             || origin == peer
@@ -791,10 +792,10 @@ fn build_request<S: Store>(
     };
     let seen: VersionVector =
         requested_seen.iter().filter(|(origin, _)| is_named(*origin)).collect();
-    // An origin with sequence number 0 is absent from `seen`, so the responder treats it as
-    // unnamed.
+    // An origin with the sequence number 0 is absent from `seen`, so the responder treats it as
+    // omitted.
     let digest = origins.digest(|origin| origin == peer || seen.seq_of(origin) > 0);
-    // The responder fills in the checksums of unnamed origins itself, once the digests match.
+    // The responder fills in the checksums of the omitted origins itself, once the digests match.
     let mut named_checksums = checksums;
     named_checksums.retain(|origin, _| seen.seq_of(*origin) > 0);
     let rest = Some(OriginDigest { named_parts, checksums: digest });

@@ -32,7 +32,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::mem;
 
-/// Size limit in bytes up to which the siblings of a key travel in one chunk.
+/// The total size in bytes up to which the siblings of a record are sent in one chunk.
 const MAX_SIBLING_BYTES: usize = 8 << 20;
 
 /// The responses that a table is sending, by peer.
@@ -249,7 +249,8 @@ impl Responses {
         let mut response = self.0.remove(&peer).expect("a response is under way");
         let session = response.session;
         let reclaimed = mem::take(&mut response.reclaimed_beyond);
-        // Only a merge restores the grant of a lease, and must know if this table has kept it.
+        // Only a merge needs these dots: it restores the grant of a lease only if this table has
+        // kept that grant.
         if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
             return ResponseStep::Send(session, SyncBody::End(response.end));
         }
@@ -412,7 +413,7 @@ impl Response {
         if !rest.is_empty() {
             added.iter_mut().for_each(|chunk_key| take_siblings(replica, chunk_key, &mut rest));
         }
-        // The walk may find further records of the key in its next step.
+        // The walk may find further records of this key in its next step, so mark them as sent.
         if added.iter().any(|chunk_key| *chunk_key.key != *record) {
             added.iter().for_each(|chunk_key| self.requester.mark_sent(chunk_key));
         }
@@ -532,8 +533,8 @@ fn take_siblings<S: Store>(replica: &Replica<S>, chunk_key: &mut ChunkKey, dots:
     });
 }
 
-/// The digest parts in which unnamed origins differ. The requester and the responder are always
-/// named, even if they have written nothing.
+/// Returns the digest parts in which the omitted origins differ. The requester and the responder
+/// never count as omitted, even if they have written nothing.
 fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -589,8 +590,9 @@ fn live_sets<S: Store>(
     origins.iter().filter(differs).map(live).collect()
 }
 
-/// The live dots of `origin`, without values that expired here. A requester that still holds such a
-/// value must remove it, because a newer version that is also gone may have replaced it.
+/// Returns the live dots of `origin`, without the tombstones of values that have expired here. A
+/// requester that still has such a value must remove it, because a newer version that is also gone
+/// may have replaced it.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
     let mut live = replica.origins().live(origin).unwrap_or_default();
     if let Some(expired) = replica.tombstones().expired_of(origin) {

@@ -63,7 +63,8 @@ const TOMBSTONE_BYTES: usize = 128;
 /// Upper estimate of the memory of a range tombstone with the index of its collection, in bytes.
 const RANGE_TOMBSTONE_BYTES: usize = 1_024;
 
-/// The time within which a node notices that a node is absent, as a multiple of `max_drift`.
+/// The time within which this node notices that another node is absent, as a multiple of
+/// `max_drift`.
 const GRACE_FACTOR: u64 = 4;
 
 /// Garbage that a round has dropped for its budget. A burst of deletes exceeds a budget in a
@@ -256,7 +257,7 @@ impl<S: Store> Table<S> {
         self.content.replica().defers_expiries()
     }
 
-    /// The time of the next expiry that [`Table::publish_expiries`] will tell, if that is near.
+    /// The time of the next expiry that [`Table::publish_expiries`] will publish, if that is near.
     pub fn next_expiry(&self) -> Option<Millis> {
         self.content.feed().next_expiry()
     }
@@ -361,8 +362,9 @@ impl<S: Store> Table<S> {
 }
 
 impl<S: Store> Table<S> {
-    /// Frees at most [`TableLimits::step`] records that range tombstones have deleted. Sends
-    /// nothing, because every node does this by itself. Returns false if there were none.
+    /// Frees at most [`TableLimits::step`](crate::TableLimits::step) records that range tombstones
+    /// have deleted. Sends nothing, because every node does this by itself. Returns false if there
+    /// were none.
     pub fn free_cleared(&mut self) -> bool {
         !self.paused && self.free(self.limits.step)
     }
@@ -393,9 +395,10 @@ impl<S: Store> Table<S> {
         (0..limit).take_while(|_| self.content.free_next()).count() > 0
     }
 
-    /// Drops the range tombstones that are stable, and those beyond [`TableLimits::waiting_bytes`].
-    /// Each node keeps the same ones, so that the fingerprints agree. Returns the number of dropped
-    /// ones that were not stable.
+    /// Drops the range tombstones that are stable, and those beyond
+    /// [`TableLimits::waiting_bytes`](crate::TableLimits::waiting_bytes). Each node keeps the same
+    /// ones, so that the fingerprints agree. Returns the number of dropped ones that were not
+    /// stable.
     fn drop_range_tombstones(&mut self) -> u64 {
         let replica = self.content.replica();
         let may_wait = self.limits.waiting_bytes / RANGE_TOMBSTONE_BYTES;
@@ -432,7 +435,7 @@ pub(super) struct HiddenSweep {
     last_reports: BTreeMap<Incarnation, VersionVector>,
     /// The time of the last count, and true if memory was under pressure then.
     last_count: (Millis, bool),
-    /// The processes whose records the present walk frees.
+    /// The processes whose records the current walk frees.
     targets: BTreeSet<Incarnation>,
     /// The start of the next step, while a walk is under way.
     next: Option<WalkCursor>,
@@ -607,8 +610,8 @@ impl<S: Store> Table<S> {
         self.content.replica().may_have_lease_from(time)
     }
 
-    /// Frees about [`TableLimits::step`] entries of leases that have ended by `time`. Writes
-    /// nothing. Returns false if there was nothing to do.
+    /// Frees about [`TableLimits::step`](crate::TableLimits::step) entries of leases that have
+    /// ended by `time`. Writes nothing. Returns false if there was nothing to do.
     ///
     /// Under memory pressure, no record waits for an absent node, and no lease waits for the end of
     /// a sync.
@@ -711,7 +714,8 @@ impl<S: Store> Table<S> {
     /// visited records.
     fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
         let replica = self.content.replica();
-        // A revocation of the other side can arrive after the grant was reclaimed.
+        // A revocation from the other side of a partition can arrive after the grant was reclaimed
+        // here.
         let is_revoked = replica.is_lease_revoked(id);
         let unstable_wait = !is_under_pressure && replica.do_unstable_records_wait(id);
         let cannot_wait = is_under_pressure && replica.do_unstable_records_wait(id);

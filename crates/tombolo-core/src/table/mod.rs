@@ -1,4 +1,4 @@
-//! [`Table`]: the state machine of one replicated table.
+//! The state machine of one replicated table, [`Table`].
 //!
 //! The driver keeps each table behind its own lock, and calls it from the thread that has the data:
 //! the caller of a write, or the task that reads a link. No step waits, and each does bounded work.
@@ -357,7 +357,7 @@ impl<S: Store> Table<S> {
         self.content.replica().config_version()
     }
 
-    /// Returns the present state of the direct transaction.
+    /// Returns the current state of the direct transaction.
     #[inline]
     pub fn savepoint(&self) -> Savepoint {
         let replica = self.content.replica();
@@ -472,12 +472,12 @@ impl<S: Store> Table<S> {
         self.overruns.add(budget, items);
     }
 
-    /// The version vector `seen`, which covers the versions that were applied without a gap.
+    /// The version vector `seen`, which covers the writes that were applied without a gap.
     pub fn seen(&self) -> VersionVector {
         self.origins().seen_vector()
     }
 
-    /// The sequence number up to which the versions of `origin` were applied without a gap.
+    /// The sequence number up to which the writes of `origin` were applied without a gap.
     pub fn seen_of(&self, origin: Incarnation) -> u64 {
         self.origins().seen(origin)
     }
@@ -691,8 +691,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Writes a resolution that replaces the siblings, if the key still holds exactly those
-    /// siblings. The op must be sent to every attached peer, like that of any write.
+    /// Writes a resolution that replaces the siblings, if the key still has exactly those siblings.
+    /// The op must be sent to every attached peer, like that of any write.
     pub fn resolve(
         &mut self,
         now: Millis,

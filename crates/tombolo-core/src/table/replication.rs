@@ -337,7 +337,7 @@ impl<S: Store> Table<S> {
         self.last_written()
     }
 
-    /// Returns false if [`Table::may_overtake`] is false for every write.
+    /// A cheap test: returns false if [`Table::may_overtake`] is false for every write.
     #[inline]
     pub fn may_overtake_any(&self) -> bool {
         self.has_remote_peers() || !self.peers.gap().is_empty()
@@ -363,7 +363,7 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if our ops go to `peer`.
+    /// Returns true if this node's ops go to `peer`.
     pub fn is_attached(&self, peer: Incarnation) -> bool {
         self.peers.get(peer).is_some()
     }
@@ -375,8 +375,8 @@ impl<S: Store> Table<S> {
         if dropped { OpArrival::Gap } else { OpArrival::InOrder }
     }
 
-    /// Forgets the state of the link to `peer`, which is gone. Versions and reports that arrived
-    /// stay: `seen` never shrinks, so a report remains true.
+    /// Forgets the state of the link to `peer`, which is gone. The writes and reports that have
+    /// arrived stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
         self.content.replica_mut().reclaimed_mut().note_possibly_shared();
         self.peers.detach(peer);
@@ -386,7 +386,7 @@ impl<S: Store> Table<S> {
         self.syncs.forget(peer);
     }
 
-    /// The peers that our ops go to, with the progress of each.
+    /// The peers that this node's ops go to, with the progress of each.
     pub fn attached_peers(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.peers.iter()
     }
@@ -396,7 +396,7 @@ impl<S: Store> Table<S> {
         self.peers.get_mut(peer).map(PeerProgress::ack)
     }
 
-    /// Notes that `peer` acknowledged our ops up to `seq`.
+    /// Records that `peer` acknowledged this node's ops up to `seq`.
     pub fn on_ack(&mut self, peer: Incarnation, seq: u64) {
         // A faulty peer may acknowledge ops that were not written yet.
         let seq = seq.min(self.last_written());
@@ -541,7 +541,7 @@ impl<S: Store> Table<S> {
         if about == me {
             return false;
         }
-        // A report also counts as an acknowledgement of our ops.
+        // A report also counts as an acknowledgement of this node's ops.
         let reported_seq = changes.seq_of(me).min(self.last_written());
         match self.peers.get_mut(about) {
             Some(progress) => progress.on_reported(reported_seq),
@@ -556,7 +556,7 @@ impl<S: Store> Table<S> {
         self.stability.on_report(about, changes, fingerprint, self.content.replica(), now);
         self.forget_closed_gap();
         let replica = self.content.replica();
-        // Ops of a linked origin come by its own link, and a gap among them is noticed there.
+        // The ops of a linked origin come by its own link, where a gap among them is noticed.
         let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
         changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.gets_ops(origin))
     }
@@ -678,8 +678,8 @@ impl<S: Store> Table<S> {
         self.syncs.merging_writes(peer).is_some()
     }
 
-    /// Returns another peer whose running merge makes the merge `session` with `peer` redundant, if
-    /// at least `min_entries` of that merge are still to come.
+    /// Returns another peer whose running sync makes the sync `session` with `peer` redundant, if
+    /// at least `min_entries` versions of that sync are still to come.
     pub(crate) fn find_source(
         &self,
         (peer, session): (Incarnation, u64),
@@ -699,11 +699,11 @@ impl<S: Store> Table<S> {
         is_silent
     }
 
-    /// Applies the first message of a response: the peer's `seen` as a difference from ours at the
-    /// request, the peer's clock, and the number of entries to come.
+    /// Handles the first message of a response, which has the peer's `seen`, its clock, and the
+    /// number of versions to come.
     pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &SyncBegin, now: Millis) {
-        // `seen` of the peer may cover a delete whose tombstone is gone. Only its clock still has
-        // the timestamp, and later writes here must be newer.
+        // The peer's `seen` may cover a delete whose tombstone is gone. Only the peer's clock still
+        // has that timestamp, and later local writes must be newer.
         self.content.replica_mut().observe(begin.clock);
         // The beginning of a response is also the peer's first report. Later reports only name what
         // has changed since.

@@ -49,7 +49,7 @@ pub struct OpFrame {
     bytes: usize,
     /// The time of the first tick after the arrival.
     since: Option<Millis>,
-    /// True once a sync was repeated for these ops.
+    /// True once a sync was repeated on behalf of these ops.
     has_repeated: bool,
 }
 
@@ -191,7 +191,7 @@ impl WaitingOps {
         before.iter().for_each(|(from, dot)| self.note_dropped(from, dot));
     }
 
-    /// Notes that the op `dot`, which `peer` has sent, was not applied.
+    /// Records that the op `dot`, which `peer` has sent, was not applied.
     pub fn note_dropped(&mut self, peer: Incarnation, dot: Dot) {
         self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
     }

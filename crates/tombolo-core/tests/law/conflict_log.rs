@@ -1,4 +1,5 @@
-//! The ledger: what merges discarded is noted, and nothing that a writer had seen.
+//! The conflict log has exactly the versions that merges discarded, and none that a writer had
+//! seen.
 
 use super::{LEFT, Turn, config, gaps, told, turns};
 use crate::replica::history::{History, history};
@@ -9,10 +10,10 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tombolo_core::{Dot, Outcome};
 
-/// Room for a handful of conflicts.
+/// A conflict log limit that fits only a handful of conflicts.
 const LITTLE: usize = 1_000;
 
-/// The dots that a replica noted as discarded.
+/// The dots that a replica has logged as discarded.
 fn discarded(replica: &Replica) -> BTreeSet<Dot> {
     let noted = replica.table.conflict_log().iter();
     let noted = noted.filter(|conflict| conflict.outcome == Outcome::Discarded);
@@ -48,7 +49,7 @@ proptest! {
             value && winner.dot != op.entry.dot && !seen.contains(&op.entry.dot)
         };
         for op in history.ops.iter().flatten().filter(lost) {
-            // An event with the same value as one that stayed is not lost.
+            // A version with the same value as the winner is not lost.
             let same = |other: &&Op| {
                 other.key == op.key
                     && other.entry.dot != op.entry.dot
@@ -60,7 +61,7 @@ proptest! {
         }
     }
 
-    /// Of what comes by ops: a sync does not tell what the writers had seen.
+    /// This holds only for ops, because a sync does not say what the writers had seen.
     #[test]
     fn overwritten_values_do_not_stay_in_the_conflict_log(
         history in history(any_setup()),

@@ -1,4 +1,4 @@
-//! The change feed: what it calls each change, and that it says when it has none any more.
+//! The change feed: the kind of each change, and the error when changes are no longer kept.
 
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
@@ -12,7 +12,7 @@ fn put(value: &[u8]) -> Change<'_> {
     Change::Put { value, expires: None, owner: None }
 }
 
-/// The kinds and values of the changes after that number.
+/// Returns the kinds and values of the changes after the given number.
 fn told(replica: &Replica, after: u64) -> Vec<(ChangeKind, Vec<u8>)> {
     let changes = replica.table.changes_since(after, usize::MAX).unwrap();
     let numbers = changes.iter().map(|change| change.number);
@@ -188,7 +188,7 @@ fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     assert_eq!(here.table.changes_since(head + 9, 1), Err(TooOld), "it was never given");
     assert_eq!(here.table.changes_since(head + 8, 1), Ok(Vec::new()));
     assert_eq!(told(&here, head + 6).len(), 2);
-    // One that is larger than all that may be kept is kept by itself.
+    // A change that exceeds the feed's limit is still kept, alone.
     here.write(NOW, b"k", put(&vec![0; 2 * TableLimits::default().feed_bytes]));
     assert_eq!(told(&here, head + 8).len(), 1);
     assert!(here.table.take_changed() && !here.table.take_changed());
@@ -275,7 +275,7 @@ fn a_backlog_keeps_large_values_and_one_large_step_but_has_a_limit() {
     let unread = |here: &mut Replica, read| {
         here.table.changes_with_backlog(reader, read, usize::MAX).map(|changes| changes.len())
     };
-    // Values do not count.
+    // The backlog drops values, so their size does not count towards its limit.
     let large = vec![0; limit];
     for _ in 0..20 {
         here.write(NOW, b"k", put(&large));
@@ -283,7 +283,7 @@ fn a_backlog_keeps_large_values_and_one_large_step_but_has_a_limit() {
     }
     assert_eq!(here.table.changes_since(head, 1), Err(TooOld), "other watchers need values");
     assert_eq!(unread(&mut here, head), Ok(20));
-    // Keys count, except those of one step.
+    // Keys count towards the limit, except those of the largest step.
     (0..20).for_each(|_| _ = here.write(NOW, &large, put(b"v")));
     here.table.take_changed();
     here.write(NOW, b"k", put(b"v"));

@@ -155,7 +155,7 @@ fn a_clock_that_is_set_back_shows_a_lease_again_unless_its_grant_is_reclaimed() 
     for (time, keys) in [(END, KEYS), (LATER, 0)] {
         let mut here = replica(0);
         fill(&mut here.table, None);
-        // A member that confirms nothing keeps the records waiting.
+        // A node that confirms nothing keeps the records waiting.
         here.table.set_nodes([ORIGINS[1]].into());
         clean(&mut here.table, time);
         assert_eq!((shown(&here), here.table.hidden()), (0, KEYS as u64));
@@ -486,7 +486,7 @@ fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     let [mut live, mut full] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
     exchange(&mut full, &mut live, SyncGoal::Merge);
-    // This lease ends first, and its records use up the notes that name a record.
+    // This lease ends first, and its records use up the Records that name a record.
     let large = LeaseId::new(8);
     grant(&mut full.table, START, large, START.plus(100));
     (100..40_000).for_each(|it| _ = full.table.write(START, &key(it), put(Some(large), None)));
@@ -504,8 +504,8 @@ fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     assert_eq!(live.table.take_lease_with_lost_record(), Some(id));
 }
 
-/// Frees `leases` leases of one unstable record each, under memory pressure and beside a member
-/// that has been absent since `absent_since`.
+/// Frees `leases` leases of one unstable record each, under memory pressure and beside a node that
+/// has been absent since `absent_since`.
 fn free_many_leases(leases: usize, absent_since: Millis) -> Table<BTreeStore> {
     let mut table = replica(0).table;
     for number in 0..leases {
@@ -526,7 +526,7 @@ fn loss_notes_are_limited_however_many_leases_end() {
 
 #[test]
 fn each_record_beyond_the_limit_of_loss_notes_raises_the_alarm() {
-    // The absent member cannot know the leases, so a record that gets a note is no overrun.
+    // The absent node cannot know the leases, so a record that gets a note is no overrun.
     let before_grants = Millis(1);
     let table = free_many_leases(163_840 + 3, before_grants);
     assert_eq!(count_notes(&table), 163_840);

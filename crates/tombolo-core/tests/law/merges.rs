@@ -1,4 +1,4 @@
-//! A sync as the join of two replicas: commutative, associative, idempotent.
+//! Laws of a sync as the merge of two replicas: it is commutative, associative and idempotent.
 
 use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
 use crate::replica::Replica;
@@ -10,14 +10,14 @@ use tombolo_core::{Incarnation, SyncGoal};
 
 const THIRD: Incarnation = Incarnation(13);
 
-/// Joins to `requester` all that `responder` has.
+/// Merges everything that `responder` has into `requester`.
 fn join(mut requester: Replica, mut responder: Replica) -> Replica {
     exchange(&mut requester, &mut responder, SyncGoal::Merge);
     requester
 }
 
-/// Checks that two joins agree: in the values that they show, and, if no op was dropped that one of
-/// them may know of beyond a gap, in their whole state. Remembered deletes may differ by those that
+/// Checks that two merges agree in their visible values. They must also agree in their entire
+/// state, unless a dropped op has left one of them with a gap. Tombstones may differ by those that
 /// became stable.
 fn agree(mut one: Replica, mut other: Replica, entire: bool) {
     one.age();

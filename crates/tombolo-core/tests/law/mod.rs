@@ -1,4 +1,4 @@
-//! The laws, by what they speak of.
+//! The property tests, by subject.
 
 mod algebra;
 mod conflict_log;
@@ -26,7 +26,7 @@ fn config() -> ProptestConfig {
 const LEFT: Incarnation = Incarnation(11);
 const RIGHT: Incarnation = Incarnation(12);
 
-/// From whom the next op comes, and whether it is dropped on the way.
+/// The origin of the next op, and whether that op is dropped.
 type Turn = (usize, bool);
 
 /// Ops arrive, in the order of each origin.

@@ -1,4 +1,4 @@
-//! Ops alone: in any order, with gaps that syncs fill, more than once.
+//! Laws of ops: they commute, may be repeated, and leave gaps that syncs close.
 
 use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
 use crate::replica::history::{History, history};
@@ -10,7 +10,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Incarnation, SyncGoal};
 
-/// A replica that gets the ops in the order of `turns`, and in the end those that were left out.
+/// Returns a replica that gets the ops in the order of `turns`, and then all remaining ops.
 fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
     let mut replica = told(history, id, turns);
     replica.deliver_all(&history.ops);
@@ -18,8 +18,8 @@ fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
     replica
 }
 
-/// Two replicas that got all ops in different orders hold the same, before and after what expires
-/// has expired; and that is what the rules say.
+/// Two replicas that got all ops in different orders have the same content, before and after values
+/// expire. That content is what the oracle computes.
 fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
     let mut left = taken_in(history, LEFT, turns);
     let mut right = taken_in(history, RIGHT, others);
@@ -42,7 +42,8 @@ fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
     gapped.age();
     entire.age();
     assert_eq!(gapped.values(), entire.values());
-    // A sync leaves tombstones to stability: where siblings took their place, they are still there.
+    // A sync does not remove tombstones. They stay until they are stable, even beside later
+    // siblings.
     let gapped = gapped.snapshot();
     let entire = entire.snapshot();
     assert_eq!(gapped.seen, entire.seen);
@@ -112,7 +113,8 @@ proptest! {
         }
     }
 
-    /// Rule 10: whenever a node learns that an owner was superseded.
+    /// The result is the same whenever a node learns that an owner was superseded
+    /// (rule "Hidden owners").
     #[test]
     fn records_of_superseded_owners_are_removed_in_any_order_of_events(
         history in history(Just(Setup::hiding())),

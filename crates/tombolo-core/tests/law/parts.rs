@@ -1,4 +1,4 @@
-//! First fillings in parts, and questions that leave origins out.
+//! Initial syncs in parts, and sync requests that send a digest in place of some origins.
 
 use super::{LEFT, RIGHT, config, gaps, told};
 use crate::replica::history::history;
@@ -11,10 +11,11 @@ use tombolo_core::{Dot, Entry, Incarnation, SyncGoal, Timestamp, WriteMeta, part
 
 const THIRD: Incarnation = Incarnation(13);
 
-/// More origins than a question names one by one.
+/// More origins than a request lists one by one.
 const CROWD: u64 = 280;
 
-/// Origins that each wrote once, and some twice; every write saw the one before it of its key.
+/// Origins that each wrote once, and some twice. Every write has seen the previous write of its
+/// key.
 fn crowd_ops(setup: &Setup) -> Vec<Op> {
     let mut ops: Vec<Op> = Vec::new();
     let mut last: [Option<Dot>; 16] = [None; 16];
@@ -37,7 +38,7 @@ fn crowd_ops(setup: &Setup) -> Vec<Op> {
     ops
 }
 
-/// A replica that got the first so many ops, but for some, and linked everybody.
+/// Returns a replica that has attached all origins, and has got the first ops except for some.
 fn in_crowd(setup: &Setup, id: Incarnation, ops: &[Op], missed: &[u64]) -> Replica {
     let mut replica = Replica::new(id, setup);
     (0..CROWD).for_each(|origin| replica.link(Incarnation(1_000 + origin), 0));

@@ -1,4 +1,5 @@
-//! Rule 12: what a leader executes for the process that asks. Rule 10: the owner is the asker.
+//! Requests on the leader: each is executed once (rule "Requests to the leader"), and its requester
+//! owns the record (rule "Hidden owners").
 
 use super::LEFT;
 use crate::replica::responses::exchange;
@@ -31,7 +32,8 @@ fn request(requester: Incarnation) -> Request {
     }
 }
 
-/// Has a leader write `k` for `requester`. Returns the op, unless the leader knows that this was done.
+/// Lets a leader write `k` for `requester`. Returns the op, unless the leader knows that the
+/// request was executed.
 fn write_for(requester: Incarnation, leader: &mut Replica) -> Option<Op> {
     let request = request(requester);
     leader.table.set_role(LeaderRole { serves: true, ..LeaderRole::default() });
@@ -76,7 +78,7 @@ fn a_record_belongs_to_the_process_that_requested_it_not_to_the_leader() {
         let counts = [&b"own"[..], b"k"].map(|key| here.table.visible(key, NOW).len());
         assert_eq!(counts, shown, "while only {up:?} is up");
     }
-    // Newer processes take their places, one after the other.
+    // Newer processes supersede the two, one after the other.
     for (gone, left) in [(leader.id, vec![b"k".to_vec()]), (requester.id, vec![])] {
         here.table.supersede(gone);
         here.age();

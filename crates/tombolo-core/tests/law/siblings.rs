@@ -1,5 +1,5 @@
-//! Rule 8: what may be resolved, and what an outcome replaces. Rule 10: what a writer does not
-//! see, it does not replace.
+//! Which siblings may be resolved, and what a resolution replaces (rule "Siblings"). A write keeps
+//! the hidden values that its writer does not see (rule "Hidden owners").
 
 use super::{LEFT, Turn, config, gaps, told};
 use crate::replica::history::{History, history};
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tombolo_core::{Change, Dot, Entry, Incarnation, Millis, ResolvableKey};
 
-/// Nothing that a history writes has expired.
+/// A time at which no value of a history has expired.
 const NOW: Millis = Millis(1_000);
 
 fn siblings() -> impl Strategy<Value = Setup> {
@@ -21,7 +21,7 @@ fn dots(entries: &[Entry]) -> BTreeSet<Dot> {
     entries.iter().map(|entry| entry.dot).collect()
 }
 
-/// A replica that got some ops, and hides the records of all but some owners if it hides any.
+/// Returns a replica that has got some ops. If its table hides owners, only some of them are up.
 fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
     let mut replica = told(history, LEFT, turns);
     if history.setup.hides {
@@ -31,14 +31,14 @@ fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
     replica
 }
 
-/// The values that a key holds, but for those named.
+/// The values of a key, except for the given ones.
 fn without(replica: &Replica, key: &[u8], gone: &BTreeSet<Dot>) -> BTreeSet<Dot> {
     let held = replica.values().remove(key).unwrap_or_default();
     dots(&held).difference(gone).copied().collect()
 }
 
-/// Returns true if every member is known to have an event: its report covers the event, and this
-/// replica has seen all of that report.
+/// Returns true if every node is known to have a version: its report covers the version, and this
+/// replica has seen all writes of that report.
 fn reported(replica: &Replica, history: &History, at: &[usize; 3], dot: Dot) -> bool {
     (0..ORIGINS.len()).all(|node| {
         let seen = &history.seen[node][at[node].min(history.seen[node].len() - 1)];
@@ -46,7 +46,7 @@ fn reported(replica: &Replica, history: &History, at: &[usize; 3], dot: Dot) -> 
     })
 }
 
-/// Rule 10: a value that is written again keeps its owner, unless that is down.
+/// A value that is written again keeps its owner, unless that owner is down (rule "Hidden owners").
 #[test]
 fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
@@ -62,8 +62,8 @@ fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
     assert_eq!(nodes[2].table.owner_of_copy(&is_resolution.entry), None);
 }
 
-/// Rule 8: two leaders resolve the same siblings while neither hears the other. Their outcomes are
-/// left as they are, until a value comes that is none.
+/// Two leaders resolve the same siblings during a partition. Their resolutions stay as siblings,
+/// until an ordinary value joins them (rule "Siblings").
 #[test]
 fn outcomes_are_not_resolved_again() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
@@ -120,7 +120,7 @@ proptest! {
             let wins = history.setup.last_writer_wins[usize::from(left.config_version)];
             let after = without(&left, &key, &BTreeSet::new());
             if wins {
-                // Under last writer wins, the outcome stays alone.
+                // Under `last_writer_wins`, only one resolution stays.
                 prop_assert_eq!(after, keep.then_some(op.entry.dot).into_iter().collect());
             } else {
                 others.extend(keep.then_some(op.entry.dot));
@@ -149,7 +149,7 @@ proptest! {
         }
     }
 
-    /// An event that is not stable may turn out to be overwritten, and an outcome was decided
+    /// A version that is not stable may turn out to be overwritten, and a resolution is decided
     /// already.
     #[test]
     fn resolvable_are_all_siblings_that_every_node_has_and_nobody_resolved(
@@ -181,7 +181,7 @@ proptest! {
         for resolvable in &found {
             prop_assert_eq!(&resolvable.siblings, &left.table.visible(&resolvable.key, NOW));
         }
-        // Those that wait for somebody are not judged again, until another sibling comes.
+        // Unresolved conflicts are not passed to the policy again until another sibling arrives.
         for resolvable in &found {
             prop_assert!(left.table.alarm(resolvable, NOW, "differ"));
         }

@@ -1,4 +1,4 @@
-//! The preview of a join, and the overriding of another island.
+//! The preview of a merge, and overriding the other side of a partition.
 
 use super::{LEFT, RIGHT, Turn, config, turns};
 use crate::replica::history::{History, history};
@@ -10,17 +10,17 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Change, Entry, Incarnation, Millis, Preview, SyncGoal};
 
-/// Nothing that a history writes has expired.
+/// A time at which no value of a history has expired.
 const NOW: Millis = Millis(1_000);
 
-/// The exclusive changes of an island: key, value, or a delete.
+/// The changes that only one side makes: a key with its value, or a delete.
 type Actions = Vec<(u8, u8, bool)>;
 
 fn actions() -> impl Strategy<Value = Actions> {
     vec((0u8..6, 0u8..4, proptest::bool::weighted(0.3)), 0..8)
 }
 
-/// A replica that got some ops and lacks nothing of what their writers saw, and then wrote alone.
+/// Returns a replica that has got some ops with all their dependencies, and has then written alone.
 fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) -> Replica {
     let mut replica = Replica::new(id, &history.setup);
     turns.iter().for_each(|(origin, _)| replica.deliver_in_turn(&history.ops, *origin));
@@ -34,8 +34,8 @@ fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) 
     replica
 }
 
-/// Counts the changes of a join by the values of the keys before and after it. That is complete
-/// where all is kept that no writer saw.
+/// Counts the changes of a merge from the values of the keys before and after it. That is exact if
+/// the policy keeps all concurrent values.
 fn really(before: &Contents, after: &Contents) -> Preview {
     let mut real = Preview::default();
     let keys: BTreeSet<&Vec<u8>> = before.keys().chain(after.keys()).collect();
@@ -58,7 +58,7 @@ fn counts(preview: &Preview) -> [u64; 4] {
     [preview.adds, preview.updates, preview.deletes, preview.conflicts]
 }
 
-/// A look, and then the join: the preview, and what the keys held before and after.
+/// Previews a merge, and then runs it. Returns the preview, and the values before and after.
 fn look_and_join(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
     let before = (left.snapshot(), left.table.conflict_log().noted());
     let looked =

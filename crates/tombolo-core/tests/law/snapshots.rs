@@ -1,4 +1,4 @@
-//! Snapshots: a table that begins with the record of another.
+//! Snapshots: a table that is restored from the snapshot of another.
 
 use super::{LEFT, RIGHT, config, gaps, told};
 use crate::replica::Replica;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tombolo_core::{Chunk, ChunkKey, Entry, Millis, ReplayStep, Store, SyncBody, VersionVector};
 
-/// The pieces of a whole record.
+/// The messages of a complete snapshot.
 fn record(replica: &Replica) -> Vec<SyncBody> {
     let (mut pieces, closing) = replica.table.record();
     let mut keys: BTreeMap<Box<[u8]>, Vec<Entry>> = BTreeMap::new();

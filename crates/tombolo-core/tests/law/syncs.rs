@@ -1,4 +1,4 @@
-//! Syncs in single steps, with everything else in between.
+//! Syncs in single steps, interleaved with writes, ops, reports and broken links.
 
 use super::{LEFT, RIGHT, config};
 use crate::replica::history::{History, history};
@@ -10,8 +10,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Change, Millis, SweepScope, SyncGoal};
 
-/// Something that happens to two replicas that sync with each other. `left` tells to which, or
-/// which one asks.
+/// One step for two replicas that sync with each other. `left` says which replica it concerns, or
+/// which one is the requester.
 #[derive(Clone, Debug)]
 enum Act {
     Deliver {
@@ -50,7 +50,7 @@ enum Act {
     Finish {
         left: bool,
     },
-    /// One of the others tells what it has seen; an origin, what it had seen at some moment.
+    /// Another node reports its `seen`. An origin reports what it had seen at some earlier moment.
     Report {
         left: bool,
         about: usize,
@@ -60,7 +60,7 @@ enum Act {
         left: bool,
     },
     Break,
-    /// Ends the equality of the two for a while, so only law e is checked with it.
+    /// This makes the two replicas differ for a while, so only some laws are checked with it.
     SweepScope {
         left: bool,
     },
@@ -102,7 +102,7 @@ fn act_with_expiry() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Two replicas, and what is on its way between them.
+/// Two replicas, and the messages in flight between them.
 struct Pair {
     setup: Setup,
     left: Replica,
@@ -128,7 +128,7 @@ impl Pair {
         }
     }
 
-    /// The one meant, the other, and what is on its way to the one meant.
+    /// Returns the chosen replica, the other one, and the messages in flight to the chosen one.
     fn sides(&mut self, left: bool) -> (&mut Replica, &mut Replica, &mut RecordedResponses) {
         let Pair { left: a, right: b, to_left, to_right, .. } = self;
         if left { (a, b, to_left) } else { (b, a, to_right) }
@@ -197,7 +197,7 @@ impl Pair {
         self.right.check_nothing_older_shown();
     }
 
-    /// The link breaks, in the middle of whatever passes on it.
+    /// Breaks the link, whatever is in flight on it.
     fn part(&mut self) {
         self.left.table.detach(RIGHT);
         self.right.table.detach(LEFT);
@@ -205,8 +205,8 @@ impl Pair {
         self.to_right.clear();
     }
 
-    /// Both ask each other until neither has seen more: what one gets by a sync may close the gap
-    /// before ops it has taken in, which the other then has to hear of.
+    /// Syncs both ways until neither replica has seen more. One sync is not enough: it may close a
+    /// gap before ops that a replica has applied, which the other replica then lacks.
     fn settle(&mut self) {
         for _ in 0..2 + 2 * ORIGINS.len() * 60 {
             for left in [true, false] {
@@ -225,7 +225,7 @@ impl Pair {
     }
 }
 
-/// Checks that two replicas are equal after syncs both ways, and hold what the rules say.
+/// Checks that two replicas are equal after syncs both ways, and have what the oracle computes.
 fn check_pair(history: &History, acts: &[Act]) {
     let mut pair = Pair::new(&history.setup);
     for act in acts {
@@ -245,7 +245,8 @@ fn check_pair(history: &History, acts: &[Act]) {
     assert!(expected.is_none_or(|expected| expected == pair.left.values()));
 }
 
-/// Rule 4b: the answerer's clock has the stamps of deletes that are stable and dropped.
+/// The responder's clock covers the timestamps of deletes whose tombstones are dropped
+/// (rule "Syncs").
 #[test]
 fn a_write_after_a_sync_is_newer_than_a_delete_of_which_nothing_is_left() {
     let [mut here, mut there] =
@@ -267,7 +268,7 @@ fn a_paused_table_does_not_change_although_a_sync_was_under_way() {
     there.write(Millis(1_000), b"k", Change::Put { value: b"v", expires: None, owner: None });
     let mut responses = RecordedResponses::default();
     responses.request_sync(&mut here, &mut there);
-    // The record is here, and the end of the sync is not.
+    // The record has arrived, but the end of the sync has not.
     while here.table.is_empty() {
         assert!(responses.respond(&here, &mut there) || responses.arrive(&mut here, &there));
     }

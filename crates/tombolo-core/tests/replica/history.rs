@@ -6,7 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Change, Millis, VersionVector};
 
-/// The writes of three origins, each in its order, having heard of some of the others' ops.
+/// The writes of three origins. Each origin writes in order, and has received some of the others'
+/// ops.
 pub struct History {
     pub setup: Setup,
     pub ops: Vec<Vec<Op>>,
@@ -15,7 +16,7 @@ pub struct History {
     pub seen: Vec<Vec<VersionVector>>,
 }
 
-/// A history of a table that one of `setups` declares.
+/// Generates a history for a table with one of `setups`.
 pub fn history(setups: impl Strategy<Value = Setup>) -> impl Strategy<Value = History> {
     (setups, vec(action(), 1..60)).prop_map(|(setup, actions)| History::of(setup, &actions))
 }
@@ -80,7 +81,7 @@ impl std::fmt::Debug for History {
     }
 }
 
-/// Something that an origin does while a history is made.
+/// One step of an origin while a history is generated.
 #[derive(Clone, Debug)]
 enum Action {
     Write { at: usize, key: u8, value: u8, delete: bool, expires: Option<u64>, later: u64 },
@@ -93,7 +94,7 @@ enum Action {
 fn action() -> impl Strategy<Value = Action> {
     let delete = proptest::bool::weighted(0.3);
     let expires = proptest::option::weighted(0.1, 0u64..60);
-    // Time stands still as often as not, so that stamps of different origins are equal.
+    // Time often stands still, so that different origins get equal timestamps.
     let later = prop_oneof![Just(0u64), 0u64..3];
     let write = (0usize..3, 0u8..4, any::<u8>(), delete, expires, later).prop_map(
         |(at, key, value, delete, expires, later)| {

@@ -1,4 +1,4 @@
-//! Replicas for the laws: tables that write, take in ops, and sync in single steps.
+//! Replicas for the property tests: tables that write, apply ops, and sync in single steps.
 
 pub mod history;
 pub mod oracle;
@@ -15,10 +15,10 @@ use tombolo_core::{
 /// The origins whose ops are passed around.
 pub const ORIGINS: [Incarnation; 3] = [Incarnation(1), Incarnation(2), Incarnation(3)];
 
-/// Later than all that expires, by so much that every clock agrees.
+/// A time at which every clock agrees that all values with a TTL have expired.
 const LATE: Millis = Millis(1_000_000);
 
-/// One op, as it would travel.
+/// One op, as it would be sent.
 #[derive(Clone, Debug)]
 pub struct Op {
     pub key: Vec<u8>,
@@ -39,10 +39,10 @@ impl Op {
     }
 }
 
-/// The events that the keys hold.
+/// The versions of each key.
 pub type Contents = BTreeMap<Vec<u8>, Vec<Entry>>;
 
-/// Everything of a table that the laws speak of.
+/// The state of a table that the property tests compare.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Snapshot {
     pub entries: Contents,
@@ -51,12 +51,13 @@ pub struct Snapshot {
     pub pending_removals: Vec<Dot>,
 }
 
-/// A table and who it is.
+/// A table with the id of its process.
 pub struct Replica {
     pub id: Incarnation,
     pub table: Table<BTreeStore>,
     pub config_version: u8,
-    /// Every event that it wrote or was told of by an op, dropped ones not among them.
+    /// Every version that this replica has written or received as an op. Dropped ops are not
+    /// included.
     pub told: Vec<Op>,
     setup: Setup,
     /// Number of ops of each origin that were delivered or dropped.
@@ -64,14 +65,14 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A table that all origins send their ops to, from the first one on.
+    /// Returns a table that all origins send their ops to, from the first op on.
     pub fn new(id: Incarnation, setup: &Setup) -> Replica {
         Replica::with_conflict_log(id, setup, TableLimits::default().conflict_log_bytes)
     }
 
-    /// The same, with so much room for conflicts.
+    /// Does the same, with the given memory limit for the conflict log.
     pub fn with_conflict_log(id: Incarnation, setup: &Setup, conflict_log_bytes: usize) -> Replica {
-        // One record a chunk, for as many steps as there can be.
+        // One record in each chunk, so that a sync has as many steps as possible.
         let limits = TableLimits { chunk_bytes: 1, conflict_log_bytes, ..TableLimits::default() };
         let store = BTreeStore::default();
         let config = setup.config(0);
@@ -85,7 +86,7 @@ impl Replica {
         replica
     }
 
-    /// From now on ops of a peer may come, the first after `seq`.
+    /// Attaches a peer whose next op follows `seq`.
     pub fn link(&mut self, peer: Incarnation, seq: u64) {
         if peer != self.id {
             self.table.attach(peer);
@@ -93,7 +94,7 @@ impl Replica {
         }
     }
 
-    /// Hears that the table was altered, before anything that was written thereafter.
+    /// Applies the table's alterations, before any write that was made after them.
     pub fn adopt(&mut self, config_version: u8) {
         if config_version > self.config_version {
             self.config_version = config_version;
@@ -110,7 +111,7 @@ impl Replica {
         Some(op)
     }
 
-    /// The newest sibling of a key takes the place of all, or nothing does.
+    /// Resolves the siblings of a key by the newest one, if they can be resolved.
     pub fn resolve(&mut self, now: Millis, key: &[u8], keep: bool) -> Option<Op> {
         let resolvable = ResolvableKey { key: key.into(), siblings: self.table.visible(key, now) };
         let newest = resolvable.siblings.last().filter(|_| resolvable.siblings.len() > 1)?;
@@ -125,7 +126,7 @@ impl Replica {
         Some(op)
     }
 
-    /// This replica's word on a key counts, whatever another did to it alone.
+    /// Overrides the other side's exclusive writes to a key with this replica's value.
     pub fn override_writes(&mut self, now: Millis, key: &[u8], exclusive: &[Dot]) -> Option<Op> {
         let (written, shown) = self.table.override_writes(now, key, exclusive)?;
         let op = Op::of(key, &written, shown.as_ref().and_then(|entry| entry.value.as_deref()));
@@ -151,7 +152,7 @@ impl Replica {
         true
     }
 
-    /// The next op of an origin arrives, if all that its writer saw is here already.
+    /// Delivers the next op of an origin, if this replica has everything that its writer had seen.
     pub fn deliver_in_turn(&mut self, ops: &[Vec<Op>], origin: usize) {
         let next = ops[origin].get(self.passed[origin]);
         let seen = self.table.seen();
@@ -168,14 +169,15 @@ impl Replica {
         }
     }
 
-    /// All that was left out of what the origins wrote arrives.
+    /// Delivers all remaining ops of the origins.
     pub fn deliver_all(&mut self, ops: &[Vec<Op>]) {
         for origin in 0..ORIGINS.len() {
             while self.deliver(ops, origin) {}
         }
     }
 
-    /// All that expires has expired, by everybody's clock, and superseded owners are swept.
+    /// Sweeps at a time when all values with a TTL have expired. That also removes the records of
+    /// superseded owners.
     pub fn age(&mut self) {
         while self.table.sweep(LATE, SweepScope::All) {}
         self.check_counts();
@@ -187,7 +189,7 @@ impl Replica {
         store.walk_all(&mut |key, entry| {
             entries.entry(key.to_vec()).or_default().push(entry.to_entry());
         });
-        // In which order siblings came is nobody's concern.
+        // The order in which siblings arrived does not matter.
         entries.values_mut().for_each(|held| held.sort_by_key(|entry| entry.dot));
         Snapshot {
             entries,
@@ -197,7 +199,7 @@ impl Replica {
         }
     }
 
-    /// The values that the keys hold: what is remembered of deletes is left out.
+    /// The values of each key, without tombstones.
     pub fn values(&self) -> Contents {
         let mut entries = self.snapshot().entries;
         entries.values_mut().for_each(|held| held.retain(|entry| entry.value.is_some()));
@@ -205,9 +207,9 @@ impl Replica {
         entries
     }
 
-    /// Nothing is live that a write or delete replaced which the replica has written or taken in.
-    /// And where the last writer wins, no key holds anything older than such an event, also when
-    /// that was a delete that is stable and forgotten.
+    /// Checks that no version is live which a write or delete of this replica, or one that it has
+    /// applied, has replaced. Under `last_writer_wins`, no key may have an older version than such
+    /// a write, even if that was a delete whose tombstone is gone.
     pub fn check_nothing_older_shown(&self) {
         let entries = self.snapshot().entries;
         for held in entries.values().flatten() {

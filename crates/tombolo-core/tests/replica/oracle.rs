@@ -5,7 +5,7 @@ use super::{Contents, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Entry, Incarnation};
 
-/// Of all events of a key the one with the highest rank.
+/// Keeps the version with the highest rank of each key.
 pub fn winners<'a>(events: impl IntoIterator<Item = &'a Op>) -> Contents {
     let mut best: BTreeMap<&[u8], &Entry> = BTreeMap::new();
     for op in events {
@@ -17,7 +17,7 @@ pub fn winners<'a>(events: impl IntoIterator<Item = &'a Op>) -> Contents {
     best.into_iter().map(|(key, entry)| (key.to_vec(), vec![entry.clone()])).collect()
 }
 
-/// Of all events the values that no writer saw before its own, without those of some owners.
+/// Keeps the values that no later writer had seen, except those of some owners.
 pub fn unseen<'a>(
     events: impl IntoIterator<Item = &'a Op> + Clone,
     superseded: &[Incarnation],
@@ -34,14 +34,14 @@ pub fn unseen<'a>(
     }
     for held in left.values_mut() {
         held.sort_by_key(|entry| entry.dot);
-        // Two replicas may have been told of the same op.
+        // Two replicas may have received the same op.
         held.dedup();
     }
     left
 }
 
-/// The events of a history that must be there in the end, if the table was never altered from one
-/// rule to the other. Values that expire are gone.
+/// The versions of a history that must remain in the end, if the table was never altered between
+/// `last_writer_wins` and siblings. Values with a TTL are gone.
 pub fn expected<'a>(
     setup: &Setup,
     events: impl IntoIterator<Item = &'a Op> + Clone,

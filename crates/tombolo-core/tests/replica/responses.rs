@@ -6,18 +6,18 @@ use tombolo_core::{
     ExclusiveWrite, FinishStep, Millis, Preview, ResponseStep, SyncBody, SyncGoal, SyncReport,
 };
 
-/// The messages on their way from a responder to an asker. They outlive the exchange they belong
-/// to, as a lane between two nodes keeps the messages of an older response.
+/// The messages in flight from a responder to a requester. They outlive their sync, just as a
+/// connection may still deliver the messages of an older response.
 #[derive(Default)]
 pub struct RecordedResponses {
     on_the_way: VecDeque<(u64, SyncBody)>,
-    /// The exclusive writes of the responder that were told.
+    /// The responder's exclusive writes that the requester has found.
     pub exclusive: Vec<ExclusiveWrite>,
-    /// The preview of a join, once it is complete.
+    /// The preview of a merge, once it is complete.
     pub preview: Option<Preview>,
-    /// The report of the last join.
+    /// The report of the last merge.
     pub report: Option<SyncReport>,
-    /// Number of times that the responder had to be asked with more origins named.
+    /// The number of times that the responder needed a request that lists more origins.
     pub asked_more: usize,
 }
 
@@ -30,7 +30,8 @@ impl RecordedResponses {
         self.request_with(requester, responder, goal, Vec::new());
     }
 
-    /// Asks with all origins of these parts, and again with those that the answerer wants named.
+    /// Sends a request that lists all origins of these digest parts, and repeats it with the parts
+    /// that the responder needs.
     pub fn request_with(
         &mut self,
         requester: &mut Replica,
@@ -38,7 +39,7 @@ impl RecordedResponses {
         goal: SyncGoal,
         entire: Vec<u8>,
     ) {
-        // Each has told the other how the table is declared.
+        // Both nodes have exchanged their configs before a sync.
         responder.adopt(requester.config_version);
         let mut entire = entire;
         for _ in 0..2 {
@@ -54,7 +55,7 @@ impl RecordedResponses {
         panic!("whoever names what the answerer wants named is answered");
     }
 
-    /// The answerer does a piece. False if it has nothing to do.
+    /// Does one step of the response. Returns false if there is nothing to do.
     pub fn respond(&mut self, requester: &Replica, responder: &mut Replica) -> bool {
         match responder.table.response_step(requester.id) {
             ResponseStep::Nothing => false,
@@ -66,7 +67,7 @@ impl RecordedResponses {
         }
     }
 
-    /// The asker gets the next piece. False if none is on its way.
+    /// Delivers the next message to the requester. Returns false if none is in flight.
     pub fn arrive(&mut self, requester: &mut Replica, responder: &Replica) -> bool {
         let Some((session, body)) = self.on_the_way.pop_front() else { return false };
         requester.adopt(responder.config_version);
@@ -91,7 +92,7 @@ impl RecordedResponses {
         true
     }
 
-    /// The asker applies a piece of the end. False if there is nothing to apply.
+    /// Does one step of the requester's final phase. Returns false if there is nothing to apply.
     pub fn finish(&mut self, requester: &mut Replica, responder: &Replica) -> bool {
         match requester.table.finish_step(responder.id) {
             FinishStep::Waits => unreachable!("only an open table makes a response wait"),
@@ -107,7 +108,7 @@ impl RecordedResponses {
         true
     }
 
-    /// All that is left of an exchange.
+    /// Runs the rest of the sync.
     pub fn run(&mut self, requester: &mut Replica, responder: &mut Replica) {
         while self.respond(requester, responder)
             || self.arrive(requester, responder)
@@ -118,13 +119,13 @@ impl RecordedResponses {
         assert_eq!(requester.table.sync_activity(responder.id), None, "the exchange is complete");
     }
 
-    /// Drops the messages that were on their way, as a broken link does.
+    /// Drops the messages that were in flight, as a broken link does.
     pub fn clear(&mut self) {
         self.on_the_way.clear();
     }
 }
 
-/// One whole exchange.
+/// Runs one complete sync.
 pub fn exchange(
     requester: &mut Replica,
     responder: &mut Replica,

@@ -1,18 +1,18 @@
-//! The declarations of a law's tables, epoch by epoch.
+//! The configs of the tables in the property tests, for each config version.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::time::Duration;
 use tombolo_core::{ConfigHistory, Kind, OwnerDown, Policy, TableConfig};
 
-/// One table's declarations.
+/// One table's configs.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Setup {
-    /// For each epoch, whether the last writer wins.
+    /// For each config version, whether the last writer wins.
     pub last_writer_wins: Vec<bool>,
-    /// True if it is a bag: keys are made of key and value then (rule 11).
+    /// True if it is a bag: keys are made of key and value then (rule "Bags").
     pub bag: bool,
-    /// True if the records of owners that are down are hidden (rule 10).
+    /// True if the records of owners that are down are hidden (rule "Hidden owners").
     pub hides: bool,
 }
 
@@ -37,7 +37,7 @@ impl Setup {
         Setup { hides: true, ..Setup::siblings() }
     }
 
-    /// The declaration of an epoch.
+    /// The config of a config version.
     pub fn config(&self, config_version: u8) -> TableConfig {
         let policy = match self.last_writer_wins[usize::from(config_version)] {
             true => Policy::LastWriterWins,
@@ -52,7 +52,7 @@ impl Setup {
         }
     }
 
-    /// The earlier declarations of a table in this epoch.
+    /// The earlier configs of a table in this config version.
     pub fn history(&self, config_version: u8) -> ConfigHistory {
         let past = (0..config_version).map(|past| self.config(past));
         past.fold(ConfigHistory::default(), |history, past| {
@@ -64,17 +64,17 @@ impl Setup {
         self.last_writer_wins.len() as u8 - 1
     }
 
-    /// Returns true if one event stays of each key, in all epochs.
+    /// Returns true if one version stays of each key, in all config versions.
     pub fn is_last_writer_wins(&self) -> bool {
         self.last_writer_wins.iter().all(|wins| *wins)
     }
 
-    /// Returns true if everything stays that no writer saw, in all epochs.
+    /// Returns true if everything stays that no writer saw, in all config versions.
     pub fn keeps_siblings(&self) -> bool {
         !self.last_writer_wins.contains(&true)
     }
 
-    /// The bytes of a key that is to hold a value.
+    /// Returns the encoded key under which a value is stored.
     pub fn key(&self, key: u8, value: u8) -> Vec<u8> {
         if self.bag { vec![key, value] } else { vec![key] }
     }
@@ -92,7 +92,7 @@ pub fn plain() -> impl Strategy<Value = Setup> {
     ]
 }
 
-/// Tables that were altered, from one rule to the other and perhaps back.
+/// Tables that were altered between `last_writer_wins` and siblings, and perhaps back.
 pub fn altered() -> impl Strategy<Value = Setup> {
     (vec(any::<bool>(), 2..4), any::<bool>()).prop_map(|(history, bag)| {
         let bag = bag && history.iter().all(|wins| !wins);
@@ -100,7 +100,7 @@ pub fn altered() -> impl Strategy<Value = Setup> {
     })
 }
 
-/// Both.
+/// Tables with and without alterations.
 pub fn any_setup() -> impl Strategy<Value = Setup> {
     prop_oneof![plain(), altered()]
 }

@@ -1,4 +1,4 @@
-//! Alterations of a table: the order of events across them, and the changes that watchers get.
+//! Alterations of a table: the order of versions across them, and the changes that watchers get.
 
 use tombolo_core::{
     BTreeStore, Change, ConfigHistory, Entry, EntryRef, Incarnation, Millis, OpRef, Policy, Table,
@@ -133,7 +133,7 @@ fn watchers_start_over_once_if_the_time_is_set_back() {
     table.set_wall(earlier);
     assert!(table.changes_since(head, 9).is_err());
 
-    // A transaction writes at the time of its stamp, which is still ahead.
+    // A transaction writes at the time of its timestamp, which is still ahead.
     let head = table.watch();
     table.write(NOW, b"other", change());
     table.set_wall(earlier);

@@ -1,4 +1,4 @@
-//! Batches between two tables: taken in whole, or by a table that is catching up.
+//! Transactions between two tables: applied in one step, or by a table that is catching up.
 
 use tombolo_core::{
     BTreeStore, Change, Chunk, ConfigHistory, Dot, Entry, EntryRef, FinishStep, Incarnation,
@@ -10,12 +10,12 @@ const WRITER: Incarnation = Incarnation(1);
 const OTHER: Incarnation = Incarnation(2);
 const NOW: Millis = Millis(1_000_000);
 
-/// One write as it travels: key, event, what it replaces.
+/// One op: its key, its version, and the dots that it replaces.
 type Op = (Vec<u8>, Entry, Vec<Dot>);
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
     let config = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    // One key a chunk, if nothing makes it more.
+    // One key in each chunk, where the protocol allows that.
     let limits = TableLimits { chunk_bytes: 1, ..TableLimits::default() };
     let mut table =
         Table::new(me, BTreeStore::default(), limits, &config, ConfigHistory::default());
@@ -51,12 +51,12 @@ fn apply_op(table: &mut Table<BTreeStore>, ops: &[Op]) -> OpArrival {
     table.apply_batch(WRITER, &ops.collect::<Vec<_>>())
 }
 
-/// Answers a question of `requester` whole, and returns the chunks.
+/// Runs a complete response to a request of `requester`, and returns the chunks.
 fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) -> Vec<Chunk> {
     sync_beside(requester, responder, |_| {})
 }
 
-/// As [`sync`], and calls `write` between the capture and the walk.
+/// Does the same as [`sync`], and calls `write` between the start of the response and its walk.
 fn sync_beside(
     requester: &mut Table<BTreeStore>,
     responder: &mut Table<BTreeStore>,

@@ -44,7 +44,7 @@ fn a_burst_of_deletes_raises_an_alarm_only_if_a_node_does_not_confirm_it() {
     table.on_report(PEER, &table.seen(), 0, NOW.plus(12_000));
     assert_eq!(overrun_at(&mut table, NOW.plus(30_000)), 100_000);
 
-    // The peer is back from a split, and its writes have yet to be merged.
+    // The peer is back from a partition, and its writes have yet to be merged.
     table.detach(PEER);
     table.attach(PEER);
     table.on_attach(PEER, 5);

@@ -1,4 +1,4 @@
-//! Peers whose clocks show anything.
+//! Peers with wrong clocks.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
@@ -66,13 +66,14 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
     assert_eq!(left_at(NOW.plus(forget_after)), 0, "nobody came back");
 }
 
-/// Returns a member as a snapshot lists it.
+/// Returns a node as a snapshot lists it.
 fn saved_node(id: tombolo_core::NodeId) -> NodeInfo {
     let address = "peer:1".into();
     NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 1 }
 }
 
-/// Rule 10 needs no clock, so it applies even while the node may remove no expired value.
+/// Removing the records of a superseded owner needs no clock, so it happens even while the node may
+/// remove no expired value (rule "Hidden owners").
 #[test]
 fn records_go_with_their_owner_although_no_clock_is_known() {
     use tombolo_core::{NodeId, OwnerDown, Policy, SweepScope};
@@ -95,7 +96,8 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
     }
 }
 
-/// Rule 9: the node may have begun from a snapshot, on a machine whose clock is wrong.
+/// The node may have started from a snapshot, on a machine whose clock is wrong
+/// (rule "Expiry and clocks").
 #[test]
 fn a_node_that_knows_nodes_and_none_of_their_clocks_removes_no_expired_value() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);

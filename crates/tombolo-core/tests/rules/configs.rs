@@ -1,4 +1,4 @@
-//! A node makes, alters and opens tables, by its own declarations and those of a peer.
+//! A node creates, alters and opens tables, with its own configs and those of a peer.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
@@ -18,7 +18,7 @@ fn sorted() -> TableConfig {
     TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() }
 }
 
-/// The tables that the peer is told of.
+/// The tables that are declared to the peer.
 fn told(effects: &[Effect]) -> Vec<String> {
     let names = effects.iter().filter_map(|effect| match effect {
         Effect::Send { message: Message::Declare { name, .. }, .. } => Some(name.clone()),
@@ -91,7 +91,7 @@ fn another_kind_is_a_mismatch() {
     assert!(matches!(node.create(NOW, "t", other), Err(CreateTableError::Mismatch(_))));
 }
 
-/// Two nodes declare a table at one moment, and cannot both have their way.
+/// Two nodes create a table at the same time with different configs, and only one config can win.
 #[test]
 fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let mut node = linked();

@@ -1,4 +1,4 @@
-//! Tables that differ although both nodes have seen the same are compared, with a notice.
+//! Tables that differ although both nodes have seen the same writes are synced, with a notice.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
@@ -38,7 +38,8 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
         table.seen()
     });
     assert_eq!(seen.seq_of(me().incarnation()), 20);
-    // The peer has another sum throughout, as if it always ended them a little later.
+    // The peer has another fingerprint throughout, as if it always removed the values a little
+    // later.
     let message = Message::Report { table, about: from, seen, fingerprint: 7 };
     node.handle(NOW, Event::Received { from, message });
     let mut now = NOW;

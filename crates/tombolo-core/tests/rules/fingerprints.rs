@@ -1,4 +1,4 @@
-//! Tables that hold different records under equal dots: they are told apart, and mended.
+//! Tables that have different records under equal dots: the difference is detected and repaired.
 
 use tombolo_core::{
     BTreeStore, Change, ConfigHistory, Dot, Entry, EntryRef, FinishStep, Incarnation, Millis,
@@ -30,7 +30,7 @@ fn pair(change: impl Fn(&mut Vec<u8>, &mut Entry)) -> [Table<BTreeStore>; 2] {
     pair
 }
 
-/// Has the first table write `key`, and the second take in what `change` makes of that.
+/// Lets the first table write `key`, and the second table apply the op as `change` has altered it.
 fn write(
     [writer, other]: &mut [Table<BTreeStore>; 2],
     key: &[u8],

@@ -1,4 +1,4 @@
-//! Leases and requests of one node, message by message (rule 12).
+//! Leases and requests of one node, message by message (rule "Requests to the leader").
 
 use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, config, links, receives, session, tick, told};
@@ -54,7 +54,7 @@ fn merges(node: &mut Node<Memory>, peer: &NodeId, mut effects: Vec<Effect>) -> V
     effects
 }
 
-/// Links a peer with an open copy, which says that it leads. The peer answers a probe.
+/// Links a peer with an open copy, which says that it leads. The peer replies to a probe.
 fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let address = format!("{}:1", leader.name);
     let info = NodeInfo { id: leader.clone(), address, ..node.nodes().me().node.clone() };
@@ -66,7 +66,7 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     echoes(node, leader, effects)
 }
 
-/// Has `leader` answer the probe among `effects`, if there is one.
+/// Lets `leader` reply to the probe among `effects`, if there is one.
 fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
     let probe = bodies(effects.clone(), leader).into_iter().find_map(|body| match body {
         AtomicMessage::Probe { serial } => Some(AtomicMessage::ProbeReply { serial, serves: true }),
@@ -106,8 +106,8 @@ fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     (node, request)
 }
 
-/// Links `leader`. Returns true if it is asked at once for what it remembers, and `None` if it is
-/// not asked.
+/// Links `leader`. Returns whether the request that it gets at once is lookup-only, or `None` if it
+/// gets no request.
 fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
     sent_at(links_leader(node, leader), leader).map(|request| request.is_lookup_only)
 }
@@ -211,7 +211,7 @@ fn a_node_grants_its_lease_only_when_the_earlier_leader_has_stopped() {
     assert!(is_granted(receives(&mut node, &first, follows(&[&next, &first], false)), &next));
 }
 
-/// Has `peer` answer the sync that `effects` ask for.
+/// Lets `peer` respond to the sync that `effects` request.
 fn syncs(
     node: &mut Node<Memory>,
     peer: &NodeId,
@@ -283,7 +283,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     assert!(bodies(tick(&mut node, NOW.0), &leader).into_iter().any(takes_over));
 }
 
-/// The later attempt may have told the asker that nothing was done.
+/// The later attempt may have told the requester that nothing was done.
 #[test]
 fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     let (_, request) = waiting_for(&named("a"));

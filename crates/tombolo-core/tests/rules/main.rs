@@ -1,4 +1,4 @@
-//! Tests of single rules, on tables and nodes of the core. They are one program, which builds
+//! Tests of single rules, on tables and nodes of the core. They are one application, which builds
 //! faster than many. The random tests are in `laws.rs`.
 
 mod alterations;

@@ -1,4 +1,4 @@
-//! A node machine with its tables in ordinary maps. `fuzz/` uses it, too.
+//! A `Node` with its tables in ordinary maps. `fuzz/` uses it, too.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -11,7 +11,7 @@ fn third() -> NodeId {
     NodeId { name: "third".into(), started: 1 }
 }
 
-/// A node that has begun a cluster.
+/// A node that has bootstrapped a cluster.
 pub(crate) fn begun() -> Node<Memory> {
     let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
@@ -50,7 +50,7 @@ pub(crate) fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
     told.collect()
 }
 
-/// The session of the sync that `to` is asked for.
+/// The session of the sync that is requested from `to`.
 pub(crate) fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
     told(effects, to).into_iter().find_map(|message| match message {
         Message::Sync { session, body: SyncBody::Request(_), .. } => Some(session),
@@ -90,7 +90,8 @@ fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
     }
 }
 
-/// The peer may have written something older than a delete before it saw that delete (rule 6).
+/// The peer may have written something older than a delete before it saw that delete
+/// (rule "Stability").
 #[test]
 fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
     let mut node = begun();
@@ -194,7 +195,7 @@ fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
     assert!(!has_unshared(&node));
 }
 
-/// Rule 1: such a process may have a part of a table.
+/// Such a process may have only a part of a table (rule "Joining a cluster").
 #[test]
 fn a_process_that_has_not_joined_is_no_sync_source() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -206,7 +207,8 @@ fn a_process_that_has_not_joined_is_no_sync_source() {
     assert!(session(effects, &peer()).is_some());
 }
 
-/// The first script makes a table. A load balancer would drop the clients of all nodes.
+/// The first script creates a table. If that made the nodes unready, a load balancer would drop all
+/// clients.
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     let mut node = begun();
@@ -217,7 +219,7 @@ fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     assert_eq!(node.unready(NOW), []);
 }
 
-/// Nodes that begin a cluster together have joined before they have filled each other's tables.
+/// Nodes that bootstrap a cluster together have joined before they have synced each other's tables.
 #[test]
 fn a_node_that_bootstraps_a_cluster_is_not_ready_before_its_tables_are_open() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -228,7 +230,8 @@ fn a_node_that_bootstraps_a_cluster_is_not_ready_before_its_tables_are_open() {
     assert_eq!(node.unready(NOW), [UnreadyReason::InitialSync(TableId::of("t"))]);
 }
 
-/// Rule 1: a process serves nobody before it has joined, and goes on when it loses its peers.
+/// A process serves nobody before it has joined, and keeps serving when it loses its peers
+/// (rule "Joining a cluster").
 #[test]
 fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -274,7 +277,7 @@ fn fourth() -> NodeId {
     NodeId { name: "fourth".into(), started: 1 }
 }
 
-/// Returns the entry of the member `id`, with one version of its list of links.
+/// Returns the entry of the node `id`, with one version of its list of links.
 fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> NodeInfo {
     let address = format!("{}:1", id.name);
     let linked_to = links.iter().map(NodeId::incarnation).collect();

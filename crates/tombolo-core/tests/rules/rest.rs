@@ -1,4 +1,4 @@
-//! A node may have thousands of tables and dozens of peers at rest. Its ticks look at none of the
+//! A node may have thousands of idle tables and dozens of peers. Its ticks visit none of the
 //! tables, and it sends its peers few messages.
 
 use std::cell::{Cell, RefCell};
@@ -46,7 +46,7 @@ fn me() -> NodeId {
     NodeId { name: "me".into(), started: 1 }
 }
 
-/// A node that has begun a cluster.
+/// A node that has bootstrapped a cluster.
 fn begun() -> Node<Counted> {
     let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
@@ -128,7 +128,7 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
     assert!(!node.is_at_rest(), "the peer may come back, or be down");
 }
 
-/// Returns a node with links to `count` peers, which have answered their first probes.
+/// Returns a node with links to `count` peers, which have replied to their first probes.
 fn linked_to(count: usize) -> Node<Counted> {
     let mut node = begun();
     for number in 0..count {
@@ -141,8 +141,8 @@ fn linked_to(count: usize) -> Node<Counted> {
     node
 }
 
-/// Ticks through `span` and returns the peers that are probed, in order. `clock` gives a peer's
-/// answer for the true time, or `None` if the peer is silent.
+/// Ticks through `span`, and returns the peers that are probed, in order. `clock` gives a peer's
+/// reply for the true time, or `None` if the peer does not reply.
 fn probed(
     node: &mut Node<Counted>,
     span: Range<u64>,
@@ -231,7 +231,7 @@ fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
     for name in ["x", "y"] {
         node.handle(now, Event::Linked { peer: id(name), site: String::new(), nodes: Vec::new() });
     }
-    // Returns the members that the node passes on after `name` has told its links.
+    // Returns the entries that the node gossips after `name` has reported its links.
     let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
         now = now.plus(100);
         let info = tombolo_core::NodeInfo {
@@ -281,7 +281,7 @@ fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     assert_eq!(node.liveness().flapping_nodes(), []);
 }
 
-/// Lets the peer `n0` report members. Returns true if the node cuts it off for that.
+/// Lets the peer `n0` report nodes. Returns true if the node cuts it off for that.
 fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
     let info = |id| tombolo_core::NodeInfo {
         id,

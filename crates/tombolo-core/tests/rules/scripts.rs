@@ -1,4 +1,4 @@
-//! Golden dialogues between nodes. They are the protocol, told by examples: read `scripts/`.
+//! Golden dialogues between nodes. They explain the protocol by examples: read `scripts/`.
 
 use crate::dialogue;
 

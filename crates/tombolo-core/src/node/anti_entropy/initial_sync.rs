@@ -57,7 +57,7 @@ impl InitialSync {
         !self.parts.is_empty()
     }
 
-    /// Notes that the part of `peer` has arrived, or will not.
+    /// Records that the part of `peer` has arrived, or will not.
     pub(crate) fn end_part(&mut self, peer: Incarnation) {
         self.parts.remove(&peer);
     }
@@ -76,7 +76,7 @@ impl InitialSync {
         self.parts.clear();
     }
 
-    /// Notes that the response of a peer with an open copy has begun. A copy that opens later may
+    /// Records that the response of a peer with an open copy has begun. A copy that opens later may
     /// have been incomplete at that moment.
     pub(crate) fn on_open_response(&mut self, peer: Incarnation) {
         self.open_at_begin.insert(peer);

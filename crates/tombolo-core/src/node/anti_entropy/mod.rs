@@ -90,7 +90,7 @@ pub enum ResponseProgress {
     Send(Message),
 }
 
-/// The state of a link's flow control, which limits the chunks that are on their way to a peer.
+/// The state of a link's flow control, which limits the chunks that are in flight to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncWindow {
     /// True if only small responses may take a step.
@@ -551,8 +551,8 @@ impl Replication {
             SyncBody::End(end) => {
                 cx.catalog.with(table, |it| it.on_done(from, session, end, now));
                 self.reserved.remove(&(from, table));
-                // The end of the response is applied later in small steps, because that needs scans
-                // of the whole table.
+                // The end of the response is applied later in small steps, because that needs walks
+                // over the entire table.
                 self.finishing.insert((from, table));
             }
         }
@@ -620,7 +620,8 @@ impl Replication {
         let peers = Incarnation(0)..=Incarnation(u64::MAX);
         let (peer, table) = self.finish_turns.next(&self.finishing, peers, |_| true)?;
         let finished = cx.catalog.with(table, |table_state| table_state.finish_step(peer));
-        // `Walked` and `Exclusive` are intermediate steps. After `Waits`, a tick resumes.
+        // `Walked` and `Exclusive` are intermediate steps. After `Waits`, the next tick resumes the
+        // sync.
         if !matches!(finished, FinishStep::Walked | FinishStep::Exclusive(_)) {
             self.finishing.remove(&(peer, table));
         }
@@ -918,7 +919,8 @@ impl TableReplication {
         cx.catalog.with(id, |table| self.reports.lag.of(table, node, now))
     }
 
-    /// Returns true if a sync with `peer` may begin now.
+    /// Returns true if a sync with `peer` may begin now. A sync with another site waits while
+    /// another running sync may bring the same writes. A follower leaves such syncs to its leader.
     fn may_request(
         &self,
         cx: &Context<impl TableHost>,

@@ -168,7 +168,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     fn has_all_reports(&self) -> bool {
         let cx = &*self.cx;
         let long = 3 * cx.settings.sync_interval;
-        // The reports on a new link may still be on their way.
+        // The reports on a new link may still be in flight.
         let has_reported =
             |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
         let mut nodes = cx.nodes.others().map(|entry| entry.node.id.incarnation());

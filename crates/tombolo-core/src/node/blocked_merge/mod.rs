@@ -48,7 +48,8 @@ type SideSize = (u32, String);
 #[derive(Default, Debug)]
 pub(super) struct BlockedMerges {
     blocked: BTreeMap<(TableId, Incarnation), BlockedPeer>,
-    /// The [adopted](adoption) writes of each table, until every linked peer has them.
+    /// The writes that each table has adopted (see `adoption.rs`), until every linked peer has
+    /// them.
     adopted: BTreeMap<TableId, VersionVector>,
     /// The peers that cannot be rivals, by table: the last peer whose writes were adopted, and
     /// those for which a merge was decided since.
@@ -346,7 +347,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.catalog.with(id, |table| table.reported(peer).map(|(seen, _)| seen))
     }
 
-    /// Those of `writes` that this copy lacks.
+    /// Returns those `writes` that this copy lacks.
     fn unseen(&self, id: TableId, writes: &VersionVector) -> VersionVector {
         self.cx.catalog.with(id, |table| writes.beyond(&table.seen()))
     }
@@ -400,7 +401,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         theirs.is_some_and(|theirs| self.unseen(id, theirs).is_empty())
     }
 
-    /// Returns true if this copy has all that `peer` has reported.
+    /// Returns true if this copy has all writes that `peer` has reported.
     fn has_reported_writes(&self, peer: Incarnation, id: TableId) -> bool {
         self.reported(peer, id).is_some_and(|seen| self.unseen(id, &seen).is_empty())
     }

@@ -50,7 +50,7 @@ struct AddressState {
     discovered: bool,
     /// The node that advertises this address, or that was found there.
     owner: Option<NodeId>,
-    /// True if `owner` advertises this address, and has not said goodbye.
+    /// True if `owner` advertises this address, and has not left.
     advertised: bool,
     /// True if `owner` was forgotten.
     forgotten: bool,
@@ -199,14 +199,14 @@ impl Dials {
         }
     }
 
-    /// Notes that a node was forgotten, so that its address is dialled less often.
+    /// Records that a node was forgotten, so that its address is dialled less often.
     pub(crate) fn forget(&mut self, gone: &NodeId) {
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref() == Some(gone)) {
             dial.forgotten = true;
         }
         // Processes come and go with new addresses, so the list needs a limit. Addresses from
-        // discovery stay, because discovery reports them only when its answer changes.
+        // discovery stay, because discovery reports them only when its list changes.
         let known = self.addresses.iter();
         let forgotten = known.filter(|(_, dial)| dial.is_abandoned());
         let started = |dial: &AddressState| dial.owner.as_ref().map_or(0, |owner| owner.started);

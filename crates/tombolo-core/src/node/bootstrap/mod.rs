@@ -167,12 +167,12 @@ impl JoinProgress {
         self.last_sent.remove(&peer);
     }
 
-    /// Notes that a zonal table was restored from a snapshot.
+    /// Records that a zonal table was restored from a snapshot.
     pub(super) fn on_zonal_snapshot(&mut self) {
         self.has_zonal_snapshot = true;
     }
 
-    /// Notes that a joined peer is linked. If that link breaks during the initial sync, the node
+    /// Records that a joined peer is linked. If that link breaks during the initial sync, the node
     /// waits for the entire bootstrap timeout again before it restarts its site.
     pub(super) fn on_cluster_reached(&mut self, now: Millis) {
         self.cluster_reached = Some(now);

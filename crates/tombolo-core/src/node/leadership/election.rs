@@ -233,7 +233,8 @@ impl Election {
         true
     }
 
-    /// The route of this node as the leader: the present one, or that of a new term.
+    /// Returns the route with this node as the leader. It keeps the current term if this node
+    /// already leads with the same priority.
     fn own_route(&self, input: &ElectionInput<'_>) -> Option<Route> {
         let priority = input.priority?;
         let present = self.mine.route.as_ref().filter(|it| self.leads() && it.priority == priority);
@@ -311,7 +312,7 @@ impl Election {
         (peer_routes.following.lease && counts).then_some(peer_routes.sync)
     }
 
-    /// Notes that the sync which [`Election::needs_sync`] called for begins.
+    /// Records that the sync which [`Election::needs_sync`] called for begins.
     pub(crate) fn on_sync_begun(&mut self, peer: Incarnation) {
         assert!(self.needs_sync(peer), "a sync counts only if it begins after the lease");
         self.peer_routes
@@ -319,7 +320,7 @@ impl Election {
             .and_modify(|peer_routes| peer_routes.sync = LeaseSync::Running);
     }
 
-    /// Notes that a sync with `peer` is complete.
+    /// Records that a sync with `peer` is complete.
     pub(crate) fn on_synced(&mut self, peer: Incarnation) {
         self.former.take_if(|former| *former == (peer, true));
         if let Some(peer_routes) =

@@ -58,8 +58,8 @@ pub(crate) struct PeerMerges {
     deferring: BTreeSet<Incarnation>,
     /// True once this node has merged with a peer whose copy opened before its own.
     has_joined_side: bool,
-    /// True if the table has had a write. An empty table is merged at once, so its first leader
-    /// waits even for peers that defer. The first write then goes to the final leader.
+    /// True if the table has had a write. An empty table merges at once, so its first leader waits
+    /// even for peers that defer. The first write then goes to the final leader.
     has_writes: bool,
 }
 
@@ -69,7 +69,7 @@ struct MergingPeer {
     role: MergeRole,
     /// The end of the wait for the peer, if this node's side has been the larger one.
     wait_ends: Option<Millis>,
-    /// True if the peer was last told that this node defers.
+    /// True if the last `Defer` message to the peer said that this node defers.
     is_deferred_to: bool,
     /// This node's writes after its latest merge with a third side, if one has ended since the two
     /// nodes met. The peer's `CaughtUp` may be older, and then says nothing about these writes.
@@ -101,9 +101,10 @@ enum MergeRole {
     /// This copy was open, and had no write that the peer lacked. It lacked these writes.
     Behind(VersionVector),
     /// This copy was open, and had writes that the peer lacked, or that another merging peer had
-    /// lacked before. Its side goes on with its own leader.
+    /// lacked before. Its side keeps serving with its own leader.
     Ahead,
-    /// This copy was open, and its side goes on with its own leader for another reason.
+    /// This copy was open, and its side keeps serving for another reason: it has waited long
+    /// enough, or has merged with a third side.
     Independent,
 }
 
@@ -210,7 +211,7 @@ impl PeerMerges {
         }
     }
 
-    /// Notes that `peer` executes no request before the merge has ended, or takes that back.
+    /// Records that `peer` executes no request before the merge has ended, or takes that back.
     pub(crate) fn on_defer(&mut self, peer: Incarnation, defers: bool) {
         if defers {
             self.deferring.insert(peer);
@@ -219,7 +220,7 @@ impl PeerMerges {
         }
     }
 
-    /// Notes that the side of `peer` has this node's writes. Returns true if this node has caught
+    /// Records that the side of `peer` has this node's writes. Returns true if this node has caught
     /// up too, and has said so before.
     pub(crate) fn on_caught_up(&mut self, peer: Incarnation) -> bool {
         self.caught_up.insert(peer);
@@ -227,7 +228,7 @@ impl PeerMerges {
             || self.merging.get(&peer).is_some_and(|it| it.stage == MergeStage::CaughtUp)
     }
 
-    /// Moves each merging peer on as far as the syncs, the reports and its messages allow.
+    /// Advances each merging peer as far as the syncs, the reports and its messages allow.
     pub(crate) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
         self.has_writes = self.has_writes || !node.table.seen().is_empty();
         for peer in self.merging().collect::<Vec<_>>() {
@@ -275,7 +276,7 @@ impl PeerMerges {
 }
 
 impl MergingPeer {
-    /// Moves on the stage of the merge with `peer`. Returns true if `CaughtUp` is due now.
+    /// Advances the stage of the merge with `peer`. Returns true if `CaughtUp` must be sent now.
     fn advance_stage<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) -> bool {
         let MergingNode { table, replicated, .. } = node;
         if self.stage == MergeStage::Syncing

@@ -35,7 +35,7 @@
 //!
 //! Skipping is not remembered. Once C replies again, the leader waits for the lease of C and syncs
 //! with C, as with any peer. The guarantee that a request is executed at most once does not depend
-//! on this module: see [`requests`](crate::node::leadership::requests).
+//! on these conditions: see [`requests`](crate::node::leadership::requests).
 
 pub(crate) mod election;
 pub(crate) mod merging;
@@ -82,7 +82,7 @@ struct TableLeadership {
     /// The value that was last passed to `Table::set_has_merging_peers`.
     has_merging_peers: bool,
     requests: Requests,
-    /// True while work of this node on the table is overdue.
+    /// True while a long call of this node on the table makes no progress.
     is_overdue: bool,
 }
 
@@ -136,7 +136,7 @@ impl Leaders {
         core::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled
     }
 
-    /// Notes that this node's work on a table is overdue, or is so no longer.
+    /// Sets whether a long call of this node on the table makes no progress.
     pub(super) fn set_overdue(&mut self, table: TableId, is_overdue: bool) {
         self.tables.entry(table).and_modify(|state| state.is_overdue = is_overdue);
     }
@@ -244,7 +244,7 @@ impl Leaders {
         self.of(table).on_reply(cx, now, attempt, reply);
     }
 
-    /// Notes that a sync of `table` with `peer` is complete.
+    /// Records that a sync of `table` with `peer` is complete.
     pub(super) fn on_synced(&mut self, peer: Incarnation, table: TableId) {
         self.of(table).election.on_synced(peer);
     }
@@ -290,8 +290,8 @@ impl Leaders {
     /// `in_site`, only the peers in this node's site count.
     pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
         self.tables.values().any(|TableLeadership { table, merges, .. }| {
-            // A table that is created while the node runs opens a little later on some nodes. They
-            // must not lose their majority for that moment.
+            // A table that is created while the node runs opens a little later on some nodes. Those
+            // nodes must not lose their majority for that moment.
             let is_new = cx.catalog[*table].is_late
                 && merges.merging().any(|peer| merges.awaits_first_merge(peer));
             merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
@@ -561,7 +561,7 @@ impl TableLeadership {
                 self.merges.meet(peer, replicated.was_open_at_meeting(peer));
             }
         }
-        // The table may be busy, so it is locked only for a merging peer.
+        // The table's lock may be busy, so take it only while there is a merging peer.
         if self.merges.merging().next().is_some() {
             let is_open = cx.catalog[self.table].writable;
             // A merge does not wait for a follower that the election after it will skip.
@@ -638,7 +638,7 @@ impl TableLeadership {
         let remote = self.merges.merged().difference(peers).copied();
         let remote_leaders = remote.filter(|peer| election.is_leader(*peer)).collect();
         let role = LeaderRole { serves: election.serves(), relay, children, remote_leaders };
-        // The table may be busy, so it is locked only for a change.
+        // The table's lock may be busy, so take it only if the role has changed.
         if self.role != role {
             self.role.clone_from(&role);
             cx.catalog.with(self.table, |table| table.set_role(role));
@@ -676,7 +676,7 @@ fn is_in_other_site(cx: &Context<impl TableHost>, table: TableId, node: Incarnat
 }
 
 /// Returns true if this node and the responsive `electors` are a majority of the nodes that may
-/// still be running. A node that has said goodbye counts for neither part.
+/// still be running. A node that has left counts for neither part.
 fn is_responsive_majority(
     cx: &Context<impl TableHost>,
     table: TableId,

@@ -101,7 +101,7 @@ enum RequestStage {
     Unsent,
     Sent {
         leader: Incarnation,
-        /// The peer that was given the request; this node if it leads.
+        /// The first hop of the request: the peer that it was sent to, or this node if it leads.
         by: Incarnation,
         at: Millis,
     },
@@ -267,7 +267,7 @@ impl Requests {
             || self.open.values().any(is_with_peer)
     }
 
-    /// Adds a request, and sends it if the leader takes requests.
+    /// Adds a request, and sends it if the leader is known to accept requests.
     pub(crate) fn add(
         &mut self,
         now: Millis,
@@ -316,7 +316,7 @@ impl Requests {
         }
     }
 
-    /// Replaces the call of a request, if the request still waits for its answer.
+    /// Replaces the call of a request that still waits for its reply.
     pub(crate) fn rewrite(&mut self, id: RequestId, rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>) {
         if let Some(PendingRequest { request, .. }) = self.open.get_mut(&id.number) {
             self.open_bytes -= request.call.len();
@@ -373,7 +373,7 @@ impl Requests {
         }
     }
 
-    /// Notes that the link to `peer` is gone, or has dropped messages.
+    /// Records that the link to `peer` is gone, or has dropped messages.
     pub(crate) fn interrupt(&mut self, now: Millis, peer: Incarnation) {
         for pending in self.open.values_mut() {
             if matches!(pending.stage, RequestStage::Sent { by, .. } if by == peer) {

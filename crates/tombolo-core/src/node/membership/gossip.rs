@@ -37,13 +37,13 @@ const MAX_REJECTED_NODES: usize = 4_096;
 #[derive(Default, Debug)]
 pub(crate) struct Gossip(BTreeMap<Incarnation, SentEntries>);
 
-/// The node entries that were sent to one peer.
+/// The entries of the membership list that were sent to one peer.
 #[derive(Default, Debug)]
 struct SentEntries {
     entries: BTreeMap<Incarnation, EntryVersion>,
     /// The membership list at the last comparison, without the lists of links.
     summary: ListSummary,
-    /// Version of the node list at the last comparison.
+    /// The version of the membership list at the last comparison.
     version: u64,
     /// True if changes of links were deferred at the last comparison.
     lacks_links: bool,
@@ -195,8 +195,8 @@ impl FloodGuard {
         changed
     }
 
-    /// Reports a peer that floods this node with nodes, and forgets those that it introduced.
-    /// Returns true if there was a flood.
+    /// Reports a peer that has flooded this node with gossip, and forgets the nodes that it has
+    /// introduced. Returns true if there was a flood.
     fn end_flood(&mut self, cx: &mut Context<impl TableHost>, from: Incarnation) -> bool {
         let reported = self
             .0

@@ -9,7 +9,6 @@
 //! [`ClusterEncounters`] notices when two clusters merge that have never met. They merge like the
 //! sides of a partition. But the cause may be a wrong address, so the operator gets a notice.
 
-// The parts that follow the replication, or start and stop it.
 pub(crate) mod gossip;
 
 use super::anti_entropy::Replication;
@@ -81,7 +80,7 @@ impl Membership {
                 Some(Evidence::Refused)
             }
             DialResult::Process | DialResult::Refusal => Some(Evidence::Answered),
-            // Packets may be lost on the way, so silence proves nothing.
+            // Packets may be lost on the way, so a missing response proves nothing.
             DialResult::NoResponse => None,
         };
         if let Some(evidence) = evidence {
@@ -170,7 +169,7 @@ impl Membership {
         }
     }
 
-    /// Forgets a node that is down, on all nodes.
+    /// Forgets the node `name` in the entire cluster, unless it is up.
     pub(super) fn forget(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -188,7 +187,7 @@ impl Membership {
     /// Announces that this node leaves.
     pub(super) fn leave(&mut self, cx: &mut Context<impl TableHost>) {
         cx.nodes.leave();
-        // The next tick hands the leadership over.
+        // The next tick hands the leadership over to another node.
         cx.wake_all();
         self.announce(cx);
     }

@@ -2,7 +2,7 @@
 //!
 //! A record names its lease, but the store cannot find the records of a lease without scanning the
 //! table. For example, a worker writes `job:7` with lease L into a table of 200,000 sessions, and
-//! then revokes L. The node must announce and free `job:7` without visiting the sessions.
+//! then revokes L. The node must publish the end of and free `job:7` without visiting the sessions.
 //!
 //! [`LeaseIndex`] is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
 //! one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
@@ -105,7 +105,7 @@ pub(super) struct LeaseState {
     pub(super) records: usize,
     /// Number of the stored grants and terms.
     pub(super) bookkeeping: usize,
-    /// Number of the times that the lease has become live or stopped being live. It is odd while
+    /// The number of times that the lease has become live or stopped being live. It is odd while
     /// the lease is live.
     pub(super) turns: u32,
     /// True if an entry has arrived since the phase was computed.
@@ -123,7 +123,8 @@ pub(super) struct LeaseState {
 pub(super) struct IndexedKey {
     /// Number of the lease's values under the key. Concurrent writes make it more than 1.
     pub(super) values: u32,
-    /// The lease's `turns` when the key was last settled.
+    /// The lease's `turns` when this key was last *settled*: counted as hidden or visible, and
+    /// published to watchers.
     pub(super) settled_turns: u32,
 }
 
@@ -252,7 +253,8 @@ impl LeaseIndex {
 
 /// Returns the lease that a value of `key` with this `owner` belongs to.
 pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
-    // Only a faulty peer gives a keeper another key. The index could never free such an entry.
+    // Only a faulty peer sends a record that a keeper owns under any other key. The index could
+    // never free such an entry.
     let is_bookkeeping = |id: &LeaseId| id.records().iter().any(|record| record == key);
     LeaseId::of_owner(owner).or_else(|| LeaseId::of_keeper(owner).filter(is_bookkeeping))
 }
@@ -303,7 +305,7 @@ pub(super) enum NoteAge {
 }
 
 impl LeaseReclaiming {
-    /// Makes all waiting leases due, also the one whose pass is under way.
+    /// Makes all waiting leases due for another pass. A pass that is under way starts again.
     pub(super) fn begin_generation(&mut self) {
         self.generation += 1;
         self.pass = None;

@@ -61,7 +61,7 @@ use core::ops::Bound::{Excluded, Unbounded};
 use index::lease_of;
 
 impl LeaseIndex {
-    /// Updates the index after the store has replaced the events `removed` of `key` by `new`.
+    /// Updates the index after the store has replaced the versions `removed` of `key` by `new`.
     #[inline]
     pub(super) fn note_change(
         &mut self,

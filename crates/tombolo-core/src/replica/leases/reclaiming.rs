@@ -119,7 +119,7 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
-    /// Returns true if the last call of [`Replica::set_absent_nodes`] named an absence.
+    /// Returns true if a node was absent at the last call of [`Replica::set_absent_nodes`].
     pub fn has_absent_node(&self) -> bool {
         self.owners.leases.reclaiming.absent_since.is_some()
     }
@@ -252,7 +252,7 @@ impl<S: Store> Replica<S> {
         awaited.filter(move |node| state.is_some_and(|it| it.is_exposed(node.since)))
     }
 
-    /// Notes that the pass over a lease continues at the key `next`, or is over.
+    /// Records that the pass over a lease continues at the key `next`, or is over.
     pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
         let is_awaited = self.awaited_nodes(id).next().is_some();
         let is_exposed = is_awaited || self.is_exposed(id);
@@ -312,7 +312,7 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.get(&id).is_some_and(|state| self.lease_time() < state.until)
     }
 
-    /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.
+    /// Returns the lease that the version `dot` of `key` belongs to, if the key has that version.
     pub fn lease_of_version(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
         let mut lease = None;
         if self.has_leases() {
@@ -337,7 +337,7 @@ impl<S: Store> Replica<S> {
         LeaseId::of_grant(key).filter(|granted| *granted == id && is_late && is_new)
     }
 
-    /// Notes that the entry `dot` of a lease is about to be reclaimed.
+    /// Records that the entry `dot` of a lease is about to be reclaimed.
     ///
     /// `is_stable` is true if the caller knows that every node has the entry. The replica's own
     /// knowledge of that is up to a second old.
@@ -350,7 +350,8 @@ impl<S: Store> Replica<S> {
         reclaiming.reclaims += 1;
         state.last_reclaim = reclaiming.reclaims;
         if is_record && state.grant.is_none() {
-            // The time of a wrong clock must not make all future grants seem late.
+            // Cap the time at `now`. Otherwise a write from a wrong clock would make all future
+            // grants seem late.
             let now = self.time;
             let latest = &mut reclaiming.latest_record_without_grant;
             self.store.entries(key, &mut |entry| {

@@ -1,11 +1,11 @@
-//! The lane of messages from one node to another.
+//! The connection that carries messages from one node to another.
 
 use super::process::Op;
 use std::time::Duration;
 use tombolo_core::{Message, TableConfig, TableId};
 
-/// A message on a lane. One first-in first-out lane each way is one of the orders that two lanes
-/// allow.
+/// A message on a connection. A single FIFO queue in each direction is one of the orders that a
+/// real link allows.
 pub enum Packet {
     Op(TableId, Op),
     Message(Message),
@@ -28,7 +28,7 @@ pub fn number(word: &str) -> u64 {
     word.parse().unwrap_or_else(|_| panic!("`{word}` is no number"))
 }
 
-/// The declaration of a table from its words, in any order.
+/// Parses a table config from its settings, in any order.
 pub fn declared(words: &[&str]) -> TableConfig {
     let mut config = TableConfig::last_writer_wins();
     for word in words {

@@ -5,27 +5,28 @@
 //!
 //! - `start a [knows b c]`: a new process of that name; discovery tells it those addresses.
 //! - `stepwise a`: its later tables apply every difference as it comes, like a large one.
-//! - `declare a players [policy=newest ttl=500]`: a program creates the table on `a`.
+//! - `declare a players [policy=newest ttl=500]`: an application creates the table on `a`.
 //! - `alter a players policy=newest`: an operator alters it there.
-//! - `approve a players`, `choose a players`: an operator joins what is kept apart, or lets the
-//!   word of `a`'s island count.
+//! - `approve a players`, `choose a players`: an operator approves a blocked merge, or chooses
+//!   `a`'s side.
 //! - `clock a 5000`: the wall clock of `a` is that many milliseconds ahead.
 //! - `link a b`, `unlink a b`: the link comes up, its handshake done; it breaks.
-//! - `dial-fails a b`: nobody answers `a` at that address.
-//! - `crash a`: the process ends without a word.
-//! - `write a color blue [for 500]`, `delete a color`: a program writes, a value for some time.
-//! - `deliver a->b [n]`: what waits on the way arrives, or the first n of it.
-//! - `answer a->b [n]`: `a` answers a sync of `b`, or does as much of it as makes n messages.
+//! - `dial-fails a b`: `a` gets no response at that address.
+//! - `crash a`: the process ends without notice.
+//! - `write a color blue [for 500]`, `delete a color`: an application writes, a value for some
+//!   time.
+//! - `deliver a->b [n]`: the messages in flight arrive, or the first n of them.
+//! - `answer a->b [n]`: `a` responds to a sync of `b`, or does as much of it as makes n messages.
 //! - `finish a`: `a` applies the ends of its syncs.
 //! - `arriving a b`: a part of a large message of `b` has come to `a`.
 //! - `settle`: all of the last three, until nothing is left to do.
 //! - `tick a b 100`: that many milliseconds later these nodes are told the time, in this order.
 //! - `drop-queue a->b`: the queue is full; its ops and acknowledgements are dropped, and new ones.
 //! - `resume a->b`: the rest of the queue has gone out, and ops flow again.
-//! - `show a`: what `a` holds, and what it knows.
+//! - `show a`: the content and the state of `a`.
 //!
 //! `quietly` before a command leaves out what it led to. `a.3` is the third write of `a` in a
-//! table. A second process called `a` is `a2`. The shell's part is played by a policy that keeps
+//! table. A second process called `a` is `a2`. The driver's part is played by a policy that keeps
 //! the newest sibling, or raises the alarm if the table is `merge_only`.
 
 mod lane;
@@ -57,7 +58,8 @@ pub fn check(name: &str) {
     let path = path(&format!("{name}.txt"));
     let written = std::fs::read_to_string(&path).expect("the script can be read");
     let played = play(&written);
-    // The core's ban on the environment keeps configuration out of it; this is no configuration.
+    // Clippy forbids the core to read the environment. This test only reads a switch for updating
+    // the transcripts.
     #[expect(clippy::disallowed_methods, reason = "asks whoever runs the tests, not the core")]
     let update = std::env::var("UPDATE").is_ok_and(|update| update == "1");
     if update {

@@ -1,4 +1,4 @@
-//! One process of a dialogue: a node, its tables, and what its shell would keep.
+//! One process of a dialogue: a node, its tables, and the state that its driver would keep.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +67,7 @@ impl TableHost for Memory {
     }
 }
 
-/// The state that a dialogue tells of whenever it changed, though no message says it.
+/// The state that the transcript shows whenever it has changed, although no message carries it.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Watched {
     /// The last write of the node that all links acknowledged.
@@ -109,7 +109,7 @@ impl Process {
         self.node.tables().with(id, step)
     }
 
-    /// Makes later tables take every difference for a large one.
+    /// Makes the tables that are created later treat every difference as a large one.
     pub fn make_stepwise(&self) {
         self.node.tables().limits.set(TableLimits { one_step_bytes: 0, ..TableLimits::default() });
     }
@@ -119,7 +119,7 @@ impl Process {
         self.node.tables().tables.borrow().keys().copied().collect()
     }
 
-    /// The table that writes go to. A dialogue speaks of one at a time.
+    /// The table that writes go to. A dialogue uses one table at a time.
     pub fn table(&self) -> TableId {
         *self.tables().first().expect("a table was declared before it is written")
     }
@@ -138,7 +138,7 @@ impl Process {
         })
     }
 
-    /// Lets the newest of some siblings take the place of all.
+    /// Resolves siblings by the newest one.
     pub fn resolve(&self, now: Millis, table: TableId, resolvable: &ResolvableKey) -> Option<Op> {
         let newest = resolvable.siblings.last()?;
         let value = newest.value.as_deref()?;
@@ -149,7 +149,7 @@ impl Process {
         })
     }
 
-    /// This node's word on a key that another island wrote alone.
+    /// Overrides the other side's exclusive writes to a key with this node's value.
     pub fn override_writes(
         &self,
         now: Millis,
@@ -164,7 +164,7 @@ impl Process {
         })
     }
 
-    /// The time that it goes by.
+    /// The cluster time of this process.
     fn time(&self, now: Millis) -> Millis {
         self.node.clock().time(now)
     }

@@ -8,7 +8,7 @@ use tombolo_core::{
     Timestamp, VersionVector,
 };
 
-/// The names of everything that goes by a hash.
+/// The readable names of everything that is identified by a hash.
 #[derive(Default)]
 pub struct Names {
     nodes: BTreeMap<Incarnation, String>,
@@ -28,7 +28,7 @@ fn text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(bytes)
 }
 
-/// A process: the first of its name is called by it alone.
+/// The label of a process. The first process of a node has just the node's name.
 pub fn label(id: &NodeId) -> String {
     if id.started == 1 { id.name.clone() } else { format!("{}{}", id.name, id.started) }
 }
@@ -231,7 +231,7 @@ impl Names {
         format!("chunk {}{since}{ahead}", list(keys))
     }
 
-    /// The text of a notice to an operator; none if messages have just said the same.
+    /// The text of a notice. `None` if the preceding messages already show the same.
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         Some(match notice {
             Notice::Syncing { .. } | Notice::PartReceived { .. } => return None,

@@ -1,4 +1,4 @@
-//! The nodes of a dialogue, what is on its way between them, and the commands of a script.
+//! The nodes of a dialogue, the messages in flight between them, and the commands of a script.
 
 use super::lane::{Packet, Way, arrow, declared, is_bounded, number};
 use super::process::{Memory, Op, Process};
@@ -9,14 +9,14 @@ use tombolo_core::{
     OpArrival, Policy, ResponseProgress, TableConfig, TableId,
 };
 
-/// All nodes of a dialogue. Nothing happens in it but by command.
+/// All nodes of a dialogue. Nothing happens except by a command.
 pub struct World {
     now: Millis,
     nodes: BTreeMap<String, Process>,
     /// Number of processes of each name that were started.
     started: BTreeMap<String, u64>,
     lanes: BTreeMap<Way, VecDeque<Packet>>,
-    /// The ways whose full queue was dropped, and where ops do not flow until it has gone out.
+    /// The connections whose full queue was dropped. They carry no ops until the command `resume`.
     full: BTreeSet<Way>,
     names: Names,
     said: Vec<String>,
@@ -37,7 +37,7 @@ impl Default for World {
 }
 
 impl World {
-    /// Carries out a command and returns what is to be told of it.
+    /// Carries out a command, and returns its lines of the transcript.
     pub fn play(&mut self, command: &str) -> Vec<String> {
         let mut words: Vec<&str> = command.split_whitespace().collect();
         let quietly = words.first() == Some(&"quietly");
@@ -87,7 +87,7 @@ impl World {
         self.said.push(text);
     }
 
-    /// Tells what a node does.
+    /// Adds a line about a node to the transcript.
     fn tell(&mut self, name: &str, text: &str) {
         let label = self.label(name);
         self.say(format!("{label} {text}"));
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// An operator decides what is kept apart.
+    /// Applies an operator's decision about a blocked merge.
     fn decide<E: std::fmt::Display>(
         &mut self,
         name: &str,
@@ -153,8 +153,8 @@ impl World {
         }
     }
 
-    /// The link comes up on both sides; each side's handshake brought the members that the other
-    /// knew before.
+    /// The link comes up on both sides; each side's handshake brought the nodes that the other knew
+    /// before.
     fn link(&mut self, a: &str, b: &str) {
         let ends = [(a, b), (b, a)];
         let told = ends.map(|(_, peer)| {
@@ -333,7 +333,8 @@ impl World {
             message @ (Message::ClockRequest { .. } | Message::ClockReply { .. }),
         ) = packet
         {
-            // Clocks are measured all the time. It would drown what the dialogue is about.
+            // Clocks are measured all the time. Those messages would drown the subject of the
+            // dialogue.
             let from = self.incarnation(name);
             let to = self.name_of(to);
             return self.event(&to, Event::Received { from, message });
@@ -392,8 +393,8 @@ impl World {
         }
     }
 
-    /// Does the answers of one node to another, up to so many messages. False if there was nothing
-    /// to do.
+    /// Runs the sync responses of one node to another, up to the given number of messages. Returns
+    /// false if there was nothing to do.
     fn respond(&mut self, way: &Way, limit: usize) -> bool {
         let to = self.incarnation(&way.1);
         let mut sent = 0;
@@ -480,8 +481,8 @@ impl World {
         }
     }
 
-    /// Tells what no message says: which writes need not be waited for any more, and how many
-    /// deletes have to be remembered.
+    /// Adds to the transcript what no message shows: which writes are acknowledged by all peers,
+    /// and how many tombstones are kept.
     fn tell_changes(&mut self) {
         for process in self.nodes.values_mut() {
             for (id, was, is) in process.changes() {
