@@ -27,7 +27,7 @@
 
 use crate::id::Incarnation;
 use crate::time::Millis;
-use crate::timeouts::{CLOCK_MAJORITY_DELAY, CLOCK_REFUSAL_LIFETIME};
+use crate::timeouts::{CLOCK_MAJORITY_DELAY, CLOCK_REFUSAL_VALIDITY};
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -139,7 +139,7 @@ impl ClusterClock {
     /// Counts the time of the process at the address `by`, which refused to link because it is
     /// `ahead` milliseconds ahead of this node's.
     pub fn count_refusal(&mut self, by: &str, ahead: i64, monotonic: Millis) {
-        self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
+        self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_VALIDITY);
         // `ahead` is relative to the cluster time, but all clocks are stored relative to the
         // monotonic clock.
         self.refusals.insert(by.to_owned(), (self.ahead.saturating_add(ahead), monotonic));
@@ -233,7 +233,7 @@ impl ClusterClock {
             let fresh = self
                 .refusals
                 .values()
-                .filter(|(_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
+                .filter(|(_, at)| monotonic.since(*at) < CLOCK_REFUSAL_VALIDITY);
             clocks.extend(fresh.map(|(ahead, _)| ahead));
         }
         clocks.sort_unstable();

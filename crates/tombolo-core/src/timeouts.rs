@@ -43,7 +43,7 @@ const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after which a link fails whose data connection makes no progress. The control connection
 /// may still work, for example if a firewall has dropped the state of only one connection.
-pub(super) const DATA_LANE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const DATA_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a running peer may need to report the loss of one of its links (250 ms).
 pub(crate) const LINK_REPORT_DELAY: u64 = 250;
@@ -70,8 +70,8 @@ pub(crate) const LARGER_SIDE_WAIT: u64 = 500;
 /// The interval of probes to a leader that does not execute requests yet (20 ms).
 pub(crate) const NOT_READY_PROBE_INTERVAL: u64 = 20;
 
-/// The time without a reply after which new requests wait until the leader replies to a probe (200
-/// ms). It is also the interval of probes that get no reply.
+/// The time without a reply after which new requests wait until the leader replies to a probe
+/// (200 ms). It is also the interval of probes that get no reply.
 pub(crate) const REPLY_LATE_AFTER: u64 = 200;
 
 /// The time for which a request waits for a leader that was lost, and may come back (1 s).
@@ -96,7 +96,7 @@ pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
 /// The time for which the clock of a process that refused to link counts as a vote (1 min). It
 /// exceeds the pause between two dials, so the vote is renewed in time.
-pub(crate) const CLOCK_REFUSAL_LIFETIME: u64 = 60_000;
+pub(crate) const CLOCK_REFUSAL_VALIDITY: u64 = 60_000;
 
 // Expiry and garbage collection.
 
@@ -122,13 +122,14 @@ pub(crate) const FORMER_NODE_GRACE: u64 = 60_000;
 /// Aging starts only after the same time, so a note lasts for two minutes.
 pub(crate) const NOTE_RETENTION: u64 = 60_000;
 
+// The orders that the overview states.
 const _: () = {
     assert!(NOT_READY_PROBE_INTERVAL < REPLY_LATE_AFTER && REPLY_LATE_AFTER < RELAY_RETRY_INTERVAL);
     assert!(2 * MAX_REQUEST_AGE <= REQUEST_MEMORY_SPAN);
     assert!(EXPIRY_REFILL_MARGIN < EXPIRY_LOOKAHEAD);
 };
 
-pub(super) fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -183,13 +184,13 @@ impl LivenessTimeouts {
 
     /// Returns the time for which data probes must fail to make a peer `Unresponsive` (945 ms). It
     /// lets TCP repeat a lost segment twice.
-    pub(super) fn data_probe_timeout(&self) -> Duration {
+    pub(crate) fn data_probe_timeout(&self) -> Duration {
         self.probe_timeout() * 3 / 2
     }
 
     /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
     /// a peer that gets a heartbeat in every interval, it ends before the node timeout does.
-    pub(super) fn heartbeat_timeout(&self) -> Duration {
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.node_timeout - self.heartbeat_interval() - self.idle_tick()
     }
 
@@ -198,7 +199,7 @@ impl LivenessTimeouts {
     /// The suspicion counts from the first missed heartbeat, so much of it has passed by then. But
     /// a link may time out as soon as [`Self::heartbeat_timeout`] after the peer was suspended. The
     /// suspicion then covers the rest of the node timeout, if `suspicion_timeout` allows that.
-    pub(super) fn suspicion_after_silence(&self) -> Duration {
+    pub(crate) fn suspicion_after_silence(&self) -> Duration {
         let since_last_reply = self.heartbeat_interval() + self.suspicion_timeout;
         let rest_of_suspicion = since_last_reply.saturating_sub(self.node_timeout);
         let rest_of_silence = self.heartbeat_interval() + self.idle_tick();

@@ -33,7 +33,7 @@
 //! B's clients expect to see all writes.
 
 use crate::time::Millis;
-use crate::timeouts::{BACKLOG_TRIAL, DATA_LANE_TIMEOUT, LivenessTimeouts, millis};
+use crate::timeouts::{BACKLOG_TRIAL, DATA_CONNECTION_TIMEOUT, LivenessTimeouts, millis};
 use core::fmt;
 
 /// A [`SkippedBacklog`] of up to this many bytes never closes a link, because a new link would take
@@ -90,7 +90,7 @@ impl LinkSample {
         if self.is_busy {
             return None;
         }
-        let data_timeout = millis(DATA_LANE_TIMEOUT);
+        let data_timeout = millis(DATA_CONNECTION_TIMEOUT);
         if self.data_silent_for >= data_timeout + node_timeout && self.data_ping_age >= data_timeout
         {
             return Some(LinkFailure::DataLaneSilent);

@@ -76,6 +76,15 @@ impl NodeInfo {
     }
 }
 
+/// Returns the latest start time of a process that a node accepts at the cluster time `now`.
+///
+/// A process that finds a later start under its own name starts again just after that one. The
+/// limit moves with the clock, so that such a start is always possible.
+pub fn latest_believed_start(now: Millis) -> u64 {
+    const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
+    now.plus(MILLENNIUM).0.saturating_mul(1_000)
+}
+
 /// The nodes of the cluster: the newest known process of each name.
 ///
 /// Invariant: a name is that of `me`, or is in `others`, or is in `former`, but never two of these.
@@ -92,15 +101,6 @@ pub struct MembershipList {
     /// The newest process that has this node's name and started earlier, as other nodes report.
     predecessor: Option<NodeId>,
     version: u64,
-}
-
-/// Returns the latest start time of a process that a node accepts at the cluster time `now`.
-///
-/// A process that finds a later start under its own name starts again just after that one. The
-/// limit moves with the clock, so that such a start is always possible.
-pub fn latest_believed_start(now: Millis) -> u64 {
-    const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
-    now.plus(MILLENNIUM).0.saturating_mul(1_000)
 }
 
 impl MembershipList {
@@ -428,9 +428,7 @@ impl MembershipList {
         self.me.node.links_version += 1;
         self.version += 1;
     }
-}
 
-impl MembershipList {
     /// Returns the roster of the cluster. Takes time in proportion to the former nodes.
     pub fn roster(&self) -> Roster {
         let mut may_run = self.awaited();

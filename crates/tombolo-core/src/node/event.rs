@@ -166,39 +166,6 @@ pub enum DialResult {
     NoResponse,
 }
 
-/// The effects of one step of the node, in their order.
-#[derive(Default, Debug)]
-pub(super) struct Effects(Vec<Effect>);
-
-impl Effects {
-    pub(super) fn push(&mut self, effect: Effect) {
-        self.0.push(effect);
-    }
-
-    pub(super) fn extend(&mut self, effects: impl IntoIterator<Item = Effect>) {
-        self.0.extend(effects);
-    }
-
-    pub(super) fn send(&mut self, to: Incarnation, message: Message) {
-        self.push(Effect::Send { to, message });
-    }
-
-    pub(super) fn notify(&mut self, notice: Notice) {
-        self.push(Effect::Notice(notice));
-    }
-
-    /// Adds [`Effect::Override`], unless there is nothing to override.
-    pub(super) fn override_writes(&mut self, table: TableId, exclusive: Vec<ExclusiveWrite>) {
-        if !exclusive.is_empty() {
-            self.push(Effect::Override { table, exclusive });
-        }
-    }
-
-    pub(super) fn take(&mut self) -> Vec<Effect> {
-        core::mem::take(&mut self.0)
-    }
-}
-
 /// An effect that the driver must carry out.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
@@ -297,6 +264,39 @@ pub enum Effect {
     },
     /// A notice for the operator.
     Notice(Notice),
+}
+
+/// The effects of one step of the node, in their order.
+#[derive(Default, Debug)]
+pub(super) struct Effects(Vec<Effect>);
+
+impl Effects {
+    pub(super) fn push(&mut self, effect: Effect) {
+        self.0.push(effect);
+    }
+
+    pub(super) fn extend(&mut self, effects: impl IntoIterator<Item = Effect>) {
+        self.0.extend(effects);
+    }
+
+    pub(super) fn send(&mut self, to: Incarnation, message: Message) {
+        self.push(Effect::Send { to, message });
+    }
+
+    pub(super) fn notify(&mut self, notice: Notice) {
+        self.push(Effect::Notice(notice));
+    }
+
+    /// Adds [`Effect::Override`], unless there is nothing to override.
+    pub(super) fn override_writes(&mut self, table: TableId, exclusive: Vec<ExclusiveWrite>) {
+        if !exclusive.is_empty() {
+            self.push(Effect::Override { table, exclusive });
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Effect> {
+        core::mem::take(&mut self.0)
+    }
 }
 
 /// A notice for the operator.

@@ -98,6 +98,7 @@ pub struct Node<T> {
     strict_names: StrictNames,
 }
 
+/// Events: the entry point, and the dispatch of messages and ticks.
 impl<T: TableHost> Node<T> {
     /// Creates a node that knows no other node and has no tables.
     pub fn new(settings: Settings, host: T, now: Millis) -> Node<T> {
@@ -349,6 +350,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
+/// Joining the cluster, and opening tables (rule "Joining a cluster").
 impl<T: TableHost> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
@@ -525,6 +527,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
+/// The messages and the steps of syncs.
 impl<T: TableHost> Node<T> {
     /// Returns true if there is work for [`Node::respond_step`] or [`Node::finish_sync_step`].
     pub fn has_syncs(&self) -> bool {
@@ -674,6 +677,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
+/// Syncs that do not fit into memory (rule "Memory for a sync").
 impl<T: TableHost> Node<T> {
     /// Decides what happens to the merge with `peer`, now that its memory `need` is known
     /// (rule "Memory for a sync"). The node evicts keys, prunes and merges again, or blocks the
@@ -740,6 +744,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
+/// Creating, restoring, altering and dropping tables, on this node or for a peer.
 impl<T: TableHost> Node<T> {
     /// Creates a table on this node, and so in the cluster. If the table exists with this config,
     /// or had it before an alteration, nothing changes.
@@ -1044,6 +1049,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
+/// Requests to the leader, and the commands of applications and operators.
 impl<T: TableHost> Node<T> {
     /// Submits an operation to the leader of `table`.
     ///

@@ -490,8 +490,7 @@ impl<S: Store> Replica<S> {
             let replaced = replaces.contains(&entry.dot);
             let loses = put.is_some_and(|version| precedence.beats(&version, entry));
             if replaced || loses {
-                // A version that the writer had seen is simply overwritten. The conflict log gets
-                // only unseen versions, and those that a resolution replaces.
+                // The conflict log gets only unseen versions, and those that a resolution replaces.
                 if !replaced || by_resolution {
                     lost.push(entry.to_entry());
                 }

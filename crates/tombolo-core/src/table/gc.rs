@@ -67,18 +67,6 @@ const RANGE_TOMBSTONE_BYTES: usize = 1_024;
 /// `max_drift`.
 const GRACE_FACTOR: u64 = 4;
 
-/// Garbage that a round has dropped for its budget. A burst of deletes exceeds a budget in a
-/// healthy cluster too, so the items count as an overrun only if a node fails to confirm the
-/// deletes.
-#[derive(Debug)]
-struct DroppedItems {
-    budget: Budget,
-    items: u64,
-    /// This node's `seen` when the items were dropped.
-    seen: VersionVector,
-    at: Millis,
-}
-
 /// Progress of a table's garbage collection.
 #[derive(Default, Debug)]
 pub(super) struct GcState {
@@ -94,6 +82,45 @@ pub(super) struct GcState {
     dropped_items: VecDeque<DroppedItems>,
 }
 
+/// Garbage that a round has dropped for its budget. A burst of deletes exceeds a budget in a
+/// healthy cluster too, so the items count as an overrun only if a node fails to confirm the
+/// deletes.
+#[derive(Debug)]
+struct DroppedItems {
+    budget: Budget,
+    items: u64,
+    /// This node's `seen` when the items were dropped.
+    seen: VersionVector,
+    at: Millis,
+}
+
+/// The state of the walk for hidden records.
+#[derive(Default, Debug)]
+pub(super) struct HiddenSweep {
+    /// The hidden processes that have records, but have left or were forgotten. Each has the time
+    /// at which that was noticed.
+    former_nodes: BTreeMap<Incarnation, Millis>,
+    /// The `seen` that former nodes reported last, while the values that they lack are kept.
+    last_reports: BTreeMap<Incarnation, VersionVector>,
+    /// The time of the last count, and true if memory was under pressure then.
+    last_count: (Millis, bool),
+    /// The processes whose records the current walk frees.
+    targets: BTreeSet<Incarnation>,
+    /// The start of the next step, while a walk is under way.
+    next: Option<WalkCursor>,
+    /// The number of entries that the last walk for a process has left: its tombstones, and the
+    /// values that it may lack. No further walk begins until the number changes.
+    left: BTreeMap<Incarnation, u64>,
+}
+
+impl HiddenSweep {
+    /// Returns true if a walk is under way, or will become due by itself.
+    pub(super) fn is_pending(&self) -> bool {
+        self.next.is_some() || !self.former_nodes.is_empty() || !self.last_reports.is_empty()
+    }
+}
+
+/// The rounds of garbage collection: tombstones, expired values and reclaimed dots.
 impl<S: Store> Table<S> {
     /// Does one short step of garbage collection: drops stable tombstones, publishes the records of
     /// owners that went up or down, or removes expired values. Returns true if the current round
@@ -361,6 +388,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Freeing the elements that range tombstones have deleted.
 impl<S: Store> Table<S> {
     /// Frees at most [`TableLimits::step`](crate::TableLimits::step) records that range tombstones
     /// have deleted. Sends nothing, because every node does this by itself. Returns false if there
@@ -425,32 +453,7 @@ impl<S: Store> Table<S> {
     }
 }
 
-/// The state of the walk for hidden records.
-#[derive(Default, Debug)]
-pub(super) struct HiddenSweep {
-    /// The hidden processes that have records, but have left or were forgotten. Each has the time
-    /// at which that was noticed.
-    former_nodes: BTreeMap<Incarnation, Millis>,
-    /// The `seen` that former nodes reported last, while the values that they lack are kept.
-    last_reports: BTreeMap<Incarnation, VersionVector>,
-    /// The time of the last count, and true if memory was under pressure then.
-    last_count: (Millis, bool),
-    /// The processes whose records the current walk frees.
-    targets: BTreeSet<Incarnation>,
-    /// The start of the next step, while a walk is under way.
-    next: Option<WalkCursor>,
-    /// The number of entries that the last walk for a process has left: its tombstones, and the
-    /// values that it may lack. No further walk begins until the number changes.
-    left: BTreeMap<Incarnation, u64>,
-}
-
-impl HiddenSweep {
-    /// Returns true if a walk is under way, or will become due by itself.
-    pub(super) fn is_pending(&self) -> bool {
-        self.next.is_some() || !self.former_nodes.is_empty() || !self.last_reports.is_empty()
-    }
-}
-
+/// Freeing the hidden records of processes that may never return.
 impl<S: Store> Table<S> {
     /// Does one step of freeing the hidden records of nodes that have left or were forgotten. Under
     /// memory pressure, it also frees those of nodes that are only down. Writes nothing. Returns
@@ -535,6 +538,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Client leases: queries, and the steps that end and free leases.
 impl<S: Store> Table<S> {
     /// Returns true if the table stores a record, a grant or a term of any lease.
     pub fn has_leases(&self) -> bool {

@@ -38,41 +38,6 @@ pub enum ServeResult {
     Stale,
 }
 
-/// Returns the result of a request that was executed before, or must not be executed. `None` if the
-/// request is to be executed now.
-fn early_result<S: Store>(
-    request: &Request,
-    content: &TableContent<S>,
-    peers: &PeerSet,
-) -> Option<ServeResult> {
-    let id = request.id;
-    let requester = id.origin;
-    let executed = content.executed();
-    // A table with `owner_down=hide` accepts no write for a superseded process.
-    if id.number < executed.floor(requester) || content.replica().refuses_owner(requester) {
-        return Some(ServeResult::Stale);
-    }
-    if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
-        // The election has brought this leader every write of its side. So the missing write is on
-        // another side, or is lost.
-        if !peers.has_applied(*dot, content.replica()) {
-            return Some(ServeResult::Reply(Reply::Uncertain));
-        }
-        return Some(ServeResult::Executed {
-            dot: *dot,
-            payload: payload.clone(),
-            is_payload_lost: *is_payload_lost,
-        });
-    }
-    if request.is_lookup_only {
-        return Some(ServeResult::Reply(Reply::Uncertain));
-    }
-    let lacks_earlier = content.replica().origins().seen(requester) < request.after;
-    // A requester in another site has its own leader, now that the table is zonal.
-    (lacks_earlier || peers.remote().contains(&requester))
-        .then_some(ServeResult::Reply(Reply::Retry))
-}
-
 impl<S: Store> Table<S> {
     /// Returns true if this node may execute requests: it leads its side, has the leases of its
     /// followers, and the table is not paused.
@@ -167,4 +132,39 @@ impl<S: Store> Table<S> {
     pub fn note_executed(&mut self, first: Dot, request: &Request, payload: Arc<[u8]>) {
         self.content.executed_by(first, (request.id, request.floor), Some(payload));
     }
+}
+
+/// Returns the result of a request that was executed before, or must not be executed. `None` if the
+/// request is to be executed now.
+fn early_result<S: Store>(
+    request: &Request,
+    content: &TableContent<S>,
+    peers: &PeerSet,
+) -> Option<ServeResult> {
+    let id = request.id;
+    let requester = id.origin;
+    let executed = content.executed();
+    // A table with `owner_down=hide` accepts no write for a superseded process.
+    if id.number < executed.floor(requester) || content.replica().refuses_owner(requester) {
+        return Some(ServeResult::Stale);
+    }
+    if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
+        // The election has brought this leader every write of its side. So the missing write is on
+        // another side, or is lost.
+        if !peers.has_applied(*dot, content.replica()) {
+            return Some(ServeResult::Reply(Reply::Uncertain));
+        }
+        return Some(ServeResult::Executed {
+            dot: *dot,
+            payload: payload.clone(),
+            is_payload_lost: *is_payload_lost,
+        });
+    }
+    if request.is_lookup_only {
+        return Some(ServeResult::Reply(Reply::Uncertain));
+    }
+    let lacks_earlier = content.replica().origins().seen(requester) < request.after;
+    // A requester in another site has its own leader, now that the table is zonal.
+    (lacks_earlier || peers.remote().contains(&requester))
+        .then_some(ServeResult::Reply(Reply::Retry))
 }

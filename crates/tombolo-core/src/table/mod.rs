@@ -66,6 +66,32 @@ use alloc::vec::Vec;
 use gc::{GcState, HiddenSweep};
 use waiting_ops::WaitingOps;
 
+/// One replicated table on one node. See the overview of the module for how to drive it.
+///
+/// Invariant: while [`Table::is_consistent`] is true, the records reflect exactly the writes that
+/// [`Table::seen`] covers, and those are complete transactions.
+pub struct Table<S> {
+    content: TableContent<S>,
+    peers: PeerSet,
+    waiting_ops: WaitingOps,
+    stability: Stability,
+    roster: Arc<Roster>,
+    role: LeaderRole,
+    syncs: Syncs,
+    responses: Responses,
+    gc: GcState,
+    hidden_sweep: HiddenSweep,
+    overruns: Overruns,
+    limits: TableLimits,
+    /// The cluster time of the last [`Table::set_wall`]. The replica's time also follows writes,
+    /// and so may be ahead.
+    wall: Millis,
+    is_strict: bool,
+    is_ordered: bool,
+    is_open: bool,
+    paused: bool,
+}
+
 /// Limits of a table's work and memory.
 #[derive(Clone, Copy, Debug)]
 pub struct TableLimits {
@@ -121,32 +147,21 @@ impl Default for TableLimits {
     }
 }
 
-/// One replicated table on one node. See the overview of the module for how to drive it.
-///
-/// Invariant: while [`Table::is_consistent`] is true, the records reflect exactly the writes that
-/// [`Table::seen`] covers, and those are complete transactions.
-pub struct Table<S> {
-    content: TableContent<S>,
-    peers: PeerSet,
-    waiting_ops: WaitingOps,
-    stability: Stability,
-    roster: Arc<Roster>,
-    role: LeaderRole,
-    syncs: Syncs,
-    responses: Responses,
-    gc: GcState,
-    hidden_sweep: HiddenSweep,
-    overruns: Overruns,
-    limits: TableLimits,
-    /// The cluster time of the last [`Table::set_wall`]. The replica's time also follows writes,
-    /// and so may be ahead.
-    wall: Millis,
-    is_strict: bool,
-    is_ordered: bool,
-    is_open: bool,
-    paused: bool,
+/// A state of a direct transaction to roll back to. The default is the transaction's beginning.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Savepoint {
+    writes: usize,
+    journal: usize,
 }
 
+impl Savepoint {
+    /// Returns the number of writes that the transaction had made.
+    pub fn writes(self) -> usize {
+        self.writes
+    }
+}
+
+/// Creating, altering, writing and pausing a table.
 impl<S: Store> Table<S> {
     /// Creates an empty table of the process `me`, over `store`.
     pub fn new(
@@ -274,20 +289,7 @@ impl<S: Store> Table<S> {
     }
 }
 
-/// A state of a direct transaction to roll back to. The default is the transaction's beginning.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Savepoint {
-    writes: usize,
-    journal: usize,
-}
-
-impl Savepoint {
-    /// Returns the number of writes that the transaction had made.
-    pub fn writes(self) -> usize {
-        self.writes
-    }
-}
-
+/// Local transactions. See the overview of this module.
 impl<S: Store> Table<S> {
     /// Tries to begin a direct transaction. After `true`, the caller must call [`Table::commit`],
     /// even if it has rolled all writes back.
@@ -379,6 +381,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Read access, for the driver, for status reports and for watchers.
 impl<S: Store> Table<S> {
     /// The incarnation of this process.
     pub fn me(&self) -> Incarnation {
@@ -602,6 +605,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Conflicts, and their resolutions (rule "Siblings").
 impl<S: Store> Table<S> {
     /// The conflict log: the versions that merges have discarded, and the unresolved conflicts.
     pub fn conflict_log(&self) -> &ConflictLog {

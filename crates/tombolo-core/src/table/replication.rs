@@ -57,6 +57,18 @@ pub enum OpArrival {
     Paused,
 }
 
+/// Result of replaying one message of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplayStep {
+    /// More messages must follow.
+    More,
+    /// The replay is complete, and the table's `seen` covers the snapshot.
+    Complete(SyncReport),
+    /// The messages are not in the recorded order. `seen` has not advanced.
+    Refused,
+}
+
+/// Applying the ops of peers, in an order that keeps transactions atomic.
 impl<S: Store> Table<S> {
     /// Applies an op from the linked peer `from` (rule "Applying ops"). The op is the peer's own,
     /// or one that the peer forwards for the leader.
@@ -315,6 +327,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Attached peers, their acknowledgements, and reports.
 impl<S: Store> Table<S> {
     /// Starts sending this node's ops to `peer`. Returns the number for the `Attach` message: the
     /// last op that the peer does not get on this link.
@@ -605,6 +618,7 @@ impl<S: Store> Table<S> {
     }
 }
 
+/// Syncs: the requests of this node, and its responses to peers.
 impl<S: Store> Table<S> {
     /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
     /// request.
@@ -852,17 +866,7 @@ impl<S: Store> Table<S> {
     }
 }
 
-/// Result of replaying one message of a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReplayStep {
-    /// More messages must follow.
-    More,
-    /// The replay is complete, and the table's `seen` covers the snapshot.
-    Complete(SyncReport),
-    /// The messages are not in the recorded order. `seen` has not advanced.
-    Refused,
-}
-
+/// Snapshots: recording a table, and replaying the recording.
 impl<S: Store> Table<S> {
     /// Returns the first messages and the last message of a snapshot of the table as it is now. The
     /// caller must put chunks with all of the store's current versions between them.

@@ -79,35 +79,6 @@ const EXECUTED_REQUEST_BYTES: usize = 32;
 /// A sync is worth cancelling only if about this number of chunks is still to come.
 const MIN_CHUNKS_LEFT: u64 = 4;
 
-/// The result of one step of the responses to a peer.
-#[derive(PartialEq, Debug)]
-pub enum ResponseProgress {
-    /// No response to the peer is under way.
-    Idle,
-    /// A part of a table was scanned. There is more to do, but nothing to send yet.
-    Walked,
-    /// A message to send to the peer.
-    Send(Message),
-}
-
-/// The state of a link's flow control, which limits the chunks that are in flight to a peer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SyncWindow {
-    /// True if only small responses may take a step.
-    ///
-    /// Suppose that the sync of `cache` keeps the window full, while the new leader of `locks`
-    /// fetches three keys. If that response waited for the window too, each step of its scan would
-    /// wait for one chunk of `cache`, and so would the clients of `locks`.
-    pub is_full: bool,
-    /// The size in bytes at which a chunk takes no further key.
-    pub chunk_bytes: usize,
-}
-
-impl SyncWindow {
-    /// The window of a link without flow control.
-    pub const UNLIMITED: SyncWindow = SyncWindow { is_full: false, chunk_bytes: usize::MAX };
-}
-
 /// The anti-entropy state of all tables.
 #[derive(Default, Debug)]
 pub(super) struct Replication {
@@ -156,143 +127,46 @@ pub(super) struct TableReplication {
     last_remote: Option<Incarnation>,
 }
 
-impl TableReplication {
-    pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.peers.keys().copied()
-    }
+/// The terms on which a merge may go ahead that did not fit into memory at first
+/// (rule "Memory for a sync").
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Admission {
+    /// The merge fits once the dead records are pruned. The last `stalls` admitted merges have made
+    /// no progress.
+    Pruned { stalls: u8 },
+    /// The given table evicts keys to free memory for the merge.
+    Evicting(TableId),
+    /// The merge goes ahead without any further check of memory.
+    Forced,
+}
 
-    pub(super) fn has_peers(&self) -> bool {
-        !self.peers.is_empty()
-    }
+/// The result of one step of the responses to a peer.
+#[derive(PartialEq, Debug)]
+pub enum ResponseProgress {
+    /// No response to the peer is under way.
+    Idle,
+    /// A part of a table was scanned. There is more to do, but nothing to send yet.
+    Walked,
+    /// A message to send to the peer.
+    Send(Message),
+}
 
-    pub(super) fn has_peer(&self, peer: Incarnation) -> bool {
-        self.peers.contains_key(&peer)
-    }
-
-    pub(super) fn is_synced_with(&self, peer: Incarnation) -> bool {
-        self.peers.get(&peer) == Some(&true)
-    }
-
-    /// Returns true if `peer` replicates the table, and no sync with it has completed.
-    pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
-        self.peers.get(&peer) == Some(&false)
-    }
-
-    pub(super) fn was_open_at_meeting(&self, peer: Incarnation) -> bool {
-        self.met_open.contains(&peer)
-    }
-
-    pub(super) fn admission(&self, peer: Incarnation) -> Option<Admission> {
-        self.admitted.get(&peer).copied()
-    }
-
-    /// Returns true if `peer` was sent this node's complete `seen`, so that later reports can be
-    /// deltas.
-    pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
-        self.reports.has_sent_full_report(peer)
-    }
-
-    /// Returns true if the table has the content of the entire cluster: it was synced with an open
-    /// copy, or with every possible source. When nodes bootstrap a cluster together, none has an
-    /// open copy, and each may have records that the others lack.
-    pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
-        let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
-        let mut sources = sources.peekable();
-        self.initial_sync.has_synced_with_open()
-            || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
-    }
-
-    /// Returns true if the table may request its records from `peer`.
-    fn is_source(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
-        cx.may_sync_from(peer) && !self.initial_sync.skips(peer)
-    }
-
-    pub(super) fn has_synced_with_open(&self) -> bool {
-        self.initial_sync.has_synced_with_open()
-    }
-
-    /// Abandons stalled syncs, and returns the peers to request a sync from.
-    fn take_due(
-        &mut self,
-        cx: &Context<impl TableHost>,
-        now: Millis,
-        id: TableId,
-        rivals: &BTreeSet<(Incarnation, TableId)>,
-    ) -> Vec<Incarnation> {
-        self.leave_to_leader(cx, id);
-        let Settings { sync_timeout, sync_interval, .. } = cx.settings;
-        // Peers of this site go first, and those of other sites take turns.
-        let mut sources: Vec<Incarnation> =
-            self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
-        let turn =
-            |peer: Incarnation| cx.links.is_remote(peer).then(|| Some(peer) <= self.last_remote);
-        sources.sort_by_key(|peer| turn(*peer));
-        let TableReplication { peers, initial_sync, differs, .. } = self;
-        let mut due = Vec::new();
-        cx.catalog.with(id, |table| {
-            // Each pending removal takes memory until `seen` covers it (rule "Slow peers").
-            let has_many_pending =
-                table.origins().pending_removals_len() > table.limits().pending_removals;
-            let is_first = !initial_sync.has_synced();
-            // A new zonal table may have opened without an initial sync.
-            let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
-            let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
-            for peer in sources {
-                let was_idle = table.sync_activity(peer).is_none();
-                let stuck = table.abandon_silent(peer, now, sync_timeout);
-                if table.sync_activity(peer).is_none() {
-                    initial_sync.end_part(peer);
-                }
-                if !table.differs(peer) {
-                    differs.remove(&peer);
-                }
-                let lag = table.behind(peer, now);
-                // Too many pending removals trigger a sync only if the peer is ahead. No peer can
-                // close the gaps of an origin that died before sending its ops.
-                let behind = lag >= sync_interval || has_many_pending && lag > 0;
-                // During its initial sync, a table syncs with one peer at a time.
-                let waits = is_first && (is_busy || !has_begun || !due.is_empty());
-                let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
-                if was_idle && is_wanted && !waits && !rivals.contains(&(peer, id)) || stuck {
-                    due.push(peer);
-                }
-            }
-        });
-        due
-    }
-
-    /// Returns the peers whose fingerprint has differed for long, although both nodes have seen the
-    /// same writes.
+/// The state of a link's flow control, which limits the chunks that are in flight to a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SyncWindow {
+    /// True if only small responses may take a step.
     ///
-    /// A brief difference is normal, because one node removes expired values before the other. A
-    /// lasting one means that a node lacks dots of a process that died before it had linked with
-    /// every node. A sync repairs that.
-    fn take_differing(
-        &mut self,
-        cx: &Context<impl TableHost>,
-        now: Millis,
-        id: TableId,
-    ) -> Vec<Incarnation> {
-        let mut found = Vec::new();
-        for peer in self.peers.keys().copied() {
-            // A paused table removes no expired values, so its fingerprint is bound to differ.
-            let state = cx.catalog.with(id, |table| {
-                Some([table.difference(peer).filter(|_| !table.is_paused())?, table.expired()])
-            });
-            let Some(state) = state else { continue };
-            let since = self.differs.entry(peer).or_insert((now, state));
-            // The difference keeps changing while each node frees expired or deleted records at its
-            // own pace. A difference that needs a repair stays the same.
-            if since.1 != state {
-                *since = (now, state);
-            }
-            if now.since(since.0) >= 5 * cx.settings.sync_interval {
-                since.0 = now;
-                found.push(peer);
-            }
-        }
-        found
-    }
+    /// Suppose that the sync of `cache` keeps the window full, while the new leader of `locks`
+    /// fetches three keys. If that response waited for the window too, each step of its scan would
+    /// wait for one chunk of `cache`, and so would the clients of `locks`.
+    pub is_full: bool,
+    /// The size in bytes at which a chunk takes no further key.
+    pub chunk_bytes: usize,
+}
+
+impl SyncWindow {
+    /// The window of a link without flow control.
+    pub const UNLIMITED: SyncWindow = SyncWindow { is_full: false, chunk_bytes: usize::MAX };
 }
 
 impl Index<TableId> for Replication {
@@ -422,7 +296,7 @@ impl Replication {
     }
 }
 
-/// Syncs.
+/// Requesting syncs, and handling their messages.
 impl Replication {
     /// Requests a sync of a table from `peer`, unless one is under way.
     ///
@@ -641,94 +515,48 @@ impl Replication {
         state.peers.entry(peer).and_modify(|synced| *synced = true);
         state.initial_sync.on_synced(peer)
     }
-}
 
-/// Reports.
-impl Replication {
-    /// Sends this node's complete `seen` to a peer that requests no sync, because its merge is
-    /// blocked or it is in another site. Does nothing during the initial sync, when the table has
-    /// only a part of its side's content.
-    pub(super) fn send_full_report(
-        &mut self,
-        cx: &mut Context<impl TableHost>,
-        to: Incarnation,
-        table: TableId,
-    ) {
-        if self.is_in_initial_sync(cx, table) {
-            return;
-        }
-        let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
-        self.of(table).reports.note_full_report(to, fingerprint, core::iter::empty());
-        cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
-    }
-
-    /// Sends every peer the changes of this node's `seen` (rule "Stability"). A peer also gets the
-    /// reports of the nodes that it has no link to, so that deletes become stable in a partial
-    /// partition.
-    pub(super) fn report(
+    /// Cancels the sync whose `chunk` has just been merged, if another merge makes it redundant.
+    fn cancel_duplicate(
         &mut self,
         cx: &mut Context<impl TableHost>,
         now: Millis,
-        awake: &[TableId],
+        (from, table, session): (Incarnation, TableId, u64),
+        chunk: &Chunk,
     ) {
-        // Most ticks find all tables asleep, and must not visit each peer then.
-        if awake.is_empty() {
+        let state = self.of(table);
+        let may_cancel = state.awaits_sync(from)
+            && !state.has_cancelled(from)
+            && state.admission(from).is_none();
+        if !may_cancel || chunk.entries() == 0 {
             return;
         }
-        for id in awake.iter().copied() {
-            // Most peers in other sites request no sync, whose response would be the first report.
-            let lacks_full_report = |peer: &Incarnation| {
-                cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
-            };
-            let unreported: Vec<Incarnation> = self[id].peers().filter(lacks_full_report).collect();
-            unreported.into_iter().for_each(|peer| self.send_full_report(cx, peer, id));
-            let is_in_initial_sync = self.is_in_initial_sync(cx, id);
-            let TableReplication { peers, reports, .. } = self.of(id);
-            if is_in_initial_sync {
-                // A blocked peer gets a full report again once this table has the content of its
-                // side.
-                reports.retain_peers(|peer| peers.contains_key(&peer));
-            }
-            reports.send_news(cx, now, id, peers.keys().copied());
-        }
-        // Forward reports that were themselves forwarded, so that the two ends of a chain of nodes
-        // learn of each other.
-        let awaited = cx.nodes.awaited();
-        let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
-        for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
-            let to = entry.node.id.incarnation();
-            let is_unlinked =
-                |about: &Incarnation| *about != to && !entry.node.linked_to.contains(about);
-            is_diverged.insert(to, awaited.iter().copied().filter(is_unlinked).collect());
-        }
-        for (to, unlinked) in is_diverged.into_iter().filter(|(_, unlinked)| !unlinked.is_empty()) {
-            for id in awake.iter().copied() {
-                if self[id].has_peer(to) {
-                    self.of(id).reports.relay(cx, id, to, &unlinked);
-                }
-            }
-        }
+        let min_entries = MIN_CHUNKS_LEFT * chunk.entries();
+        let source = cx.catalog.with(table, |it| it.find_source((from, session), min_entries, now));
+        let Some(source) = source else { return };
+        cx.catalog.with(table, |it| it.abandon(from));
+        state.sources.values_mut().filter(|it| **it == from).for_each(|it| *it = source);
+        state.sources.insert(from, source);
+        cx.effects.send(from, Message::Sync { table, session, body: SyncBody::Cancel });
     }
 
-    /// Forgets the reports that were relayed about processes which are not `awaited`.
-    pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
-        self.tables.values_mut().for_each(|state| state.reports.keep_nodes(awaited));
+    /// Handles a report of `peer` about itself. The first one on a link has the peer's complete
+    /// `seen`.
+    pub(super) fn on_own_report(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        peer: Incarnation,
+    ) {
+        let state = self.of(id);
+        if cx.links.is_remote(peer) {
+            let reported = || cx.catalog.with(id, |table| table.reported(peer));
+            state.caught_up.entry(peer).or_insert_with(|| reported().map(|(seen, _)| seen));
+        }
     }
 }
 
-/// The terms on which a merge may go ahead that did not fit into memory at first
-/// (rule "Memory for a sync").
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Admission {
-    /// The merge fits once the dead records are pruned. The last `stalls` admitted merges have made
-    /// no progress.
-    Pruned { stalls: u8 },
-    /// The given table evicts keys to free memory for the merge.
-    Evicting(TableId),
-    /// The merge goes ahead without any further check of memory.
-    Forced,
-}
-
+/// The memory for syncs.
 impl Replication {
     /// Returns false during the initial sync of a node that started empty. That sync is not checked
     /// against the memory: the node has nothing to prune or to lose, and stops if the tables do not
@@ -839,7 +667,218 @@ impl Replication {
     }
 }
 
+/// Reports.
+impl Replication {
+    /// Sends this node's complete `seen` to a peer that requests no sync, because its merge is
+    /// blocked or it is in another site. Does nothing during the initial sync, when the table has
+    /// only a part of its side's content.
+    pub(super) fn send_full_report(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        to: Incarnation,
+        table: TableId,
+    ) {
+        if self.is_in_initial_sync(cx, table) {
+            return;
+        }
+        let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
+        self.of(table).reports.note_full_report(to, fingerprint, core::iter::empty());
+        cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
+    }
+
+    /// Sends every peer the changes of this node's `seen` (rule "Stability"). A peer also gets the
+    /// reports of the nodes that it has no link to, so that deletes become stable in a partial
+    /// partition.
+    pub(super) fn report(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        awake: &[TableId],
+    ) {
+        // Most ticks find all tables asleep, and must not visit each peer then.
+        if awake.is_empty() {
+            return;
+        }
+        for id in awake.iter().copied() {
+            // Most peers in other sites request no sync, whose response would be the first report.
+            let lacks_full_report = |peer: &Incarnation| {
+                cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
+            };
+            let unreported: Vec<Incarnation> = self[id].peers().filter(lacks_full_report).collect();
+            unreported.into_iter().for_each(|peer| self.send_full_report(cx, peer, id));
+            let is_in_initial_sync = self.is_in_initial_sync(cx, id);
+            let TableReplication { peers, reports, .. } = self.of(id);
+            if is_in_initial_sync {
+                // A blocked peer gets a full report again once this table has the content of its
+                // side.
+                reports.retain_peers(|peer| peers.contains_key(&peer));
+            }
+            reports.send_news(cx, now, id, peers.keys().copied());
+        }
+        // Forward reports that were themselves forwarded, so that the two ends of a chain of nodes
+        // learn of each other.
+        let awaited = cx.nodes.awaited();
+        let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
+        for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
+            let to = entry.node.id.incarnation();
+            let is_unlinked =
+                |about: &Incarnation| *about != to && !entry.node.linked_to.contains(about);
+            is_diverged.insert(to, awaited.iter().copied().filter(is_unlinked).collect());
+        }
+        for (to, unlinked) in is_diverged.into_iter().filter(|(_, unlinked)| !unlinked.is_empty()) {
+            for id in awake.iter().copied() {
+                if self[id].has_peer(to) {
+                    self.of(id).reports.relay(cx, id, to, &unlinked);
+                }
+            }
+        }
+    }
+
+    /// Forgets the reports that were relayed about processes which are not `awaited`.
+    pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
+        self.tables.values_mut().for_each(|state| state.reports.keep_nodes(awaited));
+    }
+}
+
+/// The peers of one table, and the syncs that are due with them.
 impl TableReplication {
+    pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.peers.keys().copied()
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    pub(super) fn has_peer(&self, peer: Incarnation) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
+    pub(super) fn is_synced_with(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&true)
+    }
+
+    /// Returns true if `peer` replicates the table, and no sync with it has completed.
+    pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&false)
+    }
+
+    pub(super) fn was_open_at_meeting(&self, peer: Incarnation) -> bool {
+        self.met_open.contains(&peer)
+    }
+
+    pub(super) fn admission(&self, peer: Incarnation) -> Option<Admission> {
+        self.admitted.get(&peer).copied()
+    }
+
+    /// Returns true if `peer` was sent this node's complete `seen`, so that later reports can be
+    /// deltas.
+    pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
+        self.reports.has_sent_full_report(peer)
+    }
+
+    /// Returns true if the table has the content of the entire cluster: it was synced with an open
+    /// copy, or with every possible source. When nodes bootstrap a cluster together, none has an
+    /// open copy, and each may have records that the others lack.
+    pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
+        let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
+        let mut sources = sources.peekable();
+        self.initial_sync.has_synced_with_open()
+            || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
+    }
+
+    /// Returns true if the table may request its records from `peer`.
+    fn is_source(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        cx.may_sync_from(peer) && !self.initial_sync.skips(peer)
+    }
+
+    pub(super) fn has_synced_with_open(&self) -> bool {
+        self.initial_sync.has_synced_with_open()
+    }
+
+    /// Abandons stalled syncs, and returns the peers to request a sync from.
+    fn take_due(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+        rivals: &BTreeSet<(Incarnation, TableId)>,
+    ) -> Vec<Incarnation> {
+        self.leave_to_leader(cx, id);
+        let Settings { sync_timeout, sync_interval, .. } = cx.settings;
+        // Peers of this site go first, and those of other sites take turns.
+        let mut sources: Vec<Incarnation> =
+            self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
+        let turn =
+            |peer: Incarnation| cx.links.is_remote(peer).then(|| Some(peer) <= self.last_remote);
+        sources.sort_by_key(|peer| turn(*peer));
+        let TableReplication { peers, initial_sync, differs, .. } = self;
+        let mut due = Vec::new();
+        cx.catalog.with(id, |table| {
+            // Each pending removal takes memory until `seen` covers it (rule "Slow peers").
+            let has_many_pending =
+                table.origins().pending_removals_len() > table.limits().pending_removals;
+            let is_first = !initial_sync.has_synced();
+            // A new zonal table may have opened without an initial sync.
+            let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
+            let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
+            for peer in sources {
+                let was_idle = table.sync_activity(peer).is_none();
+                let stuck = table.abandon_silent(peer, now, sync_timeout);
+                if table.sync_activity(peer).is_none() {
+                    initial_sync.end_part(peer);
+                }
+                if !table.differs(peer) {
+                    differs.remove(&peer);
+                }
+                let lag = table.behind(peer, now);
+                // Too many pending removals trigger a sync only if the peer is ahead. No peer can
+                // close the gaps of an origin that died before sending its ops.
+                let behind = lag >= sync_interval || has_many_pending && lag > 0;
+                // During its initial sync, a table syncs with one peer at a time.
+                let waits = is_first && (is_busy || !has_begun || !due.is_empty());
+                let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
+                if was_idle && is_wanted && !waits && !rivals.contains(&(peer, id)) || stuck {
+                    due.push(peer);
+                }
+            }
+        });
+        due
+    }
+
+    /// Returns the peers whose fingerprint has differed for long, although both nodes have seen the
+    /// same writes.
+    ///
+    /// A brief difference is normal, because one node removes expired values before the other. A
+    /// lasting one means that a node lacks dots of a process that died before it had linked with
+    /// every node. A sync repairs that.
+    fn take_differing(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+    ) -> Vec<Incarnation> {
+        let mut found = Vec::new();
+        for peer in self.peers.keys().copied() {
+            // A paused table removes no expired values, so its fingerprint is bound to differ.
+            let state = cx.catalog.with(id, |table| {
+                Some([table.difference(peer).filter(|_| !table.is_paused())?, table.expired()])
+            });
+            let Some(state) = state else { continue };
+            let since = self.differs.entry(peer).or_insert((now, state));
+            // The difference keeps changing while each node frees expired or deleted records at its
+            // own pace. A difference that needs a repair stays the same.
+            if since.1 != state {
+                *since = (now, state);
+            }
+            if now.since(since.0) >= 5 * cx.settings.sync_interval {
+                since.0 = now;
+                found.push(peer);
+            }
+        }
+        found
+    }
+
     /// Returns true if the first sync with `peer` has begun, and was cancelled as a duplicate.
     pub(super) fn has_cancelled(&self, peer: Incarnation) -> bool {
         self.sources.contains_key(&peer)
@@ -854,32 +893,7 @@ impl TableReplication {
     }
 }
 
-impl Replication {
-    /// Cancels the sync whose `chunk` has just been merged, if another merge makes it redundant.
-    fn cancel_duplicate(
-        &mut self,
-        cx: &mut Context<impl TableHost>,
-        now: Millis,
-        (from, table, session): (Incarnation, TableId, u64),
-        chunk: &Chunk,
-    ) {
-        let state = self.of(table);
-        let may_cancel = state.awaits_sync(from)
-            && !state.has_cancelled(from)
-            && state.admission(from).is_none();
-        if !may_cancel || chunk.entries() == 0 {
-            return;
-        }
-        let min_entries = MIN_CHUNKS_LEFT * chunk.entries();
-        let source = cx.catalog.with(table, |it| it.find_source((from, session), min_entries, now));
-        let Some(source) = source else { return };
-        cx.catalog.with(table, |it| it.abandon(from));
-        state.sources.values_mut().filter(|it| **it == from).for_each(|it| *it = source);
-        state.sources.insert(from, source);
-        cx.effects.send(from, Message::Sync { table, session, body: SyncBody::Cancel });
-    }
-}
-
+/// Syncs between sites.
 impl TableReplication {
     /// Returns the leader through which this node gets the writes of `peer`, if the peer is in
     /// another site and this node does not sync with it directly.
@@ -980,23 +994,6 @@ impl TableReplication {
         peer: Incarnation,
     ) -> bool {
         self.gateway_to(cx, id, peer).is_some() && self.has_content_of(cx, id, peer)
-    }
-}
-
-impl Replication {
-    /// Handles a report of `peer` about itself. The first one on a link has the peer's complete
-    /// `seen`.
-    pub(super) fn on_own_report(
-        &mut self,
-        cx: &Context<impl TableHost>,
-        id: TableId,
-        peer: Incarnation,
-    ) {
-        let state = self.of(id);
-        if cx.links.is_remote(peer) {
-            let reported = || cx.catalog.with(id, |table| table.reported(peer));
-            state.caught_up.entry(peer).or_insert_with(|| reported().map(|(seen, _)| seen));
-        }
     }
 }
 

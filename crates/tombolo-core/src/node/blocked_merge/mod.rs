@@ -41,9 +41,6 @@ use alloc::vec::Vec;
 /// The number of differing keys up to which the preview of a merge is repeated.
 const MAX_KEYS_FOR_REPEATED_PREVIEW: u64 = 10_000;
 
-/// The size of a side: the number of its nodes, and their lowest name, which breaks ties.
-type SideSize = (u32, String);
-
 /// The blocked peers of all tables.
 #[derive(Default, Debug)]
 pub(super) struct BlockedMerges {
@@ -84,6 +81,17 @@ struct BlockedPeer {
     peer_end: PeerEnd,
 }
 
+/// The stage of a blocked merge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum BlockStage {
+    /// The two nodes have just linked, and may still turn out to be on the same side.
+    Comparing,
+    /// The two nodes are on different sides.
+    Diverged,
+    /// This side has won, and is overriding the writes of the other side.
+    Overriding,
+}
+
 /// Whether the peer blocks the merge at its end too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PeerEnd {
@@ -96,15 +104,15 @@ enum PeerEnd {
     Waits,
 }
 
-/// The stage of a blocked merge.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum BlockStage {
-    /// The two nodes have just linked, and may still turn out to be on the same side.
-    Comparing,
-    /// The two nodes are on different sides.
-    Diverged,
-    /// This side has won, and is overriding the writes of the other side.
-    Overriding,
+/// The last size estimate of a merge that does not fit into memory.
+#[derive(Clone, Copy, Debug)]
+struct UnmetNeed {
+    /// Bytes by which the table would grow.
+    bytes: u64,
+    /// Bytes by which the limit is too low for that.
+    missing: u64,
+    /// The time of the next size estimate.
+    due: Millis,
 }
 
 impl BlockedPeer {
@@ -581,6 +589,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 }
 
+/// Deciding a blocked merge, by the policy `larger_side_wins` or for an operator.
 impl<T: TableHost> MergeControl<'_, T> {
     /// Unblocks a peer by decision, whatever its side has written.
     pub(super) fn merge(&mut self, peer: Incarnation, id: TableId) {
@@ -632,10 +641,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.effects.push(Effect::Attach { table: id, to: peer });
         self.cx.start_sync(self.now, peer, id, SyncGoal::Override);
     }
-}
 
-/// The decisions of an operator.
-impl<T: TableHost> MergeControl<'_, T> {
     /// Merges a table with all its blocked peers.
     pub(super) fn approve(&mut self, name: &str) -> Result<(), AdminError> {
         self.blocked_peers_of(name)?.into_iter().for_each(|(peer, id)| self.merge(peer, id));
@@ -677,17 +683,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 }
 
-/// The last size estimate of a merge that does not fit into memory.
-#[derive(Clone, Copy, Debug)]
-struct UnmetNeed {
-    /// Bytes by which the table would grow.
-    bytes: u64,
-    /// Bytes by which the limit is too low for that.
-    missing: u64,
-    /// The time of the next size estimate.
-    due: Millis,
-}
-
+/// Merges that are blocked for lack of memory (rule "Memory for a sync").
 impl<T: TableHost> MergeControl<'_, T> {
     /// Blocks `peer`, because a merge would make the table grow by `bytes`, and informs the peer.
     pub(super) fn on_need(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
@@ -780,3 +776,6 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 }
+
+/// The size of a side: the number of its nodes, and their lowest name, which breaks ties.
+type SideSize = (u32, String);
