@@ -111,8 +111,8 @@ pub enum AdminError {
     /// Too many tables with different names have been dropped. The cluster remembers every dropped
     /// name permanently, and has reached its limit.
     #[error(
-        "the cluster remembers at most {MAX_DROPPED_NAMES} names of dropped tables, and has reached \
-         that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
+        "the cluster remembers at most {MAX_DROPPED_NAMES} names of dropped tables, and has \
+         reached that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
     )]
     TooMany(String),
     /// The new table configuration is invalid.

@@ -33,7 +33,7 @@ proptest! {
     }
 
     #[test]
-    fn joining_the_difference_equals_joining_the_whole_vector(a in vector(), base in vector()) {
+    fn joining_the_difference_equals_joining_the_entire_vector(a in vector(), base in vector()) {
         let beyond = a.beyond(&base);
         prop_assert_eq!(joined(&base, &beyond), joined(&base, &a));
         prop_assert!(beyond.iter().all(|(o, seq)| seq > base.seq_of(o) && seq == a.seq_of(o)));

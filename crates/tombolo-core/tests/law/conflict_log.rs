@@ -1,7 +1,7 @@
 //! The conflict log has exactly the versions that merges discarded, and none that a writer had
 //! seen.
 
-use super::{LEFT, Turn, config, gaps, told, turns};
+use super::{LEFT, Turn, config, gaps, received, turns};
 use crate::replica::history::{History, history};
 use crate::replica::oracle::winners;
 use crate::replica::setup::{Setup, any_setup};
@@ -25,8 +25,8 @@ fn overwritten(history: &History) -> BTreeSet<Dot> {
     history.ops.iter().flatten().flat_map(|op| op.replaces.iter().copied()).collect()
 }
 
-fn all_told(history: &History, turns: &[Turn]) -> Replica {
-    let mut replica = told(history, LEFT, turns);
+fn with_all_ops(history: &History, turns: &[Turn]) -> Replica {
+    let mut replica = received(history, LEFT, turns);
     replica.deliver_all(&history.ops);
     replica
 }
@@ -39,7 +39,7 @@ proptest! {
         history in history(Just(Setup::last_writer_wins())),
         turns in turns(),
     ) {
-        let replica = all_told(&history, &turns);
+        let replica = with_all_ops(&history, &turns);
         let noted = discarded(&replica);
         let seen = overwritten(&history);
         let winners = winners(history.ops.iter().flatten());
@@ -67,7 +67,7 @@ proptest! {
         history in history(any_setup()),
         turns in turns(),
     ) {
-        let noted = discarded(&all_told(&history, &turns));
+        let noted = discarded(&with_all_ops(&history, &turns));
         let seen = overwritten(&history);
         prop_assert_eq!(noted.intersection(&seen).collect::<Vec<_>>(), Vec::<&Dot>::new());
     }

@@ -13,7 +13,7 @@ fn put(value: &[u8]) -> Change<'_> {
 }
 
 /// Returns the kinds and values of the changes after the given number.
-fn told(replica: &Replica, after: u64) -> Vec<(ChangeKind, Vec<u8>)> {
+fn published(replica: &Replica, after: u64) -> Vec<(ChangeKind, Vec<u8>)> {
     let changes = replica.table.changes_since(after, usize::MAX).unwrap();
     let numbers = changes.iter().map(|change| change.number);
     assert!(numbers.eq(after + 1..=after + changes.len() as u64), "no number is left out");
@@ -40,8 +40,11 @@ fn each_change_is_reported_with_the_right_kind() {
         (ChangeKind::Conflict, b"theirs"),
         (ChangeKind::Update, b"both"),
     ];
-    let told = told(&here, head);
-    assert!(told.iter().map(|(kind, value)| (*kind, &value[..])).eq(expected), "{told:?}");
+    let published = published(&here, head);
+    assert!(
+        published.iter().map(|(kind, value)| (*kind, &value[..])).eq(expected),
+        "{published:?}"
+    );
     let conflict = &here.table.changes_since(head + 3, 1).unwrap()[0];
     assert!(conflict.contested, "what is shown is the policy's to say");
 }
@@ -53,7 +56,7 @@ fn equal_values_are_no_conflict() {
     here.write(NOW, b"k", put(b"same"));
     here.apply_op(&there.write(NOW, b"k", put(b"same")).unwrap());
     let same = |kind| (kind, b"same".to_vec());
-    assert_eq!(told(&here, head), [same(ChangeKind::Insert), same(ChangeKind::Update)]);
+    assert_eq!(published(&here, head), [same(ChangeKind::Insert), same(ChangeKind::Update)]);
 }
 
 #[test]
@@ -70,7 +73,7 @@ fn records_are_published_when_their_owner_comes_and_goes() {
         assert!(!here.table.has_visibility_changes());
     }
     let theirs = |kind| (kind, b"theirs".to_vec());
-    assert_eq!(told(&here, head), [theirs(ChangeKind::Hidden), theirs(ChangeKind::Shown)]);
+    assert_eq!(published(&here, head), [theirs(ChangeKind::Hidden), theirs(ChangeKind::Shown)]);
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn a_value_that_another_owner_has_too_is_not_shown_anew() {
     let head = here.table.watch();
     here.table.set_owners(Some([ORIGINS[0]].into()));
     while here.table.publish_visibility_changes() {}
-    assert_eq!(told(&here, head), [(ChangeKind::Update, b"same".to_vec())]);
+    assert_eq!(published(&here, head), [(ChangeKind::Update, b"same".to_vec())]);
 }
 
 #[test]
@@ -97,7 +100,7 @@ fn the_removal_of_a_record_that_was_published_as_hidden_is_no_change() {
     for key in [b"alone", b"other"] {
         here.apply_op(&there.write(NOW, key, Change::Delete).unwrap());
     }
-    assert_eq!(told(&here, head), []);
+    assert_eq!(published(&here, head), []);
 }
 
 #[test]
@@ -109,7 +112,7 @@ fn the_end_of_an_expired_value_is_published_as_its_delete() {
         here.write(NOW, b"k", Change::Put { value: b"v", expires, owner: None });
         here.age();
         let kinds = [ChangeKind::Insert, ChangeKind::Delete];
-        assert_eq!(told(&here, head), kinds.map(|kind| (kind, b"v".to_vec())), "{setup:?}");
+        assert_eq!(published(&here, head), kinds.map(|kind| (kind, b"v".to_vec())), "{setup:?}");
     }
 }
 
@@ -123,7 +126,7 @@ fn an_expiry_that_was_published_is_not_published_again_beside_the_next_value() {
     // A writer that has swept the old value does not name it as replaced.
     here.apply_op(&there.write(NOW.plus(2), b"k", put(b"new")).unwrap());
     here.age();
-    let kinds: Vec<_> = told(&here, head).into_iter().map(|(kind, _)| kind).collect();
+    let kinds: Vec<_> = published(&here, head).into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [ChangeKind::Insert, ChangeKind::Delete, ChangeKind::Insert]);
 }
 
@@ -138,7 +141,7 @@ fn a_value_that_arrives_expired_is_published_between_its_transaction_and_the_nex
     for (key, change) in writes {
         here.apply_op(&there.write(NOW, key, change).unwrap());
     }
-    let values: Vec<_> = told(&here, head).into_iter().map(|(_, value)| value).collect();
+    let values: Vec<_> = published(&here, head).into_iter().map(|(_, value)| value).collect();
     assert_eq!(values, ["1", "1", "late", "2"].map(str::as_bytes));
 }
 
@@ -156,7 +159,7 @@ fn an_expiry_precedes_the_next_write_of_its_key_however_many_others_wait() {
         let head = here.table.watch();
         writes.iter().for_each(|(key, change)| _ = here.write(NOW.plus(2), key, *change));
         while here.table.publish_expiries(NOW.plus(2), BRACKET) {}
-        let values = told(&here, head).into_iter().map(|(_, value)| value);
+        let values = published(&here, head).into_iter().map(|(_, value)| value);
         let values: Vec<_> = values.filter(|value| value != b"other").collect();
         assert_eq!(values.join(&b' '), expected.as_bytes());
     }
@@ -173,7 +176,7 @@ fn siblings_with_one_deadline_expire_once() {
     let head = here.table.watch();
     here.table.publish_expiries(NOW.plus(2), BRACKET);
     here.write(NOW.plus(2), b"k", Change::Delete);
-    assert_eq!(told(&here, head), [(ChangeKind::Delete, b"old".to_vec())]);
+    assert_eq!(published(&here, head), [(ChangeKind::Delete, b"old".to_vec())]);
 }
 
 #[test]
@@ -187,10 +190,10 @@ fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     assert_eq!(here.table.changes_since(head, 1), Err(TooOld));
     assert_eq!(here.table.changes_since(head + 9, 1), Err(TooOld), "it was never given");
     assert_eq!(here.table.changes_since(head + 8, 1), Ok(Vec::new()));
-    assert_eq!(told(&here, head + 6).len(), 2);
+    assert_eq!(published(&here, head + 6).len(), 2);
     // A change that exceeds the feed's limit is still kept, alone.
     here.write(NOW, b"k", put(&vec![0; 2 * TableLimits::default().feed_bytes]));
-    assert_eq!(told(&here, head + 8).len(), 1);
+    assert_eq!(published(&here, head + 8).len(), 1);
     assert!(here.table.take_changed() && !here.table.take_changed());
 }
 
@@ -201,10 +204,10 @@ fn trimming_keeps_undelivered_changes_and_the_newest_small_ones() {
     here.write(NOW, b"large", put(&vec![0; 1 << 20]));
     here.write(NOW, b"small", put(b"v"));
     here.table.trim_changes(head);
-    assert_eq!(told(&here, head).len(), 2, "neither change was delivered");
+    assert_eq!(published(&here, head).len(), 2, "neither change was delivered");
     here.table.trim_changes(head + 2);
     assert_eq!(here.table.changes_since(head, 1), Err(TooOld));
-    assert_eq!(told(&here, head + 1).len(), 1);
+    assert_eq!(published(&here, head + 1).len(), 1);
 }
 
 fn expiring(value: &[u8], millis: u64) -> Change<'_> {
@@ -248,7 +251,11 @@ fn after_a_pause_only_the_values_that_were_not_renewed_in_time_expire() {
             (Update, "2"),
             (Delete, "abandoned"),
         ];
-        assert_eq!(told(&here, head), expected.map(|(kind, it)| (kind, it.into())), "{setup:?}");
+        assert_eq!(
+            published(&here, head),
+            expected.map(|(kind, it)| (kind, it.into())),
+            "{setup:?}"
+        );
     }
 }
 
@@ -263,7 +270,7 @@ fn after_a_pause_a_write_that_overtakes_a_renewal_proves_no_expiry() {
     there.write(NOW.plus(90), b"k", expiring(b"missed", 200));
     here.apply_op(&there.write(NOW.plus(190), b"k", expiring(b"new", 9_000)).unwrap());
     end_deferral(&mut here, NOW.plus(300));
-    assert_eq!(told(&here, head), [(ChangeKind::Update, b"new".to_vec())]);
+    assert_eq!(published(&here, head), [(ChangeKind::Update, b"new".to_vec())]);
 }
 
 #[test]

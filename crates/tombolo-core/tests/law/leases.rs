@@ -396,7 +396,7 @@ fn a_grant_that_arrives_after_some_of_its_records_were_freed_shows_all_records_o
         assert_eq!(phase(&late, id), phase_before);
 
         let head = late.table.watch();
-        kept.iter().chain(&granter.told).for_each(|op| _ = late.apply_op(op));
+        kept.iter().chain(&granter.received).for_each(|op| _ = late.apply_op(op));
         assert_eq!(shown(&late), 0);
         assert_eq!(events(&late.table, head), BTreeMap::new());
 

@@ -1,6 +1,6 @@
 //! Laws of a sync as the merge of two replicas: it is commutative, associative and idempotent.
 
-use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
+use super::{LEFT, RIGHT, Turn, config, gaps, received, turns};
 use crate::replica::Replica;
 use crate::replica::history::{History, history};
 use crate::replica::responses::exchange;
@@ -30,9 +30,9 @@ fn agree(mut one: Replica, mut other: Replica, entire: bool) {
 }
 
 fn check_laws(history: &History, turns: &[Vec<Turn>; 3], entire: bool) {
-    let a = |id| told(history, id, &turns[0]);
-    let b = |id| told(history, id, &turns[1]);
-    let c = |id| told(history, id, &turns[2]);
+    let a = |id| received(history, id, &turns[0]);
+    let b = |id| received(history, id, &turns[1]);
+    let c = |id| received(history, id, &turns[2]);
     agree(join(a(LEFT), b(RIGHT)), join(b(RIGHT), a(LEFT)), entire);
     let left = join(join(a(LEFT), b(RIGHT)), c(THIRD));
     let right = join(a(LEFT), join(b(RIGHT), c(THIRD)));

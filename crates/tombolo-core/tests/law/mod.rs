@@ -40,7 +40,7 @@ fn gaps() -> impl Strategy<Value = Vec<Turn>> {
 }
 
 /// A replica that got the ops in the order of `turns`.
-fn told(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
+fn received(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
     let mut replica = Replica::new(id, &history.setup);
     for (origin, dropped) in turns {
         match dropped {

@@ -1,6 +1,6 @@
 //! Laws of ops: they commute, may be repeated, and leave gaps that syncs close.
 
-use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
+use super::{LEFT, RIGHT, Turn, config, gaps, received, turns};
 use crate::replica::history::{History, history};
 use crate::replica::oracle::expected;
 use crate::replica::responses::exchange;
@@ -12,7 +12,7 @@ use tombolo_core::{Incarnation, SyncGoal};
 
 /// Returns a replica that gets the ops in the order of `turns`, and then all remaining ops.
 fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
-    let mut replica = told(history, id, turns);
+    let mut replica = received(history, id, turns);
     replica.deliver_all(&history.ops);
     replica.check_counts();
     replica
@@ -34,7 +34,7 @@ fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
 
 /// The ops that were dropped come by syncs with their origins.
 fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
-    let mut gapped = told(&history, LEFT, turns);
+    let mut gapped = received(&history, LEFT, turns);
     for origin in order {
         exchange(&mut gapped, &mut history.origins[*origin], SyncGoal::Merge);
     }
@@ -101,10 +101,10 @@ proptest! {
             } else {
                 replica.deliver(&history.ops, origin);
             }
-            if replica.told.is_empty() {
+            if replica.received.is_empty() {
                 continue;
             }
-            let op = again.get(&replica.told).clone();
+            let op = again.get(&replica.received).clone();
             let from = op.entry.dot.origin;
             let before = (replica.snapshot(), replica.table.ack_for(from));
             replica.apply_op(&op);
@@ -123,10 +123,10 @@ proptest! {
         gone in 0usize..3,
     ) {
         let gone = ORIGINS[gone];
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         left.table.supersede(gone);
         left.deliver_all(&history.ops);
-        let mut right = told(&history, RIGHT, &others);
+        let mut right = received(&history, RIGHT, &others);
         right.deliver_all(&history.ops);
         right.table.supersede(gone);
         left.age();

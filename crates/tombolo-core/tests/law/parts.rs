@@ -1,6 +1,6 @@
 //! Initial syncs in parts, and sync requests that send a digest in place of some origins.
 
-use super::{LEFT, RIGHT, config, gaps, told};
+use super::{LEFT, RIGHT, config, gaps, received};
 use crate::replica::history::history;
 use crate::replica::responses::{RecordedResponses, exchange};
 use crate::replica::setup::{Setup, any_setup};
@@ -52,12 +52,12 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_filling_in_parts_and_the_joins_after_it_are_the_joins_alone(
+    fn an_initial_sync_in_parts_has_the_same_result_as_ordinary_syncs(
         history in history(any_setup()),
         turns in [gaps(), gaps()],
     ) {
-        let mut right = told(&history, RIGHT, &turns[0]);
-        let mut third = told(&history, THIRD, &turns[1]);
+        let mut right = received(&history, RIGHT, &turns[0]);
+        let mut third = received(&history, THIRD, &turns[1]);
         let mut filled = Replica::new(LEFT, &history.setup);
         for (index, peer) in [(0, &mut right), (1, &mut third)] {
             let before = filled.snapshot();
@@ -66,9 +66,9 @@ proptest! {
             prop_assert_eq!(&after.seen, &before.seen);
             prop_assert_eq!(filled.table.conflict_log().noted(), 0);
             let new = after.entries.iter().filter(|(key, _)| !before.entries.contains_key(*key));
-            for (key, held) in new {
+            for (key, stored) in new {
                 prop_assert_eq!(part_of(key, 2), index);
-                prop_assert_eq!(held, &peer.snapshot().entries[key]);
+                prop_assert_eq!(stored, &peer.snapshot().entries[key]);
             }
             for key in peer.snapshot().entries.keys().filter(|key| part_of(key, 2) == index) {
                 prop_assert!(after.entries.contains_key(key));
@@ -91,7 +91,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..config() })]
 
     #[test]
-    fn a_question_that_leaves_origins_out_leads_to_what_the_whole_one_does(
+    fn a_request_with_a_digest_has_the_same_result_as_a_full_one(
         siblings in any::<bool>(),
         requester in (0usize..400, vec(0..CROWD, 0..3)),
         responder in (0usize..400, vec(0..CROWD, 0..3)),
@@ -112,7 +112,8 @@ proptest! {
             let mut responses = RecordedResponses::default();
             responses.request_with(left, &mut right, SyncGoal::Merge, named);
             responses.run(left, &mut right);
-            prop_assert!(!same || responses.asked_more == 0, "equal tables need no second question");
+            let repeated = responses.repeated_requests;
+            prop_assert!(!same || repeated == 0, "equal tables need no second request");
         }
         let [short, entire] = lefts;
         prop_assert_eq!(short.snapshot(), entire.snapshot());

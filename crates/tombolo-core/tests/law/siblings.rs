@@ -1,7 +1,7 @@
 //! Which siblings may be resolved, and what a resolution replaces (rule "Siblings"). A write keeps
 //! the hidden values that its writer does not see (rule "Hidden owners").
 
-use super::{LEFT, Turn, config, gaps, told};
+use super::{LEFT, Turn, config, gaps, received};
 use crate::replica::history::{History, history};
 use crate::replica::setup::{Setup, altered, plain};
 use crate::replica::{ORIGINS, Replica};
@@ -23,7 +23,7 @@ fn dots(entries: &[Entry]) -> BTreeSet<Dot> {
 
 /// Returns a replica that has got some ops. If its table hides owners, only some of them are up.
 fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
-    let mut replica = told(history, LEFT, turns);
+    let mut replica = received(history, LEFT, turns);
     if history.setup.hides {
         let up = ORIGINS.into_iter().zip(up).filter(|(_, up)| *up).map(|(id, _)| id);
         replica.table.set_owners(Some(up.chain([LEFT]).collect()));
@@ -33,8 +33,8 @@ fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
 
 /// The values of a key, except for the given ones.
 fn without(replica: &Replica, key: &[u8], gone: &BTreeSet<Dot>) -> BTreeSet<Dot> {
-    let held = replica.values().remove(key).unwrap_or_default();
-    dots(&held).difference(gone).copied().collect()
+    let stored = replica.values().remove(key).unwrap_or_default();
+    dots(&stored).difference(gone).copied().collect()
 }
 
 /// Returns true if every node is known to have a version: its report covers the version, and this
@@ -65,7 +65,7 @@ fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
 /// Two leaders resolve the same siblings during a partition. Their resolutions stay as siblings,
 /// until an ordinary value joins them (rule "Siblings").
 #[test]
-fn outcomes_are_not_resolved_again() {
+fn resolutions_are_not_resolved_again() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let values: [&[u8]; 3] = [b"x", b"y", b"z"];
     let put = |at: usize| Change::Put { value: values[at], expires: None, owner: None };
@@ -136,7 +136,7 @@ proptest! {
         turns in gaps(),
         value in 0u8..4,
     ) {
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         for key in left.snapshot().entries.into_keys() {
             let siblings = left.table.visible(&key, NOW);
             let resolvable = ResolvableKey { key: key.clone().into(), siblings };
@@ -158,7 +158,7 @@ proptest! {
         at in [0usize..60, 0usize..60, 0usize..60],
         limit in 1usize..4,
     ) {
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         left.table.set_nodes(ORIGINS.into_iter().collect());
         for (node, at) in at.iter().enumerate() {
             let seen = &history.seen[node][(*at).min(history.seen[node].len() - 1)];
@@ -204,14 +204,14 @@ proptest! {
         delete in any::<bool>(),
     ) {
         let mut left = replica(&history, &turns, up);
-        for (key, held) in left.snapshot().entries {
+        for (key, stored) in left.snapshot().entries {
             let sees = |owner: Incarnation| {
                 let index = ORIGINS.iter().position(|id| *id == owner);
                 !history.setup.hides || index.is_none_or(|index| up[index])
             };
             let seen: Vec<Entry> =
-                held.iter().filter(|entry| sees(entry.as_ref().owner())).cloned().collect();
-            let hidden: BTreeSet<Dot> = dots(&held).difference(&dots(&seen)).copied().collect();
+                stored.iter().filter(|entry| sees(entry.as_ref().owner())).cloned().collect();
+            let hidden: BTreeSet<Dot> = dots(&stored).difference(&dots(&seen)).copied().collect();
             let put = Change::Put { value: &[9], expires: None, owner: None };
             let change = if delete { Change::Delete } else { put };
             let Some(op) = left.write(NOW, &key, change) else {

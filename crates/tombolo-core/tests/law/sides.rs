@@ -84,7 +84,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_preview_is_what_a_join_then_does(
+    fn a_preview_is_what_a_merge_then_does(
         history in history(prop_oneof![Just(Setup::siblings()), Just(Setup::bag())]),
         turns in [turns(), turns()],
         actions in [actions(), actions()],
@@ -103,7 +103,7 @@ proptest! {
 
     /// Under last writer wins, a conflict may end either way.
     #[test]
-    fn a_preview_bounds_what_a_join_then_does_where_the_last_writer_wins(
+    fn a_preview_bounds_what_a_merge_then_does_where_the_last_writer_wins(
         history in history(Just(Setup::last_writer_wins())),
         turns in [turns(), turns()],
         actions in [actions(), actions()],
@@ -136,9 +136,9 @@ proptest! {
         let before = shown(&left);
         right.link(LEFT, left.table.last_written());
         let seen = left.table.seen();
-        let told = exchange(&mut left, &mut right, SyncGoal::Override).exclusive;
+        let received = exchange(&mut left, &mut right, SyncGoal::Override).exclusive;
         prop_assert_eq!(left.table.seen(), seen, "a look claims nothing");
-        let ops: Vec<Op> = told
+        let ops: Vec<Op> = received
             .iter()
             .filter_map(|exclusive| left.override_writes(NOW, &exclusive.key, &exclusive.writes))
             .collect();

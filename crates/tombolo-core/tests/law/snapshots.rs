@@ -1,6 +1,6 @@
 //! Snapshots: a table that is restored from the snapshot of another.
 
-use super::{LEFT, RIGHT, config, gaps, told};
+use super::{LEFT, RIGHT, config, gaps, received};
 use crate::replica::Replica;
 use crate::replica::history::history;
 use crate::replica::setup::any_setup;
@@ -27,12 +27,12 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_whole_record_makes_the_table_that_was_recorded_and_a_part_claims_nothing(
+    fn a_complete_snapshot_restores_the_table_and_a_partial_one_does_not_advance_seen(
         history in history(any_setup()),
         turns in gaps(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let recorded = told(&history, LEFT, &turns);
+        let recorded = received(&history, LEFT, &turns);
         let pieces = record(&recorded);
         let replay = |pieces: &[SyncBody]| {
             let mut replica = Replica::new(RIGHT, &history.setup);

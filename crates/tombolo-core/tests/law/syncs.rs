@@ -240,8 +240,8 @@ fn check_pair(history: &History, acts: &[Act]) {
     assert_eq!(left.fingerprint, right.fingerprint);
     // A delete that is stable need not be remembered.
     assert_eq!(pair.left.values(), pair.right.values());
-    let told = pair.left.told.iter().chain(&pair.right.told);
-    let expected = expected(&history.setup, told, &[]);
+    let received = pair.left.received.iter().chain(&pair.right.received);
+    let expected = expected(&history.setup, received, &[]);
     assert!(expected.is_none_or(|expected| expected == pair.left.values()));
 }
 

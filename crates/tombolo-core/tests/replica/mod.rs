@@ -58,7 +58,7 @@ pub struct Replica {
     pub config_version: u8,
     /// Every version that this replica has written or received as an op. Dropped ops are not
     /// included.
-    pub told: Vec<Op>,
+    pub received: Vec<Op>,
     setup: Setup,
     /// Number of ops of each origin that were delivered or dropped.
     passed: [usize; ORIGINS.len()],
@@ -79,9 +79,9 @@ impl Replica {
         let mut table = Table::new(id, store, limits, &config, setup.history(0));
         table.set_wall(Millis(1_000));
         let passed = [0; ORIGINS.len()];
-        let told = Vec::new();
+        let received = Vec::new();
         let mut replica =
-            Replica { id, table, config_version: 0, told, setup: setup.clone(), passed };
+            Replica { id, table, config_version: 0, received, setup: setup.clone(), passed };
         ORIGINS.into_iter().for_each(|origin| replica.link(origin, 0));
         replica
     }
@@ -107,7 +107,7 @@ impl Replica {
         let written = self.table.write(now, key, change)?;
         let value = change.value();
         let op = Op::of(key, &written, value);
-        self.told.push(op.clone());
+        self.received.push(op.clone());
         Some(op)
     }
 
@@ -122,7 +122,7 @@ impl Replica {
         };
         let written = self.table.resolve(now, &resolvable, resolved)?;
         let op = Op::of(key, &written, value);
-        self.told.push(op.clone());
+        self.received.push(op.clone());
         Some(op)
     }
 
@@ -130,7 +130,7 @@ impl Replica {
     pub fn override_writes(&mut self, now: Millis, key: &[u8], exclusive: &[Dot]) -> Option<Op> {
         let (written, shown) = self.table.override_writes(now, key, exclusive)?;
         let op = Op::of(key, &written, shown.as_ref().and_then(|entry| entry.value.as_deref()));
-        self.told.push(op.clone());
+        self.received.push(op.clone());
         Some(op)
     }
 
@@ -148,7 +148,7 @@ impl Replica {
         let Some(op) = ops[origin].get(self.passed[origin]) else { return false };
         self.passed[origin] += 1;
         self.apply_op(op);
-        self.told.push(op.clone());
+        self.received.push(op.clone());
         true
     }
 
@@ -190,7 +190,7 @@ impl Replica {
             entries.entry(key.to_vec()).or_default().push(entry.to_entry());
         });
         // The order in which siblings arrived does not matter.
-        entries.values_mut().for_each(|held| held.sort_by_key(|entry| entry.dot));
+        entries.values_mut().for_each(|stored| stored.sort_by_key(|entry| entry.dot));
         Snapshot {
             entries,
             seen: self.table.seen(),
@@ -202,8 +202,8 @@ impl Replica {
     /// The values of each key, without tombstones.
     pub fn values(&self) -> Contents {
         let mut entries = self.snapshot().entries;
-        entries.values_mut().for_each(|held| held.retain(|entry| entry.value.is_some()));
-        entries.retain(|_, held| !held.is_empty());
+        entries.values_mut().for_each(|stored| stored.retain(|entry| entry.value.is_some()));
+        entries.retain(|_, stored| !stored.is_empty());
         entries
     }
 
@@ -212,17 +212,17 @@ impl Replica {
     /// a write, even if that was a delete whose tombstone is gone.
     pub fn check_nothing_older_shown(&self) {
         let entries = self.snapshot().entries;
-        for held in entries.values().flatten() {
-            let by = self.told.iter().find(|op| op.replaces.contains(&held.dot));
-            assert!(by.is_none(), "{held:?} was replaced by {by:?}");
+        for stored in entries.values().flatten() {
+            let by = self.received.iter().find(|op| op.replaces.contains(&stored.dot));
+            assert!(by.is_none(), "{stored:?} was replaced by {by:?}");
         }
         if self.setup.is_last_writer_wins() {
-            let newest = oracle::winners(&self.told);
-            for (key, held) in entries {
-                let told = newest.get(&key).into_iter().flatten().next();
+            let newest = oracle::winners(&self.received);
+            for (key, stored) in entries {
+                let received = newest.get(&key).into_iter().flatten().next();
                 let rank = |entry: &Entry| entry.as_ref().rank();
-                let older = told.is_some_and(|told| rank(&held[0]) < rank(told));
-                assert!(!older, "{:?} is older than {told:?}", held[0]);
+                let older = received.is_some_and(|received| rank(&stored[0]) < rank(received));
+                assert!(!older, "{:?} is older than {received:?}", stored[0]);
             }
         }
     }
@@ -239,14 +239,15 @@ impl Replica {
             |config_version: u8| &self.setup.last_writer_wins[..=usize::from(config_version)];
         let remembered = |delete: &&Entry| until(delete.meta.config_version).contains(&true);
         assert!(deletes.iter().all(remembered), "only LWW remembers deletes: {deletes:?}");
-        let held = |held: &Vec<Entry>| held.iter().filter(|entry| entry.value.is_some()).count();
-        let held: Vec<usize> = entries.values().map(held).filter(|count| *count > 0).collect();
-        assert_eq!(self.table.len(), held.len());
-        assert_eq!(self.table.is_empty(), held.is_empty());
-        assert_eq!(self.table.sibling_keys(), held.iter().filter(|count| **count > 1).count());
+        let stored =
+            |stored: &Vec<Entry>| stored.iter().filter(|entry| entry.value.is_some()).count();
+        let stored: Vec<usize> = entries.values().map(stored).filter(|count| *count > 0).collect();
+        assert_eq!(self.table.len(), stored.len());
+        assert_eq!(self.table.is_empty(), stored.is_empty());
+        assert_eq!(self.table.sibling_keys(), stored.iter().filter(|count| **count > 1).count());
         assert_eq!(self.table.tombstones(), deletes.len());
-        let sum = entries.iter().fold(0u64, |sum, (key, held)| {
-            let prints = held.iter().filter_map(|entry| fingerprint_of(key, &entry.as_ref()));
+        let sum = entries.iter().fold(0u64, |sum, (key, stored)| {
+            let prints = stored.iter().filter_map(|entry| fingerprint_of(key, &entry.as_ref()));
             prints.fold(sum, u64::wrapping_add)
         });
         assert_eq!(fingerprint, sum);

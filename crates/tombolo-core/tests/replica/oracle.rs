@@ -32,10 +32,10 @@ pub fn unseen<'a>(
             left.entry(op.key.clone()).or_default().push(op.entry.clone());
         }
     }
-    for held in left.values_mut() {
-        held.sort_by_key(|entry| entry.dot);
+    for stored in left.values_mut() {
+        stored.sort_by_key(|entry| entry.dot);
         // Two replicas may have received the same op.
-        held.dedup();
+        stored.dedup();
     }
     left
 }
@@ -54,9 +54,9 @@ pub fn expected<'a>(
     } else {
         return None;
     };
-    for held in expected.values_mut() {
-        held.retain(|entry| entry.value.is_some() && entry.expires.is_none());
+    for stored in expected.values_mut() {
+        stored.retain(|entry| entry.value.is_some() && entry.expires.is_none());
     }
-    expected.retain(|_, held| !held.is_empty());
+    expected.retain(|_, stored| !stored.is_empty());
     Some(expected)
 }

@@ -18,7 +18,7 @@ pub struct RecordedResponses {
     /// The report of the last merge.
     pub report: Option<SyncReport>,
     /// The number of times that the responder needed a request that lists more origins.
-    pub asked_more: usize,
+    pub repeated_requests: usize,
 }
 
 impl RecordedResponses {
@@ -45,12 +45,14 @@ impl RecordedResponses {
         for _ in 0..2 {
             let (session, body) =
                 requester.table.request_sync(responder.id, goal, entire, Millis(0));
-            let SyncBody::Request(ask) = body else { panic!("a question is an Ask, not {body:?}") };
-            match responder.table.begin_response(requester.id, session, ask) {
+            let SyncBody::Request(sync_request) = body else {
+                panic!("a question is an Ask, not {body:?}")
+            };
+            match responder.table.begin_response(requester.id, session, sync_request) {
                 SyncBody::NeedOrigins { parts } => entire = parts,
                 begin => return self.on_the_way.push_back((session, begin)),
             }
-            self.asked_more += 1;
+            self.repeated_requests += 1;
         }
         panic!("whoever names what the answerer wants named is answered");
     }

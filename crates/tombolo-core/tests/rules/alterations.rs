@@ -46,7 +46,7 @@ fn alter(table: &mut Table<BTreeStore>) {
     table.adopt(&config, ConfigHistory::default());
 }
 
-fn told(table: &Table<BTreeStore>, since: u64) -> usize {
+fn count_changes(table: &Table<BTreeStore>, since: u64) -> usize {
     let changes = table.changes_since(since, usize::MAX).expect("they are kept");
     assert!(changes.iter().all(|change| change.contested && &*change.key == b"key"));
     changes.len()
@@ -56,7 +56,7 @@ fn told(table: &Table<BTreeStore>, since: u64) -> usize {
 fn an_alteration_publishes_every_contested_key() {
     let (mut table, head) = contested();
     alter(&mut table);
-    assert_eq!(told(&table, head), 1);
+    assert_eq!(count_changes(&table, head), 1);
 }
 
 #[test]
@@ -64,13 +64,13 @@ fn an_alteration_during_a_pause_publishes_too_and_so_does_its_end() {
     let (mut table, head) = contested();
     table.pause();
     alter(&mut table);
-    assert_eq!(told(&table, head), 1);
+    assert_eq!(count_changes(&table, head), 1);
     table.unpause();
-    assert_eq!(told(&table, head), 2);
+    assert_eq!(count_changes(&table, head), 2);
 }
 
 #[test]
-fn another_policy_is_asked_about_what_the_last_one_left_unresolved() {
+fn another_policy_is_applied_to_what_the_last_one_left_unresolved() {
     let (mut table, _) = contested();
     let declared = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     table.adopt(&declared, ConfigHistory::default());

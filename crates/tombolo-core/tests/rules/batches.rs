@@ -63,8 +63,8 @@ fn sync_beside(
     write: impl FnOnce(&mut Table<BTreeStore>),
 ) -> Vec<Chunk> {
     let (session, body) = requester.request_sync(WRITER, SyncGoal::Merge, Vec::new(), NOW);
-    let SyncBody::Request(ask) = body else { panic!("a question is an Ask") };
-    let SyncBody::Begin(begin) = responder.begin_response(OTHER, session, ask) else {
+    let SyncBody::Request(sync_request) = body else { panic!("a question is an Ask") };
+    let SyncBody::Begin(begin) = responder.begin_response(OTHER, session, sync_request) else {
         panic!("Begin")
     };
     requester.on_begin(WRITER, session, &begin, NOW);

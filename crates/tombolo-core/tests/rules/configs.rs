@@ -19,7 +19,7 @@ fn sorted() -> TableConfig {
 }
 
 /// The tables that are declared to the peer.
-fn told(effects: &[Effect]) -> Vec<String> {
+fn declared_tables(effects: &[Effect]) -> Vec<String> {
     let names = effects.iter().filter_map(|effect| match effect {
         Effect::Send { message: Message::Declare { name, .. }, .. } => Some(name.clone()),
         _ => None,
@@ -48,7 +48,7 @@ fn a_node_creates_the_table_that_a_peer_declares() {
     let mut node = linked();
     let effects = hears(&mut node, &sorted(), &ConfigHistory::default());
     assert_eq!(node.tables().made, ["t"]);
-    assert_eq!(told(&effects), ["t"]);
+    assert_eq!(declared_tables(&effects), ["t"]);
     assert!(matches!(notices(&effects)[..], [Notice::Adopted { table, .. }] if table == "t"));
     assert_eq!(attached(&effects), [TableId::of("t")]);
     let view = node.table_view(TableId::of("t")).unwrap();
@@ -72,7 +72,7 @@ fn the_alteration_of_a_peer_is_adopted() {
         [Notice::Altered { table, .. }] if *table == TableId::of("t")
     ));
     let effects = node.alter(NOW, "t", TableConfig { merge: Merge::Manual, ..altered }).unwrap();
-    assert_eq!(told(&effects), ["t"]);
+    assert_eq!(declared_tables(&effects), ["t"]);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
     let effects = hears(&mut node, &other, &in_use);
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
-    assert_eq!((told(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
+    assert_eq!((declared_tables(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
     let views = node.table_views();
     assert!(views.len() == 1 && views.iter().all(|view| view.config == other));
     assert!(matches!(node.create(NOW, "t", sorted()), Err(CreateTableError::Mismatch(_))));
@@ -124,7 +124,7 @@ fn an_invalid_config_is_refused() {
 }
 
 #[test]
-fn a_new_peer_hears_of_dropped_tables_first() {
+fn a_new_peer_learns_of_dropped_tables_first() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.drop_table("t").unwrap();

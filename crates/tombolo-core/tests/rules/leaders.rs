@@ -1,7 +1,7 @@
 //! Leases and requests of one node, message by message (rule "Requests to the leader").
 
 use crate::memory::{Memory, NOW, me, peer};
-use crate::peers::{begun, config, links, receives, session, tick, told};
+use crate::peers::{begun, config, links, messages_to, receives, session, tick};
 use tombolo_core::{
     AtomicMessage, DialResult, Dot, Effect, Event, ExecutedReply, Following, JoinState,
     LeaderPriority, LinkSample, Message, Millis, NewRequest, Node, NodeId, NodeInfo, Refused,
@@ -33,7 +33,7 @@ fn follows(path: &[&NodeId], lease: bool) -> Message {
 }
 
 fn bodies(effects: Vec<Effect>, to: &NodeId) -> Vec<AtomicMessage> {
-    let bodies = told(effects, to).into_iter().filter_map(|message| match message {
+    let bodies = messages_to(effects, to).into_iter().filter_map(|message| match message {
         Message::Atomic { body, .. } => Some(body),
         _ => None,
     });
@@ -75,10 +75,10 @@ fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec
     probe.map_or(effects, |echo| receives(node, leader, atomic(echo)))
 }
 
-fn asks(node: &mut Node<Memory>) -> Vec<Effect> {
+fn submit_request(node: &mut Node<Memory>) -> Vec<Effect> {
     let call = b"call"[..].into();
-    let asking = NewRequest { call, copies: None, timeout: 5_000, after: 0 };
-    node.request(NOW, table(), asking).1
+    let new_request = NewRequest { call, copies: None, timeout: 5_000, after: 0 };
+    node.request(NOW, table(), new_request).1
 }
 
 /// The request that `leader` is sent.
@@ -100,7 +100,7 @@ fn begin_response(effects: Vec<Effect>) -> Option<Reply> {
 fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     let mut node = begun();
     links_leader(&mut node, leader);
-    let effects = asks(&mut node);
+    let effects = submit_request(&mut node);
     let request = sent_at(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
     assert!(!request.is_lookup_only);
     (node, request)
@@ -141,21 +141,21 @@ fn a_late_reply_to_an_earlier_attempt_does_not_end_a_request() {
     let (mut node, first) = waiting_for(&leader);
     node.handle(NOW, Event::Unlinked { peer: leader.clone(), closed: false });
     let last = sent_at(links_leader(&mut node, &leader), &leader).unwrap();
-    let mut is_answered_by = |attempt| {
+    let mut is_ended_by = |attempt| {
         let reply = Reply::Refused(Refused::Memory);
         let reply = AtomicMessage::Reply { id: last.id, attempt, reply };
         begin_response(receives(&mut node, &leader, atomic(reply))).is_some()
     };
-    assert!(!is_answered_by(first.attempt));
-    assert!(is_answered_by(last.attempt));
+    assert!(!is_ended_by(first.attempt));
+    assert!(is_ended_by(last.attempt));
 }
 
 #[test]
-fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers() {
+fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_replies() {
     let leader = named("a");
     let (mut node, _) = waiting_for(&leader);
     let probe = tick(&mut node, NOW.0 + 1_000);
-    assert_eq!(sent_at(asks(&mut node), &leader), None);
+    assert_eq!(sent_at(submit_request(&mut node), &leader), None);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 60_000)), None);
     assert!(sent_at(echoes(&mut node, &leader, probe), &leader).is_some());
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
@@ -165,7 +165,7 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers(
 fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
     let mut node = begun();
     links(&mut node, &peer());
-    asks(&mut node);
+    submit_request(&mut node);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 4_999)), None);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 5_000)), Some(Reply::Retry));
 }
@@ -189,7 +189,7 @@ fn a_reply_waits_for_the_write_that_it_names() {
 fn thousands_of_requests_wait_behind_a_window() {
     let leader = named("a");
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
-    let sent = (0..5_000).filter_map(|_| sent_at(asks(&mut node), &leader)).count();
+    let sent = (0..5_000).filter_map(|_| sent_at(submit_request(&mut node), &leader)).count();
     assert_eq!(sent, 1_023);
     let reply =
         AtomicMessage::Reply { id, attempt, reply: Reply::Executed(ExecutedReply::default()) };
@@ -273,7 +273,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     let mut node = begun();
     node.set_stalled(true);
     links_leader(&mut node, &leader);
-    let effects = asks(&mut node);
+    let effects = submit_request(&mut node);
     assert!(sent_at(echoes(&mut node, &leader, effects), &leader).is_some());
     node.set_stalled(false);
     let takes_over = |body| match body {
@@ -331,7 +331,7 @@ fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
     merges(&mut node, &peer(), effects);
     receives(&mut node, &peer(), follows(&[&leader, &peer()], true));
     let way = [&me(), &peer(), &leader].map(NodeId::incarnation);
-    let sent = bodies(asks(&mut node), &peer());
+    let sent = bodies(submit_request(&mut node), &peer());
     assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }
 
@@ -357,7 +357,7 @@ fn a_leader_that_has_said_goodbye_is_needed_until_it_has_replied() {
     links_leader(&mut node, &next);
     let known = node.nodes().find(leader.incarnation()).unwrap();
     let goodbye = Message::Membership(vec![NodeInfo { left: true, ..known.node.clone() }]);
-    let is_released = |effects| told(effects, &leader).contains(&Message::Released);
+    let is_released = |effects| messages_to(effects, &leader).contains(&Message::Released);
     let mut effects = receives(&mut node, &leader, goodbye);
     effects.extend(receives(&mut node, &leader, follows(&[&next, &leader], false)));
     effects.extend(tick(&mut node, NOW.0 + 100));

@@ -42,17 +42,17 @@ pub(crate) fn config() -> Message {
 }
 
 /// Returns the messages to `to`.
-pub(crate) fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
-    let told = effects.into_iter().filter_map(|effect| match effect {
+pub(crate) fn messages_to(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
+    let messages_to = effects.into_iter().filter_map(|effect| match effect {
         Effect::Send { to: whom, message } if whom == to.incarnation() => Some(message),
         _ => None,
     });
-    told.collect()
+    messages_to.collect()
 }
 
 /// The session of the sync that is requested from `to`.
 pub(crate) fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
-    told(effects, to).into_iter().find_map(|message| match message {
+    messages_to(effects, to).into_iter().find_map(|message| match message {
         Message::Sync { session, body: SyncBody::Request(_), .. } => Some(session),
         _ => None,
     })
@@ -79,10 +79,11 @@ fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
         links(&mut node, &third());
         receives(&mut node, &third(), report.clone());
         let effects = tick(&mut node, now);
-        let passed_on = told(effects, &peer()).into_iter().find_map(|message| match message {
-            Message::Report { about, seen, .. } if about == origin => Some(seen),
-            _ => None,
-        });
+        let passed_on =
+            messages_to(effects, &peer()).into_iter().find_map(|message| match message {
+                Message::Report { about, seen, .. } if about == origin => Some(seen),
+                _ => None,
+            });
         assert_eq!(passed_on, Some(seen.clone()), "at {now}");
         node.handle(NOW, Event::Unlinked { peer: third(), closed: true });
         node.handle(NOW, Event::Dialled { address: String::new(), met: DialResult::Closed });
@@ -110,16 +111,19 @@ fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
 }
 
 #[test]
-fn a_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
+fn an_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-    let is_asked = |effects, to: &NodeId| session(effects, to).is_some();
+    let is_requested = |effects, to: &NodeId| session(effects, to).is_some();
     let joined = || Message::Join(JoinState::Joined);
     links(&mut node, &peer());
     links(&mut node, &third());
     receives(&mut node, &peer(), joined());
     let effects = receives(&mut node, &third(), joined());
-    assert!(is_asked(effects.clone(), &peer()) && is_asked(effects, &third()), "each for a part");
+    assert!(
+        is_requested(effects.clone(), &peer()) && is_requested(effects, &third()),
+        "each for a part"
+    );
 
     let table = TableId::of("t");
     let apart = Message::MergeBlocked { table, nodes: 1, lowest: "peer".into(), must_block: true };
@@ -128,7 +132,7 @@ fn a_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut effects = links(&mut node, &third());
     effects.extend(receives(&mut node, &third(), joined()));
     effects.extend(tick(&mut node, 3_000));
-    assert!(is_asked(effects, &third()));
+    assert!(is_requested(effects, &third()));
 }
 
 #[test]
@@ -252,7 +256,7 @@ fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
 }
 
 #[test]
-fn no_writer_waits_for_a_unresponsive_peer_until_it_is_heard_or_linked_again() {
+fn no_writer_waits_for_an_unresponsive_peer_until_it_replies_or_is_linked_again() {
     let mut node = begun();
     links(&mut node, &peer());
     let silent = |is_silent| {
@@ -334,5 +338,5 @@ fn a_deferred_list_of_links_is_relayed_after_the_timeout() {
         Message::Membership(nodes) => nodes.iter().any(is_new_list),
         _ => false,
     };
-    assert!(told(time_out_third(&mut node), &fifth).iter().any(has_new_list));
+    assert!(messages_to(time_out_third(&mut node), &fifth).iter().any(has_new_list));
 }

@@ -21,7 +21,7 @@ macro_rules! scripts {
 scripts! {
     a_broken_link_in_the_middle_of_a_sync,
     a_delete_becomes_stable,
-    a_initial_sync_in_parts,
+    an_initial_sync_in_parts,
     a_first_sync_cut_off,
     a_held_table_is_approved,
     a_hidden_owner,

@@ -19,9 +19,13 @@ fn responder(count: u32) -> Node<Memory> {
     }
     links(&mut node, &peer());
     let (seen, rest, live_beyond, checksums, reclaimed) = Default::default();
-    let ask =
+    let sync_request =
         SyncRequest { seen, rest, live_beyond, checksums, reclaimed, purpose: SyncPurpose::Merge };
-    receives(&mut node, &peer(), Message::Sync { table, session: 1, body: SyncBody::Request(ask) });
+    receives(
+        &mut node,
+        &peer(),
+        Message::Sync { table, session: 1, body: SyncBody::Request(sync_request) },
+    );
     node
 }
 

@@ -178,7 +178,7 @@ impl Names {
 
     fn sync(&self, body: &SyncBody) -> String {
         match body {
-            SyncBody::Request(ask) => self.sync_request(ask),
+            SyncBody::Request(sync_request) => self.sync_request(sync_request),
             SyncBody::NeedOrigins { parts } => format!("ask with more origins: parts {parts:?}"),
             SyncBody::Begin(begin) => {
                 let seen = begin.seen.iter();
@@ -199,18 +199,18 @@ impl Names {
         }
     }
 
-    fn sync_request(&self, ask: &SyncRequest) -> String {
-        let purpose = match ask.purpose {
+    fn sync_request(&self, sync_request: &SyncRequest) -> String {
+        let purpose = match sync_request.purpose {
             SyncPurpose::Merge => "ask".to_string(),
             SyncPurpose::InitialSync { index, of } => format!("ask for part {} of {of}", index + 1),
             SyncPurpose::Preview => "ask for a look".to_string(),
         };
-        let rest = if ask.rest.is_some() { " and a sum of others" } else { "" };
+        let rest = if sync_request.rest.is_some() { " and a sum of others" } else { "" };
         format!(
             "{purpose}, seen {}{rest}, live beyond that {}, values {}",
-            self.vector(&ask.seen),
-            self.dot_sets(&ask.live_beyond),
-            list(ask.checksums.values().map(|sum| self.sum(*sum).to_string()))
+            self.vector(&sync_request.seen),
+            self.dot_sets(&sync_request.live_beyond),
+            list(sync_request.checksums.values().map(|sum| self.sum(*sum).to_string()))
         )
     }
 
@@ -346,11 +346,11 @@ impl Names {
     fn troubles(&self, process: &Process, id: TableId) -> Vec<String> {
         let mut lines = Vec::new();
         let views = process.node.table_views();
-        for held in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
-            let preview = held.preview.as_ref();
+        for blocked in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
+            let preview = blocked.preview.as_ref();
             let would = preview.map_or(String::new(), |(p, _)| format!(": {}", self.preview(p)));
-            let apart = if held.is_diverged { "is apart from" } else { "may be apart from" };
-            lines.push(format!("  {apart} {}{would}", self.node(held.peer)));
+            let apart = if blocked.is_diverged { "is apart from" } else { "may be apart from" };
+            lines.push(format!("  {apart} {}{would}", self.node(blocked.peer)));
         }
         process.with(id, |table| {
             for waits in table.unresolved(b"", 100) {

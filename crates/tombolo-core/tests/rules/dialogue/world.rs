@@ -157,11 +157,11 @@ impl World {
     /// before.
     fn link(&mut self, a: &str, b: &str) {
         let ends = [(a, b), (b, a)];
-        let told = ends.map(|(_, peer)| {
+        let handshakes = ends.map(|(_, peer)| {
             let peer = self.node(peer);
             (peer.id.clone(), peer.node.nodes().to_gossip())
         });
-        for ((name, peer), (id, nodes)) in ends.into_iter().zip(told) {
+        for ((name, peer), (id, nodes)) in ends.into_iter().zip(handshakes) {
             self.lanes.insert((name.to_string(), peer.to_string()), VecDeque::new());
             self.event(name, Event::Linked { peer: id.clone(), site: String::new(), nodes });
             if self.node(name).dialling.remove(peer) {
