@@ -42,13 +42,13 @@ impl TableConfigMismatch {
     }
 }
 
-/// Error of declaring a table. Nothing was changed.
+/// An error from creating or restoring a table. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CreateTableError {
-    /// The declaration is invalid.
+    /// The config is invalid.
     #[error(transparent)]
     Invalid(#[from] TableConfigError),
-    /// The table is declared differently.
+    /// The table exists with another config.
     #[error(transparent)]
     Mismatch(Box<TableConfigMismatch>),
     /// The table was dropped after the snapshot from which it is being restored.
@@ -111,8 +111,8 @@ pub enum AdminError {
     /// Too many tables with different names have been dropped. The cluster remembers every dropped
     /// name permanently, and has reached its limit.
     #[error(
-        "the cluster remembers at most {MAX_DROPPED_NAMES} names of dropped tables, and has reached \
-         that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
+        "the cluster remembers at most {MAX_DROPPED_NAMES} names of dropped tables, and has \
+         reached that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
     )]
     TooMany(String),
     /// The new table configuration is invalid.

@@ -10,8 +10,9 @@
 //! have read it. So the backlog is empty while the readers keep up.
 //!
 //! The backlog has a limit too, beyond which a reader gets [`TooOld`](super::TooOld). The largest
-//! step does not count towards the limit. A step is all that happens under one hold of the table's
-//! lock, such as a transaction, so no reader can take its first change before the last one is made.
+//! step does not count towards the limit. A step is all that happens under one acquisition of the
+//! table's lock, such as a transaction, so no reader can take its first change before the last one
+//! is made.
 
 use super::{KeyChange, size};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -24,7 +25,7 @@ pub type ShrinkChange = fn(&mut KeyChange);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct BacklogReader(u64);
 
-/// The changes that have left the feed, and that a reader still needs.
+/// The changes that have left the feed, but that a reader has not read yet.
 #[derive(Default, Debug)]
 pub(super) struct Backlog {
     /// The number of the last change that each reader has read.
@@ -34,7 +35,7 @@ pub(super) struct Backlog {
     /// Invariant: the numbers have no gaps, and the feed's oldest change follows the last one.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
-    /// Bytes that the present step has added.
+    /// Bytes that the current step has added.
     step_bytes: usize,
     /// The highest value of `step_bytes` since the backlog was last empty.
     largest_step: usize,
@@ -55,7 +56,7 @@ impl Backlog {
         self.free_read();
     }
 
-    /// Notes that `reader` has the changes up to the number `read`.
+    /// Records that `reader` has the changes up to the number `read`.
     pub(super) fn advance(&mut self, reader: BacklogReader, read: u64) {
         self.readers.entry(reader).and_modify(|position| *position = read);
         self.free_read();
@@ -81,7 +82,7 @@ impl Backlog {
         }
     }
 
-    /// Notes that the table's lock is released, so that the readers can run.
+    /// Records that the table's lock is released, so that the readers can run.
     pub(super) fn end_step(&mut self) {
         self.step_bytes = 0;
     }

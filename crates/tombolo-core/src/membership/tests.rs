@@ -104,12 +104,12 @@ fn of_a_linked_process_only_its_own_report_counts() {
     c.linked_to = alloc::vec![own_successor.id.incarnation()];
     c.links_version = 1;
     nodes.learn(&c);
-    // The liar speaks for the other peer, too.
+    // The faulty peer also makes reports about the other peer.
     let lie = NodeInfo { left: true, address: "liar:1".to_string(), links_version: 9, ..c };
     nodes.learn_from_others(&NodeInfo { id: b.id.clone(), ..lie });
     assert_eq!(nodes.superseded_by(), None);
     assert_eq!(nodes.named("b").unwrap().node, b);
-    // Once its link is gone, it may really have said goodbye, or have other links. Another link
+    // Once its link is gone, the process may really have left, or have other links. A new link
     // refutes both.
     nodes.unlinked(&b.id);
     let linked_to = alloc::vec![own_successor.id.incarnation()];
@@ -139,7 +139,7 @@ fn restarts_of_a_linked_process_are_remembered_until_the_link_is_gone() {
     nodes.linked(&b);
     let newest = node_info("b", 3);
     nodes.learn_from_others(&newest);
-    // Another peer has not heard of the second restart yet.
+    // Another peer does not know of the second restart yet.
     nodes.learn_from_others(&node_info("b", 2));
     nodes.unlinked(&b.id);
     assert_eq!(nodes.named("b").unwrap().node, newest);
@@ -180,14 +180,14 @@ fn a_node_that_is_down_is_awaited_until_it_is_forgotten_and_again_when_it_links(
     assert_eq!(nodes.awaited().len(), 1);
 }
 
-/// Has a node learn all that another tells.
+/// Lets one node learn everything that another gossips.
 fn gossip_to(report: &mut MembershipList, sender: &MembershipList) {
     for node in sender.to_gossip() {
         report.learn(&node);
     }
 }
 
-/// Passes on what `from` tells until there is nothing new for either.
+/// Exchanges gossip until neither node learns anything new.
 fn exchange(one: &mut MembershipList, other: &mut MembershipList) {
     for _ in 0..3 {
         gossip_to(other, one);
@@ -225,7 +225,7 @@ fn the_outdated_report_of_a_node_that_was_away_takes_no_goodbye_back() {
     }
     gone.leave();
     gossip_to(&mut one, &gone);
-    // Nobody keeps those that said goodbye for ever.
+    // Nodes that have left are not remembered for ever.
     one.forget("gone", |_| false).unwrap();
     exchange(&mut away, &mut one);
     assert!(one.awaited().len() == 1 && away.awaited().len() == 1);

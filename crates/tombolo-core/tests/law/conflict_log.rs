@@ -1,6 +1,7 @@
-//! The ledger: what merges discarded is noted, and nothing that a writer had seen.
+//! The conflict log has exactly the versions that merges discarded, and none that a writer had
+//! seen.
 
-use super::{LEFT, Turn, config, gaps, told, turns};
+use super::{LEFT, Turn, config, gaps, received, turns};
 use crate::replica::history::{History, history};
 use crate::replica::oracle::winners;
 use crate::replica::setup::{Setup, any_setup};
@@ -9,10 +10,10 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tombolo_core::{Dot, Outcome};
 
-/// Room for a handful of conflicts.
+/// A conflict log limit that fits only a handful of conflicts.
 const LITTLE: usize = 1_000;
 
-/// The dots that a replica noted as discarded.
+/// The dots that a replica has logged as discarded.
 fn discarded(replica: &Replica) -> BTreeSet<Dot> {
     let noted = replica.table.conflict_log().iter();
     let noted = noted.filter(|conflict| conflict.outcome == Outcome::Discarded);
@@ -24,8 +25,8 @@ fn overwritten(history: &History) -> BTreeSet<Dot> {
     history.ops.iter().flatten().flat_map(|op| op.replaces.iter().copied()).collect()
 }
 
-fn all_told(history: &History, turns: &[Turn]) -> Replica {
-    let mut replica = told(history, LEFT, turns);
+fn with_all_ops(history: &History, turns: &[Turn]) -> Replica {
+    let mut replica = received(history, LEFT, turns);
     replica.deliver_all(&history.ops);
     replica
 }
@@ -38,7 +39,7 @@ proptest! {
         history in history(Just(Setup::last_writer_wins())),
         turns in turns(),
     ) {
-        let replica = all_told(&history, &turns);
+        let replica = with_all_ops(&history, &turns);
         let noted = discarded(&replica);
         let seen = overwritten(&history);
         let winners = winners(history.ops.iter().flatten());
@@ -48,7 +49,7 @@ proptest! {
             value && winner.dot != op.entry.dot && !seen.contains(&op.entry.dot)
         };
         for op in history.ops.iter().flatten().filter(lost) {
-            // An event with the same value as one that stayed is not lost.
+            // A version with the same value as the winner is not lost.
             let same = |other: &&Op| {
                 other.key == op.key
                     && other.entry.dot != op.entry.dot
@@ -60,13 +61,13 @@ proptest! {
         }
     }
 
-    /// Of what comes by ops: a sync does not tell what the writers had seen.
+    /// This holds only for ops, because a sync does not say what the writers had seen.
     #[test]
     fn overwritten_values_do_not_stay_in_the_conflict_log(
         history in history(any_setup()),
         turns in turns(),
     ) {
-        let noted = discarded(&all_told(&history, &turns));
+        let noted = discarded(&with_all_ops(&history, &turns));
         let seen = overwritten(&history);
         prop_assert_eq!(noted.intersection(&seen).collect::<Vec<_>>(), Vec::<&Dot>::new());
     }

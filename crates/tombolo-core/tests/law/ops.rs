@@ -1,6 +1,6 @@
-//! Ops alone: in any order, with gaps that syncs fill, more than once.
+//! Laws of ops: they commute, may be repeated, and leave gaps that syncs close.
 
-use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
+use super::{LEFT, RIGHT, Turn, config, gaps, received, turns};
 use crate::replica::history::{History, history};
 use crate::replica::oracle::expected;
 use crate::replica::responses::exchange;
@@ -10,16 +10,16 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Incarnation, SyncGoal};
 
-/// A replica that gets the ops in the order of `turns`, and in the end those that were left out.
+/// Returns a replica that gets the ops in the order of `turns`, and then all remaining ops.
 fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
-    let mut replica = told(history, id, turns);
+    let mut replica = received(history, id, turns);
     replica.deliver_all(&history.ops);
     replica.check_counts();
     replica
 }
 
-/// Two replicas that got all ops in different orders hold the same, before and after what expires
-/// has expired; and that is what the rules say.
+/// Two replicas that got all ops in different orders have the same content, before and after values
+/// expire. That content is what the oracle computes.
 fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
     let mut left = taken_in(history, LEFT, turns);
     let mut right = taken_in(history, RIGHT, others);
@@ -34,7 +34,7 @@ fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
 
 /// The ops that were dropped come by syncs with their origins.
 fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
-    let mut gapped = told(&history, LEFT, turns);
+    let mut gapped = received(&history, LEFT, turns);
     for origin in order {
         exchange(&mut gapped, &mut history.origins[*origin], SyncGoal::Merge);
     }
@@ -42,7 +42,8 @@ fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
     gapped.age();
     entire.age();
     assert_eq!(gapped.values(), entire.values());
-    // A sync leaves tombstones to stability: where siblings took their place, they are still there.
+    // A sync does not remove tombstones. They stay until they are stable, even beside later
+    // siblings.
     let gapped = gapped.snapshot();
     let entire = entire.snapshot();
     assert_eq!(gapped.seen, entire.seen);
@@ -100,10 +101,10 @@ proptest! {
             } else {
                 replica.deliver(&history.ops, origin);
             }
-            if replica.told.is_empty() {
+            if replica.received.is_empty() {
                 continue;
             }
-            let op = again.get(&replica.told).clone();
+            let op = again.get(&replica.received).clone();
             let from = op.entry.dot.origin;
             let before = (replica.snapshot(), replica.table.ack_for(from));
             replica.apply_op(&op);
@@ -112,7 +113,8 @@ proptest! {
         }
     }
 
-    /// Rule 10: whenever a node learns that an owner was superseded.
+    /// The result is the same whenever a node learns that an owner was superseded
+    /// (rule "Hidden owners").
     #[test]
     fn records_of_superseded_owners_are_removed_in_any_order_of_events(
         history in history(Just(Setup::hiding())),
@@ -121,10 +123,10 @@ proptest! {
         gone in 0usize..3,
     ) {
         let gone = ORIGINS[gone];
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         left.table.supersede(gone);
         left.deliver_all(&history.ops);
-        let mut right = told(&history, RIGHT, &others);
+        let mut right = received(&history, RIGHT, &others);
         right.deliver_all(&history.ops);
         right.table.supersede(gone);
         left.age();

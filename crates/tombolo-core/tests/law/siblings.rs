@@ -1,7 +1,7 @@
-//! Rule 8: what may be resolved, and what an outcome replaces. Rule 10: what a writer does not
-//! see, it does not replace.
+//! Which siblings may be resolved, and what a resolution replaces (rule "Siblings"). A write keeps
+//! the hidden values that its writer does not see (rule "Hidden owners").
 
-use super::{LEFT, Turn, config, gaps, told};
+use super::{LEFT, Turn, config, gaps, received};
 use crate::replica::history::{History, history};
 use crate::replica::setup::{Setup, altered, plain};
 use crate::replica::{ORIGINS, Replica};
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tombolo_core::{Change, Dot, Entry, Incarnation, Millis, ResolvableKey};
 
-/// Nothing that a history writes has expired.
+/// A time at which no value of a history has expired.
 const NOW: Millis = Millis(1_000);
 
 fn siblings() -> impl Strategy<Value = Setup> {
@@ -21,9 +21,9 @@ fn dots(entries: &[Entry]) -> BTreeSet<Dot> {
     entries.iter().map(|entry| entry.dot).collect()
 }
 
-/// A replica that got some ops, and hides the records of all but some owners if it hides any.
+/// Returns a replica that has got some ops. If its table hides owners, only some of them are up.
 fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
-    let mut replica = told(history, LEFT, turns);
+    let mut replica = received(history, LEFT, turns);
     if history.setup.hides {
         let up = ORIGINS.into_iter().zip(up).filter(|(_, up)| *up).map(|(id, _)| id);
         replica.table.set_owners(Some(up.chain([LEFT]).collect()));
@@ -31,14 +31,14 @@ fn replica(history: &History, turns: &[Turn], up: [bool; 3]) -> Replica {
     replica
 }
 
-/// The values that a key holds, but for those named.
+/// The values of a key, except for the given ones.
 fn without(replica: &Replica, key: &[u8], gone: &BTreeSet<Dot>) -> BTreeSet<Dot> {
-    let held = replica.values().remove(key).unwrap_or_default();
-    dots(&held).difference(gone).copied().collect()
+    let stored = replica.values().remove(key).unwrap_or_default();
+    dots(&stored).difference(gone).copied().collect()
 }
 
-/// Returns true if every member is known to have an event: its report covers the event, and this
-/// replica has seen all of that report.
+/// Returns true if every node is known to have a version: its report covers the version, and this
+/// replica has seen all writes of that report.
 fn reported(replica: &Replica, history: &History, at: &[usize; 3], dot: Dot) -> bool {
     (0..ORIGINS.len()).all(|node| {
         let seen = &history.seen[node][at[node].min(history.seen[node].len() - 1)];
@@ -46,7 +46,7 @@ fn reported(replica: &Replica, history: &History, at: &[usize; 3], dot: Dot) -> 
     })
 }
 
-/// Rule 10: a value that is written again keeps its owner, unless that is down.
+/// A value that is written again keeps its owner, unless that owner is down (rule "Hidden owners").
 #[test]
 fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
@@ -62,10 +62,10 @@ fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
     assert_eq!(nodes[2].table.owner_of_copy(&is_resolution.entry), None);
 }
 
-/// Rule 8: two leaders resolve the same siblings while neither hears the other. Their outcomes are
-/// left as they are, until a value comes that is none.
+/// Two leaders resolve the same siblings during a partition. Their resolutions stay as siblings,
+/// until an ordinary value joins them (rule "Siblings").
 #[test]
-fn outcomes_are_not_resolved_again() {
+fn resolutions_are_not_resolved_again() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let values: [&[u8]; 3] = [b"x", b"y", b"z"];
     let put = |at: usize| Change::Put { value: values[at], expires: None, owner: None };
@@ -120,7 +120,7 @@ proptest! {
             let wins = history.setup.last_writer_wins[usize::from(left.config_version)];
             let after = without(&left, &key, &BTreeSet::new());
             if wins {
-                // Under last writer wins, the outcome stays alone.
+                // Under `last_writer_wins`, only one resolution stays.
                 prop_assert_eq!(after, keep.then_some(op.entry.dot).into_iter().collect());
             } else {
                 others.extend(keep.then_some(op.entry.dot));
@@ -136,7 +136,7 @@ proptest! {
         turns in gaps(),
         value in 0u8..4,
     ) {
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         for key in left.snapshot().entries.into_keys() {
             let siblings = left.table.visible(&key, NOW);
             let resolvable = ResolvableKey { key: key.clone().into(), siblings };
@@ -149,7 +149,7 @@ proptest! {
         }
     }
 
-    /// An event that is not stable may turn out to be overwritten, and an outcome was decided
+    /// A version that is not stable may turn out to be overwritten, and a resolution is decided
     /// already.
     #[test]
     fn resolvable_are_all_siblings_that_every_node_has_and_nobody_resolved(
@@ -158,7 +158,7 @@ proptest! {
         at in [0usize..60, 0usize..60, 0usize..60],
         limit in 1usize..4,
     ) {
-        let mut left = told(&history, LEFT, &turns);
+        let mut left = received(&history, LEFT, &turns);
         left.table.set_nodes(ORIGINS.into_iter().collect());
         for (node, at) in at.iter().enumerate() {
             let seen = &history.seen[node][(*at).min(history.seen[node].len() - 1)];
@@ -181,7 +181,7 @@ proptest! {
         for resolvable in &found {
             prop_assert_eq!(&resolvable.siblings, &left.table.visible(&resolvable.key, NOW));
         }
-        // Those that wait for somebody are not judged again, until another sibling comes.
+        // Unresolved conflicts are not passed to the policy again until another sibling arrives.
         for resolvable in &found {
             prop_assert!(left.table.alarm(resolvable, NOW, "differ"));
         }
@@ -204,14 +204,14 @@ proptest! {
         delete in any::<bool>(),
     ) {
         let mut left = replica(&history, &turns, up);
-        for (key, held) in left.snapshot().entries {
+        for (key, stored) in left.snapshot().entries {
             let sees = |owner: Incarnation| {
                 let index = ORIGINS.iter().position(|id| *id == owner);
                 !history.setup.hides || index.is_none_or(|index| up[index])
             };
             let seen: Vec<Entry> =
-                held.iter().filter(|entry| sees(entry.as_ref().owner())).cloned().collect();
-            let hidden: BTreeSet<Dot> = dots(&held).difference(&dots(&seen)).copied().collect();
+                stored.iter().filter(|entry| sees(entry.as_ref().owner())).cloned().collect();
+            let hidden: BTreeSet<Dot> = dots(&stored).difference(&dots(&seen)).copied().collect();
             let put = Change::Put { value: &[9], expires: None, owner: None };
             let change = if delete { Change::Delete } else { put };
             let Some(op) = left.write(NOW, &key, change) else {

@@ -1,6 +1,6 @@
-//! Snapshots: a table that begins with the record of another.
+//! Snapshots: a table that is restored from the snapshot of another.
 
-use super::{LEFT, RIGHT, config, gaps, told};
+use super::{LEFT, RIGHT, config, gaps, received};
 use crate::replica::Replica;
 use crate::replica::history::history;
 use crate::replica::setup::any_setup;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tombolo_core::{Chunk, ChunkKey, Entry, Millis, ReplayStep, Store, SyncBody, VersionVector};
 
-/// The pieces of a whole record.
+/// The messages of a complete snapshot.
 fn record(replica: &Replica) -> Vec<SyncBody> {
     let (mut pieces, closing) = replica.table.record();
     let mut keys: BTreeMap<Box<[u8]>, Vec<Entry>> = BTreeMap::new();
@@ -27,12 +27,12 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_whole_record_makes_the_table_that_was_recorded_and_a_part_claims_nothing(
+    fn a_complete_snapshot_restores_the_table_and_a_partial_one_does_not_advance_seen(
         history in history(any_setup()),
         turns in gaps(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let recorded = told(&history, LEFT, &turns);
+        let recorded = received(&history, LEFT, &turns);
         let pieces = record(&recorded);
         let replay = |pieces: &[SyncBody]| {
             let mut replica = Replica::new(RIGHT, &history.setup);

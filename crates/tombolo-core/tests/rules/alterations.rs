@@ -1,4 +1,4 @@
-//! Alterations of a table: the order of events across them, and the changes that watchers get.
+//! Alterations of a table: the order of versions across them, and the changes that watchers get.
 
 use tombolo_core::{
     BTreeStore, Change, ConfigHistory, Entry, EntryRef, Incarnation, Millis, OpRef, Policy, Table,
@@ -46,7 +46,7 @@ fn alter(table: &mut Table<BTreeStore>) {
     table.adopt(&config, ConfigHistory::default());
 }
 
-fn told(table: &Table<BTreeStore>, since: u64) -> usize {
+fn count_changes(table: &Table<BTreeStore>, since: u64) -> usize {
     let changes = table.changes_since(since, usize::MAX).expect("they are kept");
     assert!(changes.iter().all(|change| change.contested && &*change.key == b"key"));
     changes.len()
@@ -56,7 +56,7 @@ fn told(table: &Table<BTreeStore>, since: u64) -> usize {
 fn an_alteration_publishes_every_contested_key() {
     let (mut table, head) = contested();
     alter(&mut table);
-    assert_eq!(told(&table, head), 1);
+    assert_eq!(count_changes(&table, head), 1);
 }
 
 #[test]
@@ -64,13 +64,13 @@ fn an_alteration_during_a_pause_publishes_too_and_so_does_its_end() {
     let (mut table, head) = contested();
     table.pause();
     alter(&mut table);
-    assert_eq!(told(&table, head), 1);
+    assert_eq!(count_changes(&table, head), 1);
     table.unpause();
-    assert_eq!(told(&table, head), 2);
+    assert_eq!(count_changes(&table, head), 2);
 }
 
 #[test]
-fn another_policy_is_asked_about_what_the_last_one_left_unresolved() {
+fn another_policy_is_applied_to_what_the_last_one_left_unresolved() {
     let (mut table, _) = contested();
     let declared = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     table.adopt(&declared, ConfigHistory::default());
@@ -133,7 +133,7 @@ fn watchers_start_over_once_if_the_time_is_set_back() {
     table.set_wall(earlier);
     assert!(table.changes_since(head, 9).is_err());
 
-    // A transaction writes at the time of its stamp, which is still ahead.
+    // A transaction writes at the time of its timestamp, which is still ahead.
     let head = table.watch();
     table.write(NOW, b"other", change());
     table.set_wall(earlier);

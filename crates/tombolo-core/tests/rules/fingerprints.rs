@@ -1,4 +1,4 @@
-//! Tables that hold different records under equal dots: they are told apart, and mended.
+//! Tables that have different records under equal dots: the difference is detected and repaired.
 
 use tombolo_core::{
     BTreeStore, Change, ConfigHistory, Dot, Entry, EntryRef, FinishStep, Incarnation, Millis,
@@ -30,7 +30,7 @@ fn pair(change: impl Fn(&mut Vec<u8>, &mut Entry)) -> [Table<BTreeStore>; 2] {
     pair
 }
 
-/// Has the first table write `key`, and the second take in what `change` makes of that.
+/// Lets the first table write `key`, and the second table apply the op as `change` has altered it.
 fn write(
     [writer, other]: &mut [Table<BTreeStore>; 2],
     key: &[u8],
@@ -56,8 +56,8 @@ fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
     let mut entire = Vec::new();
     loop {
         let (session, body) = requester.request_sync(peer, SyncGoal::Merge, entire, NOW);
-        let SyncBody::Request(ask) = body else { panic!("a question is an Ask") };
-        match responder.begin_response(me, session, ask) {
+        let SyncBody::Request(sync_request) = body else { panic!("a question is an Ask") };
+        match responder.begin_response(me, session, sync_request) {
             SyncBody::Begin(begin) => break requester.on_begin(peer, session, &begin, NOW),
             SyncBody::NeedOrigins { parts } => entire = parts,
             body => panic!("{body:?}"),

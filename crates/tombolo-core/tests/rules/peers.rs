@@ -11,7 +11,7 @@ fn third() -> NodeId {
     NodeId { name: "third".into(), started: 1 }
 }
 
-/// A node that has begun a cluster.
+/// A node that has bootstrapped a cluster.
 pub(crate) fn begun() -> Node<Memory> {
     let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
@@ -42,17 +42,17 @@ pub(crate) fn config() -> Message {
 }
 
 /// Returns the messages to `to`.
-pub(crate) fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
-    let told = effects.into_iter().filter_map(|effect| match effect {
+pub(crate) fn messages_to(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
+    let messages_to = effects.into_iter().filter_map(|effect| match effect {
         Effect::Send { to: whom, message } if whom == to.incarnation() => Some(message),
         _ => None,
     });
-    told.collect()
+    messages_to.collect()
 }
 
-/// The session of the sync that `to` is asked for.
+/// The session of the sync that is requested from `to`.
 pub(crate) fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
-    told(effects, to).into_iter().find_map(|message| match message {
+    messages_to(effects, to).into_iter().find_map(|message| match message {
         Message::Sync { session, body: SyncBody::Request(_), .. } => Some(session),
         _ => None,
     })
@@ -79,10 +79,11 @@ fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
         links(&mut node, &third());
         receives(&mut node, &third(), report.clone());
         let effects = tick(&mut node, now);
-        let passed_on = told(effects, &peer()).into_iter().find_map(|message| match message {
-            Message::Report { about, seen, .. } if about == origin => Some(seen),
-            _ => None,
-        });
+        let passed_on =
+            messages_to(effects, &peer()).into_iter().find_map(|message| match message {
+                Message::Report { about, seen, .. } if about == origin => Some(seen),
+                _ => None,
+            });
         assert_eq!(passed_on, Some(seen.clone()), "at {now}");
         node.handle(NOW, Event::Unlinked { peer: third(), closed: true });
         node.handle(NOW, Event::Dialled { address: String::new(), met: DialResult::Closed });
@@ -90,7 +91,8 @@ fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
     }
 }
 
-/// The peer may have written something older than a delete before it saw that delete (rule 6).
+/// The peer may have written something older than a delete before it saw that delete
+/// (rule "Stability").
 #[test]
 fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
     let mut node = begun();
@@ -109,16 +111,19 @@ fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
 }
 
 #[test]
-fn a_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
+fn an_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-    let is_asked = |effects, to: &NodeId| session(effects, to).is_some();
+    let is_requested = |effects, to: &NodeId| session(effects, to).is_some();
     let joined = || Message::Join(JoinState::Joined);
     links(&mut node, &peer());
     links(&mut node, &third());
     receives(&mut node, &peer(), joined());
     let effects = receives(&mut node, &third(), joined());
-    assert!(is_asked(effects.clone(), &peer()) && is_asked(effects, &third()), "each for a part");
+    assert!(
+        is_requested(effects.clone(), &peer()) && is_requested(effects, &third()),
+        "each for a part"
+    );
 
     let table = TableId::of("t");
     let apart = Message::MergeBlocked { table, nodes: 1, lowest: "peer".into(), must_block: true };
@@ -127,7 +132,7 @@ fn a_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut effects = links(&mut node, &third());
     effects.extend(receives(&mut node, &third(), joined()));
     effects.extend(tick(&mut node, 3_000));
-    assert!(is_asked(effects, &third()));
+    assert!(is_requested(effects, &third()));
 }
 
 #[test]
@@ -194,7 +199,7 @@ fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
     assert!(!has_unshared(&node));
 }
 
-/// Rule 1: such a process may have a part of a table.
+/// Such a process may have only a part of a table (rule "Joining a cluster").
 #[test]
 fn a_process_that_has_not_joined_is_no_sync_source() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -206,7 +211,8 @@ fn a_process_that_has_not_joined_is_no_sync_source() {
     assert!(session(effects, &peer()).is_some());
 }
 
-/// The first script makes a table. A load balancer would drop the clients of all nodes.
+/// The first script creates a table. If that made the nodes unready, a load balancer would drop all
+/// clients.
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     let mut node = begun();
@@ -217,7 +223,7 @@ fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     assert_eq!(node.unready(NOW), []);
 }
 
-/// Nodes that begin a cluster together have joined before they have filled each other's tables.
+/// Nodes that bootstrap a cluster together have joined before they have synced each other's tables.
 #[test]
 fn a_node_that_bootstraps_a_cluster_is_not_ready_before_its_tables_are_open() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -228,7 +234,8 @@ fn a_node_that_bootstraps_a_cluster_is_not_ready_before_its_tables_are_open() {
     assert_eq!(node.unready(NOW), [UnreadyReason::InitialSync(TableId::of("t"))]);
 }
 
-/// Rule 1: a process serves nobody before it has joined, and goes on when it loses its peers.
+/// A process serves nobody before it has joined, and keeps serving when it loses its peers
+/// (rule "Joining a cluster").
 #[test]
 fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
@@ -249,7 +256,7 @@ fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
 }
 
 #[test]
-fn no_writer_waits_for_a_unresponsive_peer_until_it_is_heard_or_linked_again() {
+fn no_writer_waits_for_an_unresponsive_peer_until_it_replies_or_is_linked_again() {
     let mut node = begun();
     links(&mut node, &peer());
     let silent = |is_silent| {
@@ -274,7 +281,7 @@ fn fourth() -> NodeId {
     NodeId { name: "fourth".into(), started: 1 }
 }
 
-/// Returns the entry of the member `id`, with one version of its list of links.
+/// Returns the entry of the node `id`, with one version of its list of links.
 fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> NodeInfo {
     let address = format!("{}:1", id.name);
     let linked_to = links.iter().map(NodeId::incarnation).collect();
@@ -331,5 +338,5 @@ fn a_deferred_list_of_links_is_relayed_after_the_timeout() {
         Message::Membership(nodes) => nodes.iter().any(is_new_list),
         _ => false,
     };
-    assert!(told(time_out_third(&mut node), &fifth).iter().any(has_new_list));
+    assert!(messages_to(time_out_third(&mut node), &fifth).iter().any(has_new_list));
 }

@@ -1,10 +1,10 @@
 //! Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
-//! (rule 12, "Merging peers").
+//! (rule "Requests to the leader").
 //!
 //! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
 //! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
-//! group that it is part of. If A joined the election as soon as its links were back, B and C
-//! would take no write until the gigabyte had reached A.
+//! group that it is part of. If A joined the election as soon as its links were back, B and C would
+//! take no write until the gigabyte had reached A.
 //!
 //! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
 //! no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
@@ -12,8 +12,8 @@
 //! same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
 //! they elect one leader. The syncs of that election only carry the last few writes.
 //!
-//! Until then, a side goes on executing requests, with two exceptions. In both, the side would
-//! only add a second leader, and serve data that it knows to be outdated:
+//! Until then, a side goes on executing requests, with two exceptions. In both, the side would only
+//! add a second leader, and serve data that it knows to be outdated:
 //!
 //! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
 //!   such as A in the example, unless a client wrote to A. If it has more nodes than the other
@@ -58,8 +58,8 @@ pub(crate) struct PeerMerges {
     deferring: BTreeSet<Incarnation>,
     /// True once this node has merged with a peer whose copy opened before its own.
     has_joined_side: bool,
-    /// True if the table has had a write. An empty table is merged at once, so its first leader
-    /// waits even for peers that defer. The first write then goes to the final leader.
+    /// True if the table has had a write. An empty table merges at once, so its first leader waits
+    /// even for peers that defer. The first write then goes to the final leader.
     has_writes: bool,
 }
 
@@ -69,7 +69,7 @@ struct MergingPeer {
     role: MergeRole,
     /// The end of the wait for the peer, if this node's side has been the larger one.
     wait_ends: Option<Millis>,
-    /// True if the peer was last told that this node defers.
+    /// True if the last `Defer` message to the peer said that this node defers.
     is_deferred_to: bool,
     /// This node's writes after its latest merge with a third side, if one has ended since the two
     /// nodes met. The peer's `CaughtUp` may be older, and then says nothing about these writes.
@@ -87,7 +87,8 @@ enum MergeStage {
     CaughtUp,
 }
 
-/// What this node was when it met a merging peer. That decides whether it waits for the merge.
+/// The situation of this node's copy when it met a merging peer. It decides whether this node waits
+/// for the merge.
 #[derive(PartialEq, Debug)]
 enum MergeRole {
     /// This copy was not open.
@@ -100,9 +101,10 @@ enum MergeRole {
     /// This copy was open, and had no write that the peer lacked. It lacked these writes.
     Behind(VersionVector),
     /// This copy was open, and had writes that the peer lacked, or that another merging peer had
-    /// lacked before. Its side goes on with its own leader.
+    /// lacked before. Its side keeps serving with its own leader.
     Ahead,
-    /// This copy was open, and its side goes on with its own leader for another reason.
+    /// This copy was open, and its side keeps serving for another reason: it has waited long
+    /// enough, or has merged with a third side.
     Independent,
 }
 
@@ -123,8 +125,8 @@ impl PeerMerges {
         self.merging.keys().copied()
     }
 
-    /// Returns true if `peer` is merging, and keeps this node from granting its lease, or from
-    /// executing requests if it leads.
+    /// Returns true if `peer` is merging, and this node must wait for that: it must not grant its
+    /// lease, or execute requests if it leads.
     pub(crate) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
@@ -147,7 +149,7 @@ impl PeerMerges {
             && !self.deferring.contains(&peer)
     }
 
-    /// The peers that serve while this node waits for its merge with them.
+    /// The peers that keep serving while this node waits for its merge with them.
     pub(crate) fn deferred_to(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
     }
@@ -209,7 +211,7 @@ impl PeerMerges {
         }
     }
 
-    /// Notes that `peer` executes no request before the merge has ended, or takes that back.
+    /// Records that `peer` executes no request before the merge has ended, or takes that back.
     pub(crate) fn on_defer(&mut self, peer: Incarnation, defers: bool) {
         if defers {
             self.deferring.insert(peer);
@@ -218,7 +220,7 @@ impl PeerMerges {
         }
     }
 
-    /// Notes that the side of `peer` has this node's writes. Returns true if this node has caught
+    /// Records that the side of `peer` has this node's writes. Returns true if this node has caught
     /// up too, and has said so before.
     pub(crate) fn on_caught_up(&mut self, peer: Incarnation) -> bool {
         self.caught_up.insert(peer);
@@ -226,7 +228,7 @@ impl PeerMerges {
             || self.merging.get(&peer).is_some_and(|it| it.stage == MergeStage::CaughtUp)
     }
 
-    /// Moves each merging peer on as far as the syncs, the reports and its messages allow.
+    /// Advances each merging peer as far as the syncs, the reports and its messages allow.
     pub(crate) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
         self.has_writes = self.has_writes || !node.table.seen().is_empty();
         for peer in self.merging().collect::<Vec<_>>() {
@@ -262,6 +264,7 @@ impl PeerMerges {
     /// Turns `peer` into a merged peer, because both nodes have caught up.
     fn end_merge<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) {
         let ended = self.merging.remove(&peer).expect("the peer is merging");
+        debug_assert!(!self.merged.contains(&peer), "no peer is both merging and merged");
         self.merged.insert(peer);
         self.has_joined_side |= ended.role == MergeRole::OpenedLater;
         if !ended.role.was_closed() && node.election.is_ready(peer) {
@@ -273,7 +276,7 @@ impl PeerMerges {
 }
 
 impl MergingPeer {
-    /// Moves on the stage of the merge with `peer`. Returns true if `CaughtUp` is due now.
+    /// Advances the stage of the merge with `peer`. Returns true if `CaughtUp` must be sent now.
     fn advance_stage<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) -> bool {
         let MergingNode { table, replicated, .. } = node;
         if self.stage == MergeStage::Syncing
