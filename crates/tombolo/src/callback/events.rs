@@ -11,7 +11,6 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
 use tombolo_platform::task;
-use tombolo_status::ClockOffset;
 
 /// Number of events that a listener may be behind before it misses the oldest.
 const KEPT: usize = 1_024;
@@ -113,7 +112,7 @@ pub enum NodeEvent {
         /// Name of the node on that machine. It may be this node.
         node: String,
         /// Offset of the clock from the cluster time.
-        offset: ClockOffset,
+        offset: tombolo_status::ClockOffset,
         /// True if the clock is off by too much, false once it is back within the limit.
         wrong: bool,
     },

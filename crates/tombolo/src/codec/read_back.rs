@@ -22,7 +22,7 @@
 //! A digest cannot show what a value hides from serde, such as a field with `#[serde(skip)]`, or
 //! which of two untagged variants with the same content type was used.
 
-use super::EncodesAs;
+use super::borrow::EncodesAs;
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use std::any::type_name;

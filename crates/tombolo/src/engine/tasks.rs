@@ -51,10 +51,10 @@ pub(crate) fn start(
     backends: Vec<Box<dyn Discovery>>,
 ) {
     let port = accept::Port::new(&engine.life, listener);
-    spawn(engine, |engine| accept::run(engine, port));
+    spawn(engine, |engine| accept::accept_links(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
-    spawn(engine, |engine| dial::run(engine, orders.addresses));
+    spawn(engine, |engine| dial::dial_addresses(engine, orders.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
     spawn(engine, liveness::catch_up_after_pauses);
     spawn(engine, run_syncs);

@@ -3,7 +3,7 @@
 use crate::engine::Engine;
 use tombolo_status::{DiscoveredStatus, DiscoveryStatus, NodeStatus, Reach};
 
-pub(crate) fn of(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
+pub(crate) fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
     let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();

@@ -15,7 +15,11 @@ pub(crate) struct Summary {
     pub(crate) peer_tables: Vec<PeerTables>,
 }
 
-pub(crate) fn of(engine: &Engine, members: &[NodeStatus], tables: &[TableStatus]) -> Summary {
+pub(crate) fn summarize_members(
+    engine: &Engine,
+    members: &[NodeStatus],
+    tables: &[TableStatus],
+) -> Summary {
     let links = engine.mesh().links();
     let linked: BTreeSet<&str> = links.iter().map(|link| link.peer.name.as_str()).collect();
     let refused = engine.links().refused_tables();

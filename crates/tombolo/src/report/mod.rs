@@ -75,7 +75,7 @@ pub(crate) fn of(
     let line = line + &wrong_clocks(&clocks, &engine.me().name);
     let line = line + &remark(&memory, engine.tables().has_caches());
     let line = line + &verdict::of_functions(&tables);
-    let summary = members::of(engine, &members, &tables);
+    let summary = members::summarize_members(engine, &members, &tables);
     Status {
         name: engine.me().name.clone(),
         cluster: engine.admission().local().cluster().to_owned(),
@@ -93,9 +93,9 @@ pub(crate) fn of(
         failover_scope: engine.admission().local().profile.failover_scope,
         missing,
         links: links(engine, &link_views, &lags),
-        discovery: discovery::of(engine, &members),
+        discovery: discovery::discovery_status(engine, &members),
         nodes: members,
-        sites: sites::of(engine),
+        sites: sites::site_statuses(engine),
         tables,
         refusals: engine.admission().refusals(),
         cuts: engine.admission().gate().cuts(),
@@ -107,7 +107,7 @@ pub(crate) fn of(
         joined: summary.joined,
         peer_tables: summary.peer_tables,
         freshness: freshness(engine),
-        paths: paths::of(engine),
+        paths: paths::path_statuses(engine),
         downs: engine.membership().downs().history(),
         long_tasks: engine.callbacks().tasks().long(),
         faults: engine.callbacks().tasks().faults(),

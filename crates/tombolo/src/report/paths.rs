@@ -8,7 +8,7 @@ use tombolo_status::PathStatus;
 const SLOW: u64 = 1_000;
 
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
-pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
+pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
     let doubted = engine.driver().lock().liveness().flapping_members();
     let broken = doubted.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().downs().cause(&peer).unwrap_or_default();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tombolo_status::SiteStatus;
 
-pub(super) fn of(engine: &Engine) -> Vec<SiteStatus> {
+pub(super) fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     let site_of = engine.membership().sites();
     let me = &engine.me().name;
     let Some(own) = site_of.get(me).filter(|own| !own.is_empty()) else { return Vec::new() };

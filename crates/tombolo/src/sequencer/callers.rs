@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 use tombolo_core::{Reply, RequestId};
 
-type Waiting<N> = HashMap<RequestId, oneshot::Sender<(Reply, N)>>;
+type ReplySenders<N> = HashMap<RequestId, oneshot::Sender<(Reply, N)>>;
 
 /// The callers of this node's requests, by request. Each gets a reply, and a note `N` of its back
 /// end. `None` once the node has ended.
-pub(crate) struct Callers<N>(Mutex<Option<Waiting<N>>>);
+pub(crate) struct Callers<N>(Mutex<Option<ReplySenders<N>>>);
 
 /// Takes a caller off the list if it goes away without an answer, and withdraws its request.
 struct Leaving<'c, N, W: FnOnce()> {
@@ -104,6 +104,8 @@ impl<N> Callers<N> {
 }
 
 /// Sorts callers. The order of the map depends on addresses, which a simulation cannot repeat.
-fn in_order<N>(waiting: Option<Waiting<N>>) -> impl Iterator<Item = oneshot::Sender<(Reply, N)>> {
+fn in_order<N>(
+    waiting: Option<ReplySenders<N>>,
+) -> impl Iterator<Item = oneshot::Sender<(Reply, N)>> {
     waiting.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values()
 }

@@ -1,6 +1,7 @@
 //! Topics that stay within one process.
 
-use super::{Subscriber, Topics};
+use super::Topics;
+use super::subscriber::Subscriber;
 use crate::model::debug_as;
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 use crate::table::RawTable;
 use crate::table::span::Span;
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::{Cursor, EntryRef};
+use tombolo_core::EntryRef;
 use tombolo_data::stored;
 
 /// Number of records that a step reads.
@@ -43,7 +43,7 @@ enum At {
     /// Continue after this key, in an ordered table.
     After(Vec<u8>),
     /// Continue at this scan cursor.
-    Cursor(Cursor),
+    Cursor(tombolo_core::Cursor),
 }
 
 impl Content {
@@ -102,7 +102,8 @@ impl Content {
         span: &Span,
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
-        let from = if let At::Cursor(cursor) = &self.at { cursor } else { &Cursor::START };
+        let from =
+            if let At::Cursor(cursor) = &self.at { cursor } else { &tombolo_core::Cursor::START };
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
         let next = table.records().resume(from, table.now(), |key, entry| {

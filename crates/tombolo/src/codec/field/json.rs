@@ -8,15 +8,15 @@ use serde::de::IgnoredAny;
 use std::iter;
 
 /// Returns the field at the end of `steps` in the JSON text `value`.
-pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
+pub(super) fn find_in_json(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     // serde_json does not check the text that it skips for UTF-8.
     let text = std::str::from_utf8(value).ok()?;
     serde_json::from_str::<IgnoredAny>(text).ok()?;
-    scalar(steps.iter().try_fold(text.trim_ascii_start(), child)?)
+    json_scalar(steps.iter().try_fold(text.trim_ascii_start(), json_child)?)
 }
 
 /// Returns the entry or element of the valid JSON `text` that `step` leads to.
-fn child<'a>(text: &'a str, step: &Step) -> Option<&'a str> {
+fn json_child<'a>(text: &'a str, step: &Step) -> Option<&'a str> {
     if let Some(array) = text.strip_prefix('[') {
         return items(array).nth(step.integer?.try_into().ok()?);
     }
@@ -54,7 +54,7 @@ fn is_named(key: &str, name: &str) -> bool {
 }
 
 /// Converts a value whose JSON is known to be valid.
-fn scalar(text: &str) -> Option<Scalar> {
+fn json_scalar(text: &str) -> Option<Scalar> {
     match text.as_bytes().first()? {
         b't' => Some(Scalar::Bool(true)),
         b'f' => Some(Scalar::Bool(false)),

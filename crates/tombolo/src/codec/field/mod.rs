@@ -95,8 +95,8 @@ impl Path {
         // byte.
         let is_ascii = value.first().is_none_or(u8::is_ascii);
         match self.format {
-            Format::Json if is_ascii => json::find(value, &self.steps),
-            _ => msgpack::find(value, &self.steps),
+            Format::Json if is_ascii => json::find_in_json(value, &self.steps),
+            _ => msgpack::find_in_msgpack(value, &self.steps),
         }
     }
 }

@@ -9,20 +9,20 @@ use crate::codec::msgpack::read::{Item, Reader};
 const TIMESTAMP: i8 = -1;
 
 /// Returns the field at the end of `steps` in `value`.
-pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
+pub(super) fn find_in_msgpack(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     let mut value = value;
     for step in steps {
-        value = child(value, step)?;
+        value = msgpack_child(value, step)?;
     }
     let mut reader = Reader { rest: value };
     let item = reader.item()?;
     reader.at_end()?;
-    scalar(item)
+    msgpack_scalar(item)
 }
 
 /// Returns the child of `value` that `step` leads to: the last entry of a map with that key, or an
 /// element of an array.
-fn child<'a>(value: &'a [u8], step: &Step) -> Option<&'a [u8]> {
+fn msgpack_child<'a>(value: &'a [u8], step: &Step) -> Option<&'a [u8]> {
     let mut reader = Reader { rest: value };
     let mut found = None;
     let (children, has_keys) = match reader.item()? {
@@ -48,7 +48,7 @@ fn child<'a>(value: &'a [u8], step: &Step) -> Option<&'a [u8]> {
     found
 }
 
-fn scalar(item: Item<'_>) -> Option<Scalar> {
+fn msgpack_scalar(item: Item<'_>) -> Option<Scalar> {
     match item {
         Item::Bool(bool) => Some(Scalar::Bool(bool)),
         Item::Integer(integer) => Some(Scalar::Number(Number::Integer(integer))),

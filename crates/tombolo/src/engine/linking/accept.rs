@@ -44,7 +44,7 @@ impl Port {
 }
 
 /// Accepts links until the node ends.
-pub(in crate::engine) async fn run(engine: Arc<Engine>, port: Port) {
+pub(in crate::engine) async fn accept_links(engine: Arc<Engine>, port: Port) {
     let silent = Strangers::new(SILENT.0, SILENT.1);
     let speaking = Arc::new(Strangers::new(HANDSHAKES.0, HANDSHAKES.1));
     let parts = Arc::new(Parts::default());

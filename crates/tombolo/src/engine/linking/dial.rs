@@ -30,7 +30,10 @@ const STRAGGLING: Duration = Duration::from_secs(1);
 type Dialled = Result<NodeId, HandshakeError>;
 
 /// Tries once to link with each address that the node machine asks for, and reports the results.
-pub(in crate::engine) async fn run(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
+pub(in crate::engine) async fn dial_addresses(
+    engine: Arc<Engine>,
+    mut addresses: UnboundedReceiver<String>,
+) {
     while let Some(address) = addresses.recv().await {
         let dialler = Arc::clone(&engine);
         engine.spawn(async move {

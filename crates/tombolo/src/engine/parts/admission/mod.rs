@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
 use tombolo_core::Member;
+use tombolo_status::Refusal as RefusalStatus;
 use tombolo_wire::hello::{Hello, Refusal};
 
 /// The state that links pass before they are up.
@@ -107,15 +108,11 @@ impl Admission {
     /// Keeps a refusal for the status, and logs it.
     pub(in crate::engine) fn refused(&self, peer: &str, reason: &str) {
         let at = moment(now());
-        self.refusals.add(tombolo_status::Refusal {
-            at,
-            peer: peer.to_owned(),
-            reason: reason.to_owned(),
-        });
+        self.refusals.add(RefusalStatus { at, peer: peer.to_owned(), reason: reason.to_owned() });
     }
 
     /// Returns the newest refusals, the latest last.
-    pub(crate) fn refusals(&self) -> Vec<tombolo_status::Refusal> {
+    pub(crate) fn refusals(&self) -> Vec<RefusalStatus> {
         self.refusals.all()
     }
 

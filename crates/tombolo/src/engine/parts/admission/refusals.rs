@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use tombolo_status::Refusal;
+use tombolo_status::Refusal as RefusalStatus;
 
 /// Milliseconds after which a repeated refusal is logged again.
 const LOG_AGAIN: u64 = 30_000;
@@ -21,7 +21,7 @@ pub(super) struct Refusals(Mutex<Newest>);
 #[derive(Default)]
 struct Newest {
     /// Each refusal with the time at which it was logged.
-    refusals: VecDeque<(Refusal, u64)>,
+    refusals: VecDeque<(RefusalStatus, u64)>,
     /// The times of the last [`LOGGED`] log lines.
     lines: VecDeque<u64>,
 }
@@ -37,14 +37,14 @@ enum Line {
 
 impl Refusals {
     /// Returns the newest refusals, the latest last.
-    pub(super) fn all(&self) -> Vec<Refusal> {
+    pub(super) fn all(&self) -> Vec<RefusalStatus> {
         self.0.lock().refusals.iter().map(|(refusal, _)| refusal.clone()).collect()
     }
 
     /// Keeps a refusal for the status, and logs it unless it repeats a recent one, or there are too
     /// many.
-    pub(super) fn add(&self, refusal: Refusal) {
-        let Refusal { peer, reason, .. } = refusal.clone();
+    pub(super) fn add(&self, refusal: RefusalStatus) {
+        let RefusalStatus { peer, reason, .. } = refusal.clone();
         match self.0.lock().add(refusal) {
             Line::Refusal => tracing::warn!(peer, "{reason}"),
             Line::Many => tracing::warn!(
@@ -58,7 +58,7 @@ impl Refusals {
 }
 
 impl Newest {
-    fn add(&mut self, refusal: Refusal) -> Line {
+    fn add(&mut self, refusal: RefusalStatus) -> Line {
         let at = crate::clock::millis_at(refusal.at).0;
         let repeated = self.refusals.iter().position(|(known, _)| is_same(known, &refusal));
         // Remove the earlier entry. The refusal is added again below, since the newest must come
@@ -87,7 +87,7 @@ impl Newest {
 }
 
 /// True if two refusals differ only in digits: ports, times and ages change with every attempt.
-fn is_same(one: &Refusal, other: &Refusal) -> bool {
+fn is_same(one: &RefusalStatus, other: &RefusalStatus) -> bool {
     let gist = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
     gist(&one.peer) == gist(&other.peer) && gist(&one.reason) == gist(&other.reason)
 }
@@ -96,9 +96,9 @@ fn is_same(one: &Refusal, other: &Refusal) -> bool {
 mod tests {
     use super::*;
 
-    fn refusal(at: u64, reason: &str) -> Refusal {
+    fn refusal(at: u64, reason: &str) -> RefusalStatus {
         let peer = format!("10.0.0.1:{at}");
-        Refusal {
+        RefusalStatus {
             at: crate::clock::moment(tombolo_core::Millis(at)),
             peer,
             reason: reason.to_owned(),

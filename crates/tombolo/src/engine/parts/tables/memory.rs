@@ -29,7 +29,7 @@ const SLACK: u64 = 2 << 20;
 const REPORT: Duration = Duration::from_millis(20);
 
 /// Least time for which a compaction works before it yields.
-const TURN: Duration = Duration::from_micros(200);
+const COMPACTION_TIME_SLICE: Duration = Duration::from_micros(200);
 
 /// The memory estimate is given only after one in this many expected records has arrived.
 const TELLING: u64 = 20;
@@ -129,7 +129,7 @@ impl Tables {
     /// Moves records whenever the heap has too many gaps, until the node ends.
     pub(in crate::engine) async fn compact(&self) {
         let mut round = 0;
-        let mut turn = Turn::new(TURN);
+        let mut turn = Turn::new(COMPACTION_TIME_SLICE);
         loop {
             let mut compaction = Compaction::next(&mut round).await;
             for table in self.all() {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, Kind, Limits, MemoryUse, NewTable, Table, TableId, Tables};
+use tombolo_core::{Incarnation, Kind, Limits, MemoryUse, NewTable, Table, TableId};
 use tombolo_store::{ConcurrentStore, Order, Records};
 
 /// The index of the tables. Only [`Host`] adds and removes them.
@@ -137,7 +137,7 @@ impl Host {
     }
 }
 
-impl Tables for Host {
+impl tombolo_core::Tables for Host {
     type Store = ConcurrentStore;
 
     fn create(&mut self, new: NewTable<'_>) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tombolo_core::{Cursor, Store, Sweep};
 
 /// Least time for which the upkeep task works on tables before it yields.
-const TURN: Duration = Duration::from_micros(500);
+const GC_TIME_SLICE: Duration = Duration::from_micros(500);
 
 /// Number of rounds of upkeep in which each table at rest is looked at once.
 const REST: usize = 100;
@@ -40,7 +40,7 @@ impl Tables {
         }
         let in_turn = resting.tables.drain(resting.tables.len().saturating_sub(resting.share)..);
         let mut busy: VecDeque<_> = unkept.into_iter().chain(in_turn).collect();
-        let mut turn = Turn::new(TURN);
+        let mut turn = Turn::new(GC_TIME_SLICE);
         while let Some(table) = busy.pop_front() {
             if table.upkeep(may_sweep) {
                 busy.push_back(table);
