@@ -6,7 +6,7 @@
 
 // The module is private in the library. Two of its functions serve other modules there.
 #[allow(dead_code)]
-#[path = "../src/codec/msgpack/mod.rs"]
+#[path = "../src/encoding/msgpack/mod.rs"]
 mod msgpack;
 
 use serde::de::DeserializeOwned;

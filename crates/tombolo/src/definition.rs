@@ -8,10 +8,10 @@
 //! `node.open::<Table<String, String>>("carts")` opens that table with `merge_only`, and stores
 //! text as Redis clients do. A definition that names another policy is refused.
 
-use crate::callback::resolve::{Resolution, Sibling, Version};
-use crate::codec::shape::Shape;
+use crate::callback::functions::{Resolution, Sibling, Version};
 use crate::codec::{Codec, DecodeError, plain};
 use crate::database::Database;
+use crate::encoding::shape::Shape;
 use crate::node::{CreateError, Node};
 use crate::table::RawTable;
 use crate::typed::{Bag, Table};

@@ -1,11 +1,12 @@
 //! Decoders of this crate, for `fuzz/`. They exist only in builds of cargo-fuzz.
 
 use crate::backup::RestoreOptions;
-use crate::codec::field::Path;
-use crate::codec::{decode_value, encode_value, key};
-use crate::mesh::handshake::{self, Local, TIME_LIMIT};
+use crate::codec::{decode_value, encode_value};
+use crate::encoding::field::Path;
+use crate::encoding::key;
 use crate::node::Node;
-use crate::snapshot::{Content, Reader, Writer, message};
+use crate::persistence::snapshot::{Content, Reader, Writer, message};
+use crate::transport::handshake::{self, Local, TIME_LIMIT};
 use std::sync::LazyLock;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
@@ -76,9 +77,9 @@ pub fn record(bytes: &[u8]) {
     }
     let _ = decode_value::<serde_json::Value>(bytes);
     for kind in [tombolo_core::Kind::Set, tombolo_core::Kind::OrderedSet] {
-        let shown = crate::codec::json::show_key(kind, bytes);
+        let shown = crate::encoding::json::show_key(kind, bytes);
         if let Some(Ok(json)) = shown.as_deref().map(serde_json::from_str) {
-            let _ = crate::codec::json::write_key(kind, json, Some(bytes));
+            let _ = crate::encoding::json::write_key(kind, json, Some(bytes));
         }
     }
 }

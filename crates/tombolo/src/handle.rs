@@ -1,10 +1,10 @@
 //! Ownership of a running engine.
 
-use crate::callback::guard::Guard;
+use crate::callback::events::Guard;
 use crate::engine::Engine;
-use crate::model::error::StopReason;
-use crate::strays::Strays;
+use crate::error::StopReason;
 use crate::strict::Strict;
+use crate::table::take::Strays;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;

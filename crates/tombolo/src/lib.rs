@@ -5,35 +5,42 @@
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod backup;
+mod blocking;
 mod builder;
 mod callback;
 mod clock;
 mod codec;
 mod database;
+mod debug;
 mod definition;
+mod driver;
+mod encoding;
 mod engine;
+mod error;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod handle;
-#[cfg(test)]
-mod insider;
+mod leader;
+mod lease;
+mod lifecycle;
+mod links;
+mod membership;
 mod memory;
-mod mesh;
-mod model;
 mod node;
-mod orphans;
-mod patience;
-mod report;
-mod sequencer;
-mod snapshot;
-mod strays;
-#[cfg_attr(not(feature = "strict"), path = "strict/absent.rs")]
+mod persistence;
+#[cfg(test)]
+mod protocol_tests;
+mod pubsub;
+mod receipt;
+mod registry;
+mod schedule;
+mod status_report;
+#[cfg_attr(not(feature = "strict"), path = "strict/disabled.rs")]
 mod strict;
 mod table;
 mod test_cluster;
-mod topics;
+mod transport;
 mod typed;
-mod upkeep;
 mod watch;
 
 pub use builder::NodeBuilder;
@@ -41,16 +48,16 @@ pub use callback::events::{EventStream, NodeEvent};
 pub use codec::{Compact, DecodeError, EncodeError, EncodesAs};
 pub use database::{Counter, Database, List, Lock, LockGuard, Map, Set, SortedSet, Stream, Value};
 pub use definition::{Definition, Handle};
-pub use model::error::{ReadError, StopReason, WriteError};
-pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
-pub use model::start_error::StartError;
-pub use node::departure::NodeDownEvent;
+pub use error::{ReadError, StartError, StopReason, WriteError};
+pub use lease::Lease;
+pub use node::down_hooks::NodeDownEvent;
 pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
-pub use table::dump::DumpError;
-pub use table::freshness::Stale;
-pub use table::lease::Lease;
-pub use table::pause::PauseGuard;
+pub use pubsub::{PublishError, Published, SubscribeError, Subscriber};
+pub use receipt::{Ack, AckTimeout, Acked, Receipt};
+pub use table::PauseGuard;
+pub use table::replication::{DumpError, Stale};
+pub use table::watch::{Cursor, WatchEvent};
 pub use tombolo_core::{
     Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, Refused, TableConfig,
     TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
@@ -61,9 +68,8 @@ pub use tombolo_status as status;
 #[doc(no_inline)]
 pub use tombolo_status::{FailoverScope, Status};
 pub use tombolo_store::CountedSystem;
-pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{Bag, Batch, BeginsWith, Ref, Table, Transaction, Write};
-pub use watch::{Cursor, DatabaseWatch, TableWatch, WatchEvent};
+pub use watch::{DatabaseWatch, TableWatch};
 
 /// Administrative operations, such as altering a table or removing a node. See [`Node::admin`].
 pub mod admin {
@@ -77,7 +83,7 @@ pub mod admin {
 /// [`Table::resolve`] resolves a conflict by hand, and [`Table::conflicts`] lists the values that
 /// merges have discarded.
 pub mod conflict {
-    pub use crate::callback::resolve::{Resolution, Resolver, Sibling, Version};
+    pub use crate::callback::functions::{Resolution, Resolver, Sibling, Version};
     pub use crate::table::conflict::ResolveError;
 }
 
@@ -93,28 +99,28 @@ pub mod testing {
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
 #[cfg(feature = "raw")]
 pub mod raw {
-    pub use crate::backup::capture::{TableCapture, TableExport};
-    pub use crate::backup::database_numbers::DATABASE_NUMBERS;
-    pub use crate::backup::function_texts::FUNCTION_TEXTS;
-    pub use crate::backup::tally::Tally;
-    pub use crate::builder::data_dir::check_data_dir;
+    pub use crate::backup::format::Tally;
+    pub use crate::backup::metadata::DATABASE_NUMBERS;
+    pub use crate::backup::metadata::FUNCTION_TEXTS;
+    pub use crate::backup::save::{TableCapture, TableExport};
+    pub use crate::blocking::{aside, has_stayed_busy, runtime};
     pub use crate::clock::cluster_time;
     pub use crate::memory::Account;
-    pub use crate::model::record::RawRecord;
-    pub use crate::patience::{aside, has_stayed_busy, runtime};
+    pub use crate::persistence::data_dir::check_data_dir;
+    pub use crate::pubsub::LocalTopics;
     #[cfg(feature = "strict")]
     pub use crate::strict::Reservation;
-    pub use crate::table::batch::RawBatch;
+    pub use crate::table::TableInfo;
     pub use crate::table::conflict::Choice;
-    pub use crate::table::convergence::Digest;
-    pub use crate::table::info::TableInfo;
-    pub use crate::table::key_watch::KeyWatch;
-    pub use crate::table::lease_admin::GrantedLease;
-    pub use crate::table::transaction_batch::TransactionBatch;
+    pub use crate::table::leases::GrantedLease;
+    pub use crate::table::read::RawRecord;
+    pub use crate::table::replication::Digest;
+    pub use crate::table::watch::keys::KeyWatch;
+    pub use crate::table::watch::{Filter, Watch};
+    pub use crate::table::write::RawBatch;
+    pub use crate::table::write::TransactionBatch;
     pub use crate::table::write::{Call, ForwardReason, LocalOutcome};
     pub use crate::table::{RawTable, Value};
-    pub use crate::topics::LocalTopics;
-    pub use crate::watch::{Filter, Watch};
     pub use tombolo_core::LeaseId;
     pub use tombolo_data::{
         AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,

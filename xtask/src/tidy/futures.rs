@@ -9,19 +9,22 @@ const FOLDER: &str = "crates/tombolo/src/";
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 12] = [
+const OF_THE_NODE: [&str; 15] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
-    "insider/",
-    "mesh/handshake",
-    "mesh/security.rs",
+    "leader/mod.rs",
+    "links.rs",
+    "membership/",
+    "node/garbage_collection.rs",
     "node/tests.rs",
-    "sequencer/rounds.rs",
-    "snapshot/mod.rs",
-    "strict/duties.rs",
-    "strict/log.rs",
-    "upkeep.rs",
+    "persistence/snapshot.rs",
+    "protocol_tests.rs",
+    "registry/",
+    "schedule.rs",
+    "strict/leader.rs",
+    "transport/handshake/",
+    "transport/security.rs",
 ];
 
 /// Functions of Tokio that panic on a thread without a runtime.

@@ -1,10 +1,11 @@
 //! The order of the modules of every shipped crate, at every depth.
 //!
-//! There is no list of the layers: the modules are in order if their imports form no circle. Up to
+//! Most modules need no list of layers: they are in order if their imports form no circle. Up to
 //! three files may use each other. A circle between the modules of one folder counts all files of
 //! these modules, so that a folder lies wholly above or below each of its neighbours.
 //!
-//! Only the parts of the engine have a list. A part in one file could otherwise use the engine.
+//! Only the components of the engine have a list, [`COMPONENTS`]. It keeps them from using the
+//! engine, and fixes the order in which they may use each other.
 //!
 //! One file of the library is exempt for two imports: see [`TABLE_TO_NODE`].
 
@@ -23,18 +24,10 @@ const NOT_SHIPPED: [&str; 3] =
 /// The crate of the engine.
 const LIBRARY: &str = "crates/tombolo/src/";
 
-/// The modules in `engine/parts/`. Each may only use those before it.
-const PARTS: [&str; 9] = [
-    "life",
-    "callbacks",
-    "tables",
-    "driver",
-    "links",
-    "admission",
-    "upgrade",
-    "discovery",
-    "membership",
-];
+/// The modules whose state the engine owns, and the engine itself. Each may only use those before
+/// it.
+const COMPONENTS: [&str; 7] =
+    ["lifecycle", "callback", "registry", "driver", "links", "membership", "engine"];
 
 /// The modules that `table/mod.rs` of the library may import although they lie above it. The engine
 /// owns all tables, and the handle of a table refers back to the node to reach the leader.
@@ -53,7 +46,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
         let mut imports = modules.imports();
         if folder == LIBRARY {
             imports.retain(|import| !is_table_to_node(import));
-            violations.extend(imports.iter().filter_map(check_part));
+            violations.extend(imports.iter().filter_map(check_component));
         }
         let mut of_files = Edges::new();
         let mut of_neighbours = Edges::new();
@@ -81,25 +74,19 @@ fn is_table_to_node(import: &Import<'_>) -> bool {
     import.from == ["table"] && TABLE_TO_NODE.iter().any(|module| import.to == [*module])
 }
 
-/// Refuses an import by which a part uses the engine, or a part that is not before it.
-fn check_part(import: &Import<'_>) -> Option<Violation> {
+/// Refuses an import by which a component uses a later one.
+fn check_component(import: &Import<'_>) -> Option<Violation> {
     let Import { from, to, file, line, name } = import;
-    let part = part_of(from)?;
-    let place = |part| PARTS.iter().position(|known| *known == part);
-    let (message, remedy) = if place(part).is_none() {
-        (format!("the part `{part}` has no place"), "List it in xtask/src/tidy/layers.rs")
-    } else if *to == ["engine"] || part_of(to).is_some_and(|used| place(used) > place(part)) {
-        (format!("the part `{part}` must not use `{name}`"), "Let the engine coordinate the two")
-    } else {
-        return None;
+    let rank = |module: &[String]| {
+        let top = module.first()?;
+        COMPONENTS.iter().position(|component| component == top)
     };
-    Some(Violation::new(&file.path, *line, message, remedy))
-}
-
-/// The part of the engine that contains a module.
-fn part_of(module: &[String]) -> Option<&str> {
-    let (folder, within) = module.split_at_checked(2)?;
-    within.first().filter(|_| folder == ["engine", "parts"]).map(String::as_str)
+    let user = rank(from)?;
+    let used = rank(to)?;
+    (used > user).then(|| {
+        let message = format!("`{}` must not use `{name}`", COMPONENTS[user]);
+        Violation::new(&file.path, *line, message, "Let the engine coordinate the two")
+    })
 }
 
 /// The two modules of one folder that contain `from` and `to`. `None` if one contains the other.
@@ -195,26 +182,24 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_engine_uses_only_the_parts_before_it() {
-        let with = |part: &str, text: &str| {
+    fn a_component_of_the_engine_uses_only_those_before_it() {
+        let with = |text: &str| {
             let sources = [
-                (format!("engine/parts/{part}.rs"), text),
-                ("lib.rs".to_owned(), "mod engine;"),
-                ("engine/mod.rs".to_owned(), "mod parts; pub struct Engine;"),
-                ("engine/parts/mod.rs".to_owned(), "mod life; mod tables; mod links; mod new;"),
-                ("engine/parts/life.rs".to_owned(), "pub struct Life;"),
-                ("engine/parts/links.rs".to_owned(), "pub struct Links;"),
+                ("lib.rs", "mod engine; mod lifecycle; mod links; mod registry;"),
+                ("engine.rs", "pub struct Engine;"),
+                ("lifecycle.rs", "pub struct Life;"),
+                ("links.rs", "pub struct Links;"),
+                ("registry.rs", text),
             ];
-            let file = |(path, text): (String, &str)| File {
+            let file = |(path, text): (&str, &str)| File {
                 path: format!("{LIBRARY}{path}"),
                 text: text.to_owned(),
             };
             check(&sources.map(file)).len()
         };
-        assert_eq!(with("tables", "use super::life::Life;"), 0);
-        assert_eq!(with("tables", "use super::links::Links;"), 1);
-        assert_eq!(with("tables", "use crate::engine::Engine;"), 1);
-        assert_eq!(with("new", "use super::life::Life;"), 1);
+        assert_eq!(with("use crate::lifecycle::Life;"), 0);
+        assert_eq!(with("use crate::links::Links;"), 1);
+        assert_eq!(with("use crate::engine::Engine;"), 1);
     }
 
     #[test]

@@ -32,19 +32,13 @@
 //! # }
 //! ```
 
-pub(crate) mod capture;
-pub(crate) mod database_numbers;
-mod format;
-pub(crate) mod function_texts;
-mod report;
+pub(crate) mod format;
+pub(crate) mod metadata;
 mod restore;
-mod save;
-#[cfg(feature = "raw")]
-pub(crate) mod tally;
-mod target;
+mod restore_table;
+pub(crate) mod save;
 
-pub use crate::snapshot::Damage;
-pub use capture::BackupError;
-pub use report::{RestoreError, Restored, RestoredTable};
+pub use crate::persistence::snapshot::Damage;
 pub use restore::{Restore, RestoreOptions};
-pub use save::Backup;
+pub use restore_table::{RestoreError, Restored, RestoredTable};
+pub use save::{Backup, BackupError};

@@ -12,23 +12,20 @@
 //! - The texts of Lua functions go with the tables that name them: see `function_texts`.
 //! - The database numbers go with their tables too: see `database_numbers`.
 
-use super::database_numbers::{DATABASE_NUMBERS, parse_number};
 use super::format::{self, Header, Item};
-use super::function_texts::{FUNCTION_TEXTS, RestoredTexts, completes};
-use super::report::{RestoreError, Restored, RestoredTable};
-use super::target::{RestoreMode, Target};
+use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
+use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, Target};
+use crate::blocking::give_way;
 use crate::callback::policy::{describe_missing_function, registered_name};
-use crate::model::debug_as;
+use crate::debug::debug_as;
 use crate::node::Node;
-use crate::patience::give_way;
-use crate::snapshot::{Content, Reader, content};
+use crate::persistence::snapshot::{Content, Reader, content};
 use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::saved::Piece;
-use tombolo_platform::current;
-use tombolo_platform::timer;
+use tombolo_platform::{current, timer};
 use tombolo_wire::BackupTable;
 
 /// Time limit for the peers to confirm a restore, after its last write.

@@ -1,27 +1,18 @@
 //! Rust values as a table's bytes, and fields inside of values.
 
-mod borrow;
-mod compact;
-pub(crate) mod field;
-pub(crate) mod json;
-pub(crate) mod key;
-mod msgpack;
 pub(crate) mod packed;
 pub(crate) mod plain;
 mod read_back;
-pub(crate) mod shape;
-#[cfg(test)]
-mod tests;
 
-pub use crate::model::coding::{DecodeError, EncodeError};
-pub use borrow::EncodesAs;
-pub use compact::Compact;
-
-pub(crate) use msgpack::decode as decode_value;
+pub use crate::encoding::error::{DecodeError, EncodeError};
+pub(crate) use crate::encoding::msgpack::decode as decode_value;
 #[cfg(fuzzing)]
-pub(crate) use msgpack::encode as encode_value;
+pub(crate) use crate::encoding::msgpack::encode as encode_value;
+pub use read_back::{Compact, EncodesAs};
 
-use crate::model::coding::{KeyForm, Unreadable};
+use crate::encoding::error::{KeyForm, Unreadable};
+use crate::encoding::msgpack::{self, read};
+use crate::encoding::{json, key};
 use packed::Packed;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -48,7 +39,7 @@ where
 {
     // Re-encoding gives the stored value the fields and the order of this version of the program.
     let again = || msgpack::encode(Vec::new(), &decode_value::<V>(stored).ok()?).ok();
-    stored == wanted || again().is_some_and(|again| msgpack::same::is_same(&again, wanted))
+    stored == wanted || again().is_some_and(|again| read::is_same(&again, wanted))
 }
 
 /// Encoding of a table's keys and values as MessagePack, except for the keys of an ordered table:
@@ -174,7 +165,7 @@ impl Codec {
             msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause))?;
         // A bag identifies an object by its bytes, which must not depend on the order of fields.
         if self.kind == Kind::Bag
-            && let Some(sorted) = msgpack::same::sorted(&bytes[start..])
+            && let Some(sorted) = read::sorted(&bytes[start..])
         {
             bytes.truncate(start);
             bytes.extend(sorted);
@@ -368,3 +359,6 @@ fn readable<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> impl It
         record.ok()
     })
 }
+
+#[cfg(test)]
+mod tests;

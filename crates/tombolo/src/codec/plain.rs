@@ -3,8 +3,9 @@
 //!
 //! The type chooses the form, not the value. Otherwise the text `1` could be read as a number.
 
-use super::msgpack::{self, read::Item, read::Reader};
 use super::{EncodeError, EncodesAs, read_back};
+use crate::encoding::msgpack::read::{self, Item, Reader};
+use crate::encoding::msgpack::{self, json};
 use serde::de::value::{Error, SeqDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize, forward_to_deserialize_any};
@@ -54,7 +55,7 @@ where
     };
     let nulls = |json: &[u8]| json.windows(4).filter(|word| word == b"null").count();
     if let Some(packed) = (nulls(&bytes) > 0).then(|| packed(value)).flatten() {
-        let exact = msgpack::json::show(&packed, usize::MAX);
+        let exact = json::show(&packed, usize::MAX);
         if exact.is_some_and(|exact| nulls(exact.as_bytes()) < nulls(&bytes)) {
             return Err(EncodeError::unreadable("value", "JSON has only finite numbers"));
         }
@@ -78,7 +79,7 @@ pub(crate) fn stored_like<T: Serialize + DeserializeOwned>(
     let again = |it: &[u8]| packed(&decode::<T>(it).ok()?);
     let is_compound = form::<T>() == Form::Json && matches!(bytes.first(), Some(b'{' | b'['));
     let Some(wanted) = is_compound.then(|| again(&bytes)).flatten() else { return bytes };
-    let is_same = |it: &[u8]| again(it).is_some_and(|it| msgpack::same::is_same(&it, &wanted));
+    let is_same = |it: &[u8]| again(it).is_some_and(|it| read::is_same(&it, &wanted));
     stored.find(|it| it[..] == *bytes || is_same(it)).map_or(bytes, |it| (*it).into())
 }
 

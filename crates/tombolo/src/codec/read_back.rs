@@ -22,10 +22,18 @@
 //! A digest cannot show what a value hides from serde, such as a field with `#[serde(skip)]`, or
 //! which of two untagged variants with the same content type was used.
 
-use super::borrow::EncodesAs;
 use serde::de::value::Error;
-use serde::ser::{self, Error as _, Serialize, Serializer};
+use serde::de::{DeserializeOwned, SeqAccess, Visitor};
+use serde::ser::{self, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::any::type_name;
+use std::borrow::Cow;
+use std::ffi::{CStr, CString};
+use std::fmt;
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of decoded copies that must agree with each other before a value is rejected.
@@ -38,7 +46,7 @@ const MAX_ATTEMPTS: usize = 40;
 
 /// Checks that `decode`, which decodes the bytes of `written`, returns the same value.
 #[inline]
-pub(super) fn check<T, B>(written: &B, decode: impl Fn() -> Result<T, Error>) -> Result<(), Error>
+pub(crate) fn check<T, B>(written: &B, decode: impl Fn() -> Result<T, Error>) -> Result<(), Error>
 where
     T: EncodesAs<B>,
     B: Serialize + ?Sized,
@@ -74,7 +82,7 @@ fn is_primitive<T: ?Sized>() -> bool {
 }
 
 /// Returns true if `S` computes a [`Digest`], either itself or as a wrapper that serde has added.
-pub(super) fn is_digesting<S: Serializer>() -> bool {
+pub(crate) fn is_digesting<S: Serializer>() -> bool {
     type_name::<S::Ok>() == type_name::<Digest>()
 }
 
@@ -316,5 +324,148 @@ impl ser::SerializeMap for CollectionDigest {
 
     fn end(self) -> Result<Digest, Error> {
         Ok(Digest::of_text("map").then(self.sum))
+    }
+}
+
+// MERGED: Borrowed forms of keys and values.
+
+/// A type that encodes to the same bytes as its borrowed form `B`, such as `String` and `str`.
+///
+/// Table methods accept keys and values in any such form, as a `HashMap` does with
+/// [`Borrow`](std::borrow::Borrow). `Borrow` itself does not suffice: an array borrows as a slice,
+/// and the two may have different bytes, or different lengths.
+///
+/// ```compile_fail
+/// # async fn insert(node: tombolo::Node) {
+/// let tokens = node.open::<tombolo::Table<String, [u8; 4]>>("tokens").await.unwrap();
+/// let token: &[u8] = &[1, 2, 3];
+/// tokens.insert("ada", token).await.unwrap(); // not an array of four
+/// # }
+/// ```
+///
+/// Implement it for your own wrapper types if serde writes the same bytes for both forms:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct User(String);
+///
+/// impl tombolo::EncodesAs<str> for User {}
+///
+/// let ages = node.open::<tombolo::Table<User, u32>>("ages").await?;
+/// ages.insert("ada", &36).await?;
+/// assert_eq!(ages.get("ada")?, Some(36));
+/// # Ok(())
+/// # }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be given as `{B}`",
+    note = "pass a reference to a `{Self}`"
+)]
+pub trait EncodesAs<B: ?Sized> {
+    /// Returns `value` as a `B`, so that a write can compare a decoded copy with the original.
+    ///
+    /// With the default, `None`, a write in the form `B` only checks that its bytes decode.
+    fn borrowed_form(_value: &Self) -> Option<&B> {
+        None
+    }
+}
+
+/// Implements [`EncodesAs`] for types that dereference to their borrowed form.
+macro_rules! encodes_as {
+    ($([$($generics:tt)*] $owned:ty => $borrowed:ty;)*) => {
+        $(impl<$($generics)*> EncodesAs<$borrowed> for $owned {
+            fn borrowed_form(value: &Self) -> Option<&$borrowed> {
+                Some(value)
+            }
+        })*
+    };
+}
+
+encodes_as! {
+    [T: ?Sized] T => T;
+    [] String => str;
+    [] CString => CStr;
+    [] PathBuf => Path;
+    [T] Vec<T> => [T];
+    [T: ?Sized] Box<T> => T;
+    [T: ?Sized] Rc<T> => T;
+    [T: ?Sized] Arc<T> => T;
+    [B: ToOwned + ?Sized] Cow<'_, B> => B;
+}
+
+// MERGED: Values in a compact format.
+
+/// A wrapper that stores a value in the compact
+/// [postcard](https://postcard.jamesmunns.com/wire-format) format. Use it if a table's size or
+/// speed matters more than the ability to change its value type.
+///
+/// The stored bytes contain neither field names nor types, so:
+///
+/// - All applications must use exactly the same type `V`. If you add, remove or reorder fields,
+///   existing values become unreadable, or their fields are mixed up.
+/// - `V` must not use serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, or contain
+///   types that need a self-describing format, such as `serde_json::Value`.
+/// - The policy `last_version(FIELD)` cannot find the fields.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+/// use tombolo::Compact;
+///
+/// let places = node.open::<tombolo::Table<String, Compact<(f32, f32)>>>("places").await?;
+/// places.insert("ada", &Compact((51.5, -0.1))).await?;
+/// assert_eq!(places.get("ada")?, Some(Compact((51.5, -0.1))));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+pub struct Compact<V>(pub V);
+
+impl<V: Serialize> Serialize for Compact<V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The postcard bytes of two equal hash maps may differ, so a write compares the content.
+        if is_digesting::<S>() {
+            return serializer.serialize_newtype_struct("Compact", &self.0);
+        }
+        let bytes = postcard::to_stdvec(&self.0).map_err(S::Error::custom)?;
+        serializer.serialize_bytes(&bytes)
+    }
+}
+
+impl<'de, V: DeserializeOwned> Deserialize<'de> for Compact<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Compact<V>, D::Error> {
+        deserializer.deserialize_bytes(CompactVisitor(PhantomData))
+    }
+}
+
+struct CompactVisitor<V>(PhantomData<V>);
+
+impl<'de, V: DeserializeOwned> Visitor<'de> for CompactVisitor<V> {
+    type Value = Compact<V>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value in the compact format")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Compact<V>, A::Error> {
+        // Inside of tagged, untagged and flattened types serde buffers bytes as a list of numbers.
+        let mut bytes = Vec::new();
+        while let Some(byte) = list.next_element()? {
+            bytes.push(byte);
+        }
+        self.visit_bytes(&bytes)
+    }
+
+    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Compact<V>, E> {
+        // Bytes that are left over belong to another type. `postcard::from_bytes` would ignore
+        // them.
+        match postcard::take_from_bytes(bytes).map_err(E::custom)? {
+            (value, []) => Ok(Compact(value)),
+            (_, rest) => Err(E::custom(format_args!("{} bytes are left over", rest.len()))),
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Lists.
 
-use super::place::{Place, expiring, flag, handle, number, ranks};
+use super::key::{Place, expiring, flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::error::{ReadError, WriteError};
 use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,10 +1,10 @@
 //! Locks with a lease.
 
-use super::place::Place;
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::Ack;
-use crate::table::term::Term;
+use super::key::Place;
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::lease::Term;
+use crate::receipt::Ack;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;

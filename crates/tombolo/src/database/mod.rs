@@ -1,31 +1,25 @@
 //! Databases: tables that hold values, counters, collections and locks, each under a key of its
 //! own.
 
-mod counter;
+mod collections;
+mod key;
 mod list;
 mod lock;
-mod map;
-mod place;
-mod set;
-mod sorted_set;
 mod stream;
 mod value;
 
-pub use counter::Counter;
+pub use collections::{Map, Set, SortedSet};
 pub use list::List;
 pub use lock::{Lock, LockGuard};
-pub use map::Map;
-pub use set::Set;
-pub use sorted_set::SortedSet;
 pub use stream::Stream;
-pub use value::Value;
+pub use value::{Counter, Value};
 
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::Ack;
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::receipt::Ack;
 use crate::table::RawTable;
 use crate::typed::{Call, Options, Transaction, Write};
-use place::Place;
+use key::Place;
 use std::time::Duration;
 
 /// A replicated table with the data types of Redis: strings, counters, hashes, sets, sorted sets,

@@ -1,8 +1,8 @@
 //! Streams.
 
-use super::place::{Place, handle};
+use super::key::{Place, handle};
 use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::error::{ReadError, WriteError};
 use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,14 +1,12 @@
 //! Tasks that drive a node: ticks, syncs, upkeep and the watch on its memory.
 
+use super::failure_detection::{self, LinkMonitor};
+use super::{Engine, Orders, connections};
+use crate::blocking::give_way;
 use crate::clock::{steady, wall};
-use crate::engine::linking::{accept, dial};
-use crate::engine::liveness::{self, LinkMonitor};
-use crate::engine::parts::tables::memory::Watch;
-use crate::engine::parts::tables::upkeep::Resting;
-use crate::engine::schedule;
-use crate::engine::{Engine, Orders};
-use crate::mesh::pulse::Pulse;
-use crate::patience::give_way;
+use crate::registry::maintenance::{Resting, Watch};
+use crate::schedule;
+use crate::transport::heartbeat::Pulse;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -50,13 +48,13 @@ pub(crate) fn start(
     pulse: Pulse,
     backends: Vec<Box<dyn Discovery>>,
 ) {
-    let port = accept::Port::new(&engine.life, listener);
-    spawn(engine, |engine| accept::accept_links(engine, port));
+    let port = connections::Port::new(&engine.life, listener);
+    spawn(engine, |engine| connections::accept_links(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
-    spawn(engine, |engine| dial::dial_addresses(engine, orders.addresses));
+    spawn(engine, |engine| connections::dial_addresses(engine, orders.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
-    spawn(engine, liveness::catch_up_after_pauses);
+    spawn(engine, failure_detection::catch_up_after_pauses);
     spawn(engine, run_syncs);
     spawn(engine, run_upkeep);
     engine.spawn_vital(Arc::clone(engine.links.topics()).run());

@@ -4,10 +4,477 @@
 //! accounts. Only data counts for eviction and for the refusal of writes, so no buffer displaces a
 //! key (`docs/internals/decisions/one-budget-for-all-clients.md`).
 
-mod account;
-mod limit;
-mod loan;
+pub(crate) mod warnings;
 
-pub use account::Account;
-pub(crate) use limit::Memory;
-pub(crate) use loan::Loan;
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::{fmt, io};
+use tombolo_core::MAX_RECORD;
+use tombolo_data::Pressure;
+use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
+
+// MERGED: The memory limit of a node, and the sums of its accounts.
+
+/// Bytes that clients may always hold, however low the limit is.
+const LEAST_FOR_CLIENTS: usize = 8 << 20;
+
+/// Bytes that removals may borrow however low the limit is, if the process may have them.
+const LEAST_FOR_LOANS: usize = 512 << 20;
+
+/// Returns the bytes of the records of this process.
+#[inline]
+fn records() -> usize {
+    tombolo_platform::current().own_records(allocated_records())
+}
+
+/// The state of an [`Account`](crate::memory::Account).
+struct Entry {
+    number: u64,
+    bytes: AtomicUsize,
+    /// Bytes that are not allocated yet.
+    promised: AtomicUsize,
+    is_closed: AtomicBool,
+    /// `None` if the account is never closed.
+    on_close: Option<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl Entry {
+    fn size(&self) -> usize {
+        self.bytes.load(Relaxed) + self.promised.load(Relaxed)
+    }
+}
+
+/// The memory limit of a node, which all its tables check.
+///
+/// Only writes of this node's clients are refused. Writes that come from peers are always taken in,
+/// because all nodes must hold the same data. So the limit has to leave room for them.
+#[derive(Default)]
+pub(crate) struct Memory {
+    /// Memory limit in bytes, at which writes that need more memory are refused. `u64::MAX` means
+    /// no limit.
+    limit: AtomicU64,
+    /// Bytes allocated for anything but records and clients, as of the last measurement.
+    rest: AtomicU64,
+    /// Bytes that the buffers of clients and links may have taken then.
+    buffers: AtomicUsize,
+    /// Resident bytes that are not allocated, as of the last measurement.
+    gaps: AtomicUsize,
+    /// Number of records that were evicted.
+    evicted: AtomicU64,
+    /// All accounts, by their numbers.
+    accounts: Mutex<HashMap<u64, Arc<Entry>>>,
+    /// Number of accounts that were ever opened.
+    opened: AtomicU64,
+    /// Sum of the bytes of all accounts, the promised ones included.
+    claimed: AtomicUsize,
+    /// Held by an account between its look at the room and its claim.
+    trying: Mutex<()>,
+    /// Sum of the promised bytes.
+    promised: AtomicUsize,
+    /// Bytes that the system grants to the process; 0 if that is unknown.
+    granted: AtomicUsize,
+    /// Bytes that removals have borrowed beyond the limit.
+    lent: AtomicUsize,
+    /// The highest `claimed` or `lent` since the last measurement.
+    peak: AtomicUsize,
+    /// Number of accounts that are closed, and not dropped yet.
+    closing: AtomicUsize,
+    /// Number of accounts that were ever closed.
+    closed: AtomicU64,
+}
+
+impl Memory {
+    pub(crate) fn new(limit: Option<u64>) -> Memory {
+        Memory { limit: limit.unwrap_or(u64::MAX).into(), ..Memory::default() }
+    }
+
+    /// Returns the limit in bytes, if there is one.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        Some(self.limit.load(Relaxed)).filter(|limit| *limit < u64::MAX)
+    }
+
+    pub(crate) fn set_limit(&self, limit: Option<u64>) {
+        self.limit.store(limit.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Measures the data, and closes accounts if it has left them too little. `queued` bytes wait
+    /// for peers. The node does so about ten times a second.
+    pub(crate) fn look(&self, queued: usize) {
+        let claimed = self.claimed.load(Relaxed);
+        // A buffer is copied on its way, and may outlast its account for a moment. Counting too
+        // little data is the lesser evil: the sum of all memory is limited all the same.
+        let buffers =
+            self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
+        self.buffers.store(2 * buffers, Relaxed);
+        self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
+        self.gaps.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
+        self.enforce();
+    }
+
+    /// Returns the number of bytes of the data. The part outside of records is from the last
+    /// measurement, because every write calls this and measuring is slow.
+    #[inline]
+    pub(crate) fn used(&self) -> u64 {
+        records() as u64 + self.rest.load(Relaxed)
+    }
+
+    /// Returns the part of [`Memory::used`] that is records.
+    pub(crate) fn records(&self) -> usize {
+        records()
+    }
+
+    /// Does the same as [`Memory::used`] with a new measurement. A sync can fill the headroom
+    /// between two looks.
+    pub(crate) fn used_now(&self) -> u64 {
+        let buffers = self.buffers.load(Relaxed).max(2 * self.claimed.load(Relaxed));
+        (records() + allocated_elsewhere().saturating_sub(buffers)) as u64
+    }
+
+    /// Returns the shortage of memory. Every write asks for it.
+    #[inline]
+    pub(crate) fn pressure(&self) -> Pressure {
+        let limit = self.limit.load(Relaxed);
+        match self.used() {
+            // Tables that evict leave a part of the limit to those that do not.
+            used if used < limit - limit / 32 => Pressure::None,
+            used if used < limit => Pressure::Short,
+            used if used < limit.saturating_add(limit / 16) => Pressure::Full,
+            _ => Pressure::Over,
+        }
+    }
+
+    /// Returns the number of bytes that a single transaction, request or answer may take. A peer
+    /// with the same limit closes a link that brings more.
+    #[inline]
+    pub(crate) fn room(&self) -> usize {
+        usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
+    }
+
+    /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
+    /// up.
+    pub(crate) fn is_very_short(&self) -> bool {
+        let limit = self.limit.load(Relaxed);
+        self.used() >= limit - limit / 128
+    }
+
+    #[inline]
+    pub(crate) fn count_evictions(&self, keys: u64) {
+        if keys > 0 {
+            self.evicted.fetch_add(keys, Relaxed);
+        }
+    }
+
+    /// Returns the number of records that this node has evicted.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.evicted.load(Relaxed)
+    }
+}
+
+/// Loans for transactions that remove data
+/// (`docs/internals/decisions/removals-divide-or-borrow.md`).
+impl Memory {
+    pub(crate) fn set_granted(&self, bytes: u64) {
+        self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);
+    }
+
+    /// Returns the bytes that may be lent in all. Neither the data nor the clients can claim them.
+    fn lendable(&self) -> usize {
+        let limit = self.limit.load(Relaxed).max(self.used()) as usize;
+        let usual = limit.saturating_add(self.reserved_for_clients());
+        // The code and the gaps in the heaps need some of the memory too.
+        let spare = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
+        // Other programs may share the machine.
+        spare.min(limit.max(LEAST_FOR_LOANS))
+    }
+
+    /// Takes back bytes that were lent.
+    fn repay(&self, bytes: usize) {
+        self.peak.fetch_max(self.lent.fetch_sub(bytes, Relaxed), Relaxed);
+    }
+}
+
+/// The budget of clients.
+impl Memory {
+    /// Returns the bytes that all accounts hold.
+    pub(crate) fn held(&self) -> usize {
+        self.claimed.load(Relaxed).saturating_sub(self.promised.load(Relaxed))
+    }
+
+    /// Returns the number of accounts that the budget has closed.
+    pub(crate) fn closed_accounts(&self) -> u64 {
+        self.closed.load(Relaxed)
+    }
+
+    /// Returns the bytes that clients may hold however large the data is.
+    #[inline]
+    pub(crate) fn reserved_for_clients(&self) -> usize {
+        ((self.limit.load(Relaxed) / 8) as usize).max(LEAST_FOR_CLIENTS)
+    }
+
+    /// Returns the bytes that clients may hold now.
+    fn budget(&self) -> usize {
+        let reserved = self.reserved_for_clients();
+        // The system counts gaps too. A few are normal, and the default limit leaves room for them.
+        let gaps = self.gaps.load(Relaxed).saturating_sub(reserved / 2);
+        let others = records() + allocated_elsewhere().saturating_sub(self.held()) + gaps;
+        (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
+    }
+
+    /// Returns the bytes that clients may take beside those that they have.
+    pub(crate) fn left_for_clients(&self) -> usize {
+        self.budget().saturating_sub(self.claimed.load(Relaxed))
+    }
+
+    /// Returns true while closed accounts keep the clients over their budget.
+    pub(crate) fn is_being_freed(&self) -> bool {
+        self.closing.load(Relaxed) > 0 && self.left_for_clients() == 0
+    }
+
+    fn enter(&self, on_close: Option<Box<dyn Fn() + Send + Sync>>) -> Arc<Entry> {
+        let number = self.opened.fetch_add(1, Relaxed);
+        let entry = Entry {
+            number,
+            bytes: 0.into(),
+            promised: 0.into(),
+            is_closed: false.into(),
+            on_close,
+        };
+        let entry = Arc::new(entry);
+        self.accounts.lock().insert(number, Arc::clone(&entry));
+        entry
+    }
+
+    fn leave(&self, entry: &Arc<Entry>) {
+        self.accounts.lock().remove(&entry.number);
+        self.change(entry, 0, 0);
+        self.closing.fetch_sub(entry.is_closed.load(Relaxed).into(), Relaxed);
+    }
+
+    /// Sets the bytes of an account, and closes accounts if there is no room for them.
+    #[inline]
+    fn change(&self, entry: &Entry, bytes: usize, promised: usize) {
+        if entry.bytes.load(Relaxed) == bytes && entry.promised.load(Relaxed) == promised {
+            return;
+        }
+        let mut growth = bytes.wrapping_sub(entry.bytes.swap(bytes, Relaxed));
+        if entry.promised.load(Relaxed) != promised {
+            let more = promised.wrapping_sub(entry.promised.swap(promised, Relaxed));
+            self.promised.fetch_add(more, Relaxed);
+            growth = growth.wrapping_add(more);
+        }
+        let claimed = self.claimed.fetch_add(growth, Relaxed).wrapping_add(growth);
+        if claimed > self.peak.load(Relaxed) {
+            self.peak.store(claimed, Relaxed);
+        }
+        if growth.cast_signed() > 0 && claimed > self.reserved_for_clients() {
+            self.enforce();
+        }
+    }
+
+    /// Closes the largest accounts until the others fit the budget.
+    #[cold]
+    fn enforce(&self) {
+        let budget = self.budget();
+        if self.claimed.load(Relaxed) <= budget {
+            return;
+        }
+        let accounts = self.accounts.lock();
+        let open = accounts.values().filter(|entry| !entry.is_closed.load(Relaxed));
+        let mut open: Vec<_> = open.map(|entry| (entry.size(), Arc::clone(entry))).collect();
+        let mut claimed: usize = open.iter().map(|(size, _)| size).sum();
+        open.retain(|(size, entry)| claimed > budget && *size > 0 && entry.on_close.is_some());
+        open.sort_unstable_by_key(|(size, _)| Reverse(*size));
+        // Half of the reserve is safe from peers. Otherwise a large packet would close everyone.
+        let mut closable: usize = open.iter().map(|(size, _)| size).sum();
+        open.retain(|(size, entry)| {
+            let closes = claimed > budget && closable > self.reserved_for_clients() / 2;
+            entry.is_closed.store(closes, Relaxed);
+            claimed -= size;
+            closable -= size;
+            closes
+        });
+        self.closing.fetch_add(open.len(), Relaxed);
+        self.closed.fetch_add(open.len() as u64, Relaxed);
+        drop(accounts);
+        open.iter().filter_map(|(_, entry)| entry.on_close.as_ref()).for_each(|close| close());
+    }
+}
+
+// MERGED: Accounts of the memory that clients make a node hold.
+
+/// The memory that one client makes a node hold, such as its requests and unsent replies; from
+/// [`Node::account`](crate::Node::account).
+///
+/// All accounts share one budget: an eighth of the node's memory limit, and what the data leaves of
+/// the limit. If they exceed it, the largest are closed. Dropping an account gives its bytes back.
+pub struct Account {
+    memory: Arc<Memory>,
+    entry: Arc<Entry>,
+    loan: Option<Loan>,
+}
+
+impl fmt::Debug for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Account").field("bytes", &self.entry.bytes).finish_non_exhaustive()
+    }
+}
+
+impl Account {
+    /// Opens an account. `on_close` is called if the budget closes it, by any thread.
+    pub(crate) fn open(memory: &Arc<Memory>, on_close: impl Fn() + Send + Sync + 'static) -> Self {
+        Account {
+            memory: Arc::clone(memory),
+            entry: memory.enter(Some(Box::new(on_close))),
+            loan: None,
+        }
+    }
+
+    /// Opens an account that is never closed, for what the clients of other nodes make this hold.
+    pub(crate) fn of_peers(memory: &Arc<Memory>) -> Account {
+        Account { memory: Arc::clone(memory), entry: memory.enter(None), loan: None }
+    }
+
+    /// Says that the client holds `bytes` bytes in all. That may close other accounts. While the
+    /// budget is far from used up, it costs an atomic addition.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are
+    /// over their budget and none holds more. The caller must free the memory then.
+    #[inline]
+    pub fn hold(&self, bytes: usize) -> io::Result<()> {
+        self.hold_and_promise(bytes.saturating_sub(self.loan.as_ref().map_or(0, Loan::bytes)), 0)
+    }
+
+    /// Does the same as [`Account::hold`], before work that cannot be interrupted. Returns false,
+    /// and changes nothing, if `bytes` are many and the budget has no room for them. Closing the
+    /// account of other such work would not free its memory in time.
+    pub fn try_hold(&self, bytes: usize) -> bool {
+        if bytes <= self.memory.reserved_for_clients() / 8 {
+            return self.hold(bytes).is_ok();
+        }
+        let _alone = self.memory.trying.lock();
+        let more = bytes.saturating_sub(self.entry.bytes.load(Relaxed));
+        more <= self.memory.left_for_clients() && self.hold(bytes).is_ok()
+    }
+
+    /// Does the same as [`Account::hold`], for a client that will allocate `promised` bytes more.
+    #[inline]
+    pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
+        self.memory.change(&self.entry, bytes, promised);
+        if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+    }
+
+    /// Leaves `bytes` bytes out of every further [`Account::hold`]; 0 ends that. It is for memory
+    /// that cannot be refused any more, such as the answer to a write that is made. Removals can
+    /// borrow that much less meanwhile.
+    pub fn set_borrowed(&mut self, bytes: usize) {
+        self.loan = (bytes > 0).then(|| Loan::new(&self.memory, bytes));
+    }
+
+    /// Returns true if the budget has closed the account.
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.entry.is_closed.load(Relaxed)
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.memory.leave(&self.entry);
+    }
+}
+
+// MERGED: Memory that is borrowed beyond the node's limit for a short time.
+
+/// Memory that counts neither as data nor for the budget of clients, until the loan is dropped.
+pub(crate) struct Loan {
+    memory: Arc<Memory>,
+    bytes: usize,
+}
+
+impl Loan {
+    pub(crate) fn new(memory: &Arc<Memory>, bytes: usize) -> Loan {
+        memory.lent.fetch_add(bytes, Relaxed);
+        Loan { memory: Arc::clone(memory), bytes }
+    }
+
+    /// Returns the size of the loan in bytes.
+    fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Raises the loan to at least `bytes` bytes. Returns false if the process has too few.
+    pub(crate) fn raise_to(&mut self, bytes: usize) -> bool {
+        let more = bytes.saturating_sub(self.bytes);
+        let add = |lent: usize| lent.checked_add(more).filter(|all| *all <= self.memory.lendable());
+        if more > 0 && self.memory.lent.fetch_update(Relaxed, Relaxed, add).is_err() {
+            return false;
+        }
+        self.bytes += more;
+        true
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.memory.repay(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn accounts<const N: usize>(limit: usize) -> (Arc<Memory>, [Account; N]) {
+        let memory = Arc::new(Memory::new(Some(limit as u64)));
+        let accounts = std::array::from_fn(|_| Account::open(&memory, || ()));
+        (memory, accounts)
+    }
+
+    #[test]
+    fn the_largest_account_is_closed_whoever_grows() {
+        let (_, [hoarder, honest]) = accounts(800 * MIB);
+        hoarder.hold(600 * MIB).unwrap();
+        honest.hold(400 * MIB).unwrap();
+        assert!(hoarder.is_closed());
+        assert!(honest.hold(950 * MIB).is_err());
+    }
+
+    #[test]
+    fn memory_that_is_about_to_be_freed_closes_no_further_account() {
+        let (memory, [first, second, third]) = accounts(800 * MIB);
+        first.hold(600 * MIB).and(second.hold(400 * MIB)).unwrap();
+        third.hold(MIB).unwrap();
+        assert!(!second.is_closed());
+        assert_eq!(memory.closed_accounts(), 1);
+        drop((first, second, third));
+        assert_eq!(memory.held(), 0);
+    }
+
+    #[test]
+    fn only_memory_that_the_system_grants_is_lent() {
+        let (memory, []) = accounts(8_000 * MIB);
+        let [mut one, mut other] = [0, 0].map(|bytes| Loan::new(&memory, bytes));
+        assert!(!one.raise_to(1));
+        memory.set_granted(11_200 * MIB as u64);
+        assert!(one.raise_to(1_000 * MIB));
+        assert!(!other.raise_to(1_000 * MIB));
+        drop(one);
+        assert!(other.raise_to(1_500 * MIB));
+    }
+
+    #[test]
+    fn what_peers_hold_is_at_the_expense_of_clients() {
+        let (memory, [client]) = accounts(800 * MIB);
+        let peers = Account::of_peers(&memory);
+        client.hold(100 * MIB).and(peers.hold(850 * MIB)).unwrap();
+        assert!(client.is_closed());
+    }
+}

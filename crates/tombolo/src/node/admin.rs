@@ -2,13 +2,11 @@
 
 use super::{Node, check_fields};
 use crate::callback::policy::registered_name;
-use crate::model::error::WriteError;
-use crate::model::unchanged::Unchanged;
-use crate::snapshot::CatchingUp;
+use crate::error::{Unchanged, WriteError};
+use crate::persistence::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
-use tombolo_core::Policy;
-use tombolo_core::{AdminError, Encoding, OwnerDown, TableConfig};
+use tombolo_core::{AdminError, Encoding, OwnerDown, Policy, TableConfig};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
 

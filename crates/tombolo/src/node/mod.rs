@@ -1,35 +1,34 @@
 //! The handle of a node.
 
 pub(crate) mod admin;
-pub(crate) mod departure;
-pub(crate) mod health;
-mod leaving;
-mod majority;
 #[cfg(feature = "strict")]
-pub(crate) mod numbers;
-mod only_copy;
-mod pauses;
-pub(crate) mod removal;
-#[cfg(test)]
-mod tests;
-mod topics;
+pub(crate) mod database_numbers;
+pub(crate) mod down_hooks;
+pub(crate) mod garbage_collection;
+pub(crate) mod health;
+pub(crate) mod orphans;
+pub(crate) mod shutdown;
 
-use self::admin::Admin;
 use crate::callback::events::EventStream;
-use crate::codec::field::Path;
+use crate::clock::{millis, steady};
+use crate::debug::debug_as;
+use crate::encoding::field::Path;
 use crate::engine::Engine;
+use crate::error::{Unchanged, WriteError};
 use crate::handle::Handle;
 use crate::memory::Account;
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::Ack;
-use crate::model::unchanged::Unchanged;
-use crate::report;
-use crate::snapshot::Keeper;
+use crate::persistence::snapshot::Keeper;
+use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
+use crate::receipt::Ack;
+use crate::status_report::{self, readiness, risks};
 use crate::table::RawTable;
+use admin::Admin;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{DeclareError, Kind, TableConfig, TableConfigError, TableConfigMismatch};
+use tombolo_core::{
+    DeclareError, Kind, Millis, TableConfig, TableConfigError, TableConfigMismatch,
+};
 use tombolo_data::Transaction;
 use tombolo_platform::timer;
 use tombolo_status::{MemoryStatus, Status};
@@ -256,7 +255,7 @@ impl Node {
             let opened = tokio::select! {
                 biased;
                 opened = table.writable() => opened,
-                why = report::readiness::shut_out(self.engine()) => {
+                why = readiness::shut_out(self.engine()) => {
                     return Err(CreateError::CannotJoin(why));
                 }
             };
@@ -280,7 +279,7 @@ impl Node {
         tokio::select! {
             biased;
             joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
-            why = report::readiness::shut_out(engine) => return Err(CreateError::CannotJoin(why)),
+            why = readiness::shut_out(engine) => return Err(CreateError::CannotJoin(why)),
         }
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
     }
@@ -317,14 +316,14 @@ impl Node {
     /// Returns the current status of this node, the cluster and the tables, as this node sees them.
     pub fn status(&self) -> Status {
         let strict = self.handle.strict.status();
-        let mut status = report::of(
+        let mut status = status_report::of(
             self.engine(),
             strict,
             (self.missing(), self.lacks_majority()),
             self.snapshots.as_deref(),
         );
-        status.risks = report::risks::of(&status, &self.engine().membership().profiles());
-        status.risks.extend(report::risks::hidden_collections(&self.raw_tables()));
+        status.risks = risks::of(&status, &self.engine().membership().profiles());
+        status.risks.extend(risks::hidden_collections(&self.raw_tables()));
         status
     }
 
@@ -341,7 +340,9 @@ impl Node {
     pub(crate) fn unsaved_writes(&self) -> u64 {
         let tables = self.engine().tables().all();
         let merging = tables.iter().filter(|table| !table.is_strict());
-        merging.map(|it| crate::snapshot::unsaved_writes(self.snapshots.as_deref(), it)).sum()
+        merging
+            .map(|it| crate::persistence::snapshot::unsaved_writes(self.snapshots.as_deref(), it))
+            .sum()
     }
 
     /// Sets this node's memory limit in bytes, as
@@ -380,3 +381,150 @@ fn check_fields(declaration: &TableConfig) -> Result<(), String> {
     let paths = policy.field().filter(|field| is_path(field)).into_iter().chain(policy.per());
     paths.map(Path::parse).try_for_each(|path| path.map(drop).map_err(|error| error.to_string()))
 }
+
+// MERGED: Publishing and subscribing.
+
+/// Default limit on a subscriber's unread messages, in bytes.
+const UNREAD: usize = 32 << 20;
+
+impl Node {
+    /// Publishes a message to the subscribers of `topic`, like `PUBLISH` in Redis. The message goes
+    /// to all nodes that this node can reach, directly or through other nodes. Returns the number
+    /// of subscribers on these nodes.
+    ///
+    /// The messages of one publisher arrive in order. The call never waits. If a subscriber's node
+    /// is 32 MiB behind (8 MiB if memory is low), that [`Subscriber`] is disconnected, and is not
+    /// counted. [`Node::leave`] waits for messages that are in flight; they are lost if the process
+    /// exits without it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::Node;
+    /// let node = Node::builder().name("n1").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let mut news = node.subscribe("news").await?;
+    /// assert_eq!(node.publish("news", "hello")?, 1);
+    /// assert_eq!(&*news.next().await.unwrap().message, b"hello");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`PublishError`] if the message is larger than 64 MiB, or the topic is too long.
+    pub fn publish(
+        &self,
+        topic: impl AsRef<[u8]>,
+        message: impl AsRef<[u8]>,
+    ) -> Result<usize, PublishError> {
+        self.engine().links().topics().publish(topic.as_ref(), message.as_ref())
+    }
+
+    /// Publishes a message to the subscribers on this node only. Returns their number.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn publish_here(&self, topic: impl AsRef<[u8]>, message: impl AsRef<[u8]>) -> usize {
+        self.engine().links().topics().publish_here(topic.as_ref(), message.as_ref())
+    }
+
+    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
+    /// a caller of [`Node::publish_here`] that has left out messages.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
+        self.engine().links().topics().interrupt(prefix.as_ref());
+    }
+
+    /// Subscribes to `topic`, like `SUBSCRIBE` in Redis, and waits until the other nodes [know of
+    /// the subscription](Subscriber::settled).
+    ///
+    /// # Errors
+    ///
+    /// [`SubscribeError`]: the name is too long, or the node has too many topics.
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled call leaves no subscription.
+    pub async fn subscribe(&self, topic: impl AsRef<[u8]>) -> Result<Subscriber, SubscribeError> {
+        let mut subscriber = self.subscriber(UNREAD);
+        subscriber.subscribe(topic)?;
+        subscriber.settled().await;
+        Ok(subscriber)
+    }
+
+    /// Creates a [`Subscriber`] that has no subscriptions yet. It is disconnected if its unread
+    /// messages exceed `limit` bytes.
+    pub fn subscriber(&self, limit: usize) -> Subscriber {
+        Subscriber::new(self.engine().links().topics(), limit)
+    }
+
+    /// Returns the number of subscribers to `topic` on all nodes that this node can reach. Pattern
+    /// subscriptions are not counted.
+    pub fn subscribers(&self, topic: impl AsRef<[u8]>) -> usize {
+        self.engine().links().topics().subscribers(topic.as_ref())
+    }
+
+    /// Returns every topic that has subscribers on any node that this node can reach, with its
+    /// number of subscribers. Pattern subscriptions are not included.
+    pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census(false)
+    }
+
+    /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
+    /// that are in reach only through others.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census_of_linked(prefix.as_ref())
+    }
+
+    /// Returns each pattern that is subscribed to, on any node in reach, with its number of
+    /// subscribers.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census(true)
+    }
+
+    /// Returns a new set of topics that stay within this process.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn local_topics(&self) -> LocalTopics {
+        LocalTopics::beside(self.engine().links().topics())
+    }
+}
+
+// MERGED: Pauses of the process, for servers that answer clients from this node's copies.
+
+impl Node {
+    /// Waits while the node is behind after a pause of its process, such as the migration of its
+    /// virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
+    /// lack writes that were acknowledged. Reads of tables never wait for this by themselves.
+    ///
+    /// It usually takes a round trip. A peer without a link is given up after the
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout), and a sync after five of them.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn wait_while_behind(&self) {
+        let pauses = self.engine().mesh().pauses();
+        loop {
+            // Register first, so that an end right after the test is not missed.
+            let caught_up = pauses.caught_up();
+            if !pauses.is_behind(steady()) {
+                return;
+            }
+            caught_up.await;
+        }
+    }
+
+    /// Returns true if a request that was `found` at that time may have waited through a pause of
+    /// the process, as of `now`. A server should then call [`Node::wait_while_behind`], and drop
+    /// the request if its client has left. Both times are readings of the steady clock of
+    /// `tombolo-platform`. Takes no lock.
+    #[inline]
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn may_have_delayed(&self, found: Duration, now: Duration) -> bool {
+        self.engine().mesh().pauses().may_have_delayed(Millis(millis(found)), Millis(millis(now)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -2,8 +2,8 @@
 
 use super::Node;
 use crate::backup::BackupError;
-use crate::model::error::WriteError;
-use crate::snapshot::{Keeper, unsaved_writes};
+use crate::error::WriteError;
+use crate::persistence::snapshot::{Keeper, unsaved_writes};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The state of the log beside the records: the tables and their numbers. And its changes, as data.
 
-use crate::snapshot::message;
+use crate::persistence::snapshot::message;
 use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

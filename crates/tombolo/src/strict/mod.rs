@@ -7,18 +7,15 @@
 //!
 //! The log also owns the catalog: which tables there are, their declarations and their numbers.
 
-mod applying;
-mod asking;
+mod apply;
 mod catalog;
-mod changing;
-mod duties;
+mod catalog_changes;
 mod host;
-mod log;
-mod saved;
-mod serving;
+mod leader;
+mod requests;
 mod state;
 mod timeline;
 
-pub use changing::Reservation;
+pub use catalog_changes::Reservation;
 pub(crate) use host::{check, start};
 pub(crate) use state::Strict;

@@ -4,7 +4,7 @@ use super::catalog::Catalog;
 use super::timeline::{Clocks, Timeline, Told};
 use crate::clock::{now, steady, wall};
 use crate::engine::Engine;
-use crate::sequencer::Sequencer;
+use crate::leader::Sequencer;
 use crate::table::RawTable;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;

@@ -1,10 +1,10 @@
 //! Bags: any number of distinct objects under one key (rule 11).
 
+use super::RawTable;
+use super::read::RawRecord;
 use crate::clock::now;
-use crate::model::error::WriteError;
-use crate::model::receipt::Receipt;
-use crate::model::record::RawRecord;
-use crate::table::RawTable;
+use crate::error::WriteError;
+use crate::receipt::Receipt;
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 use std::time::SystemTime;

@@ -1,12 +1,12 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
+use super::RawTable;
+use super::write::WriteRequest;
 use crate::callback::policy::common_expiry;
 use crate::clock::moment;
-use crate::codec::field::Scalar;
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked};
-use crate::table::RawTable;
-use crate::table::write::WriteRequest;
+use crate::encoding::field::Scalar;
+use crate::error::WriteError;
+use crate::receipt::{Ack, Acked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};

@@ -1,6 +1,6 @@
 //! Eviction across the tables of a node, and the uses of keys across the nodes.
 
-use super::parts::machine::Machine;
+use super::state::Machine;
 use super::{RawTable, TableState};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ impl Caches {
 
     /// Evicts the keys that the write to another table has displaced.
     #[cold]
-    pub(super) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
+    pub(crate) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
         let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();
         displaced.into_iter().for_each(|(id, victim)| victims.entry(id).or_default().push(victim));
         for (id, victims) in victims {
@@ -50,7 +50,7 @@ impl Neighbours for RawTable {
 
 impl RawTable {
     /// Enters the table among the [`Caches`], or removes it, if its state has changed so.
-    pub(super) fn note_if_cache(&self, machine: &mut Machine) {
+    pub(crate) fn note_if_cache(&self, machine: &mut Machine) {
         let Some(is_cache) = machine.note_if_cache(self.is_writable()) else { return };
         match is_cache {
             true => {

@@ -25,79 +25,67 @@
 //! with one. A handle without a node can read, and can commit on this node. It must not be used for
 //! methods that need the engine, such as [`RawTable::submit`]; they panic.
 
-mod acknowledged;
+pub(crate) mod access;
+pub(crate) mod acks;
 mod bag;
-pub(crate) mod batch;
-pub(crate) mod capture;
+pub(crate) mod config;
 pub(crate) mod conflict;
-pub(crate) mod convergence;
-pub(crate) mod dump;
 pub(crate) mod eviction;
-pub(crate) mod freshness;
-pub(crate) mod hub;
-pub(crate) mod info;
-pub(crate) mod key_watch;
-pub(crate) mod lease;
+pub(crate) mod forwarding;
 #[cfg(feature = "raw")]
-pub(crate) mod lease_admin;
-pub(crate) mod lists;
+pub(crate) mod leases;
+pub(crate) mod long_transaction;
+pub(crate) mod read;
+pub(crate) mod replication;
+pub(crate) mod state;
 #[cfg(feature = "strict")]
-mod logged;
-pub(crate) mod ordered;
-pub(crate) mod oversight;
-pub(crate) mod parts;
-pub(crate) mod pause;
-mod peers;
-mod read;
-pub(crate) mod span;
-pub(crate) mod taking;
-pub(crate) mod term;
-mod text;
-pub(crate) mod transaction_batch;
+mod strict_log;
+pub(crate) mod take;
+pub(crate) mod watch;
+pub(crate) mod work_lists;
 pub(crate) mod write;
 
-pub(crate) use parts::access::Route;
+pub(crate) use access::Route;
+pub(crate) use config::FunctionState;
 pub use read::Value;
 pub(crate) use write::Execution;
 
-use crate::callback::guard::Guard;
+use crate::blocking::Congestion;
+use crate::callback::events::Guard;
+use crate::callback::functions::Functions;
 use crate::callback::policy::Judge;
-use crate::callback::resolve::Functions;
 use crate::clock::{ClockOffset, moment, now, now_and_nanos, steady};
 use crate::codec::Codec;
-use crate::codec::shape::Shape;
+use crate::debug::debug_as;
+use crate::encoding::shape::Shape;
 use crate::engine::Engine;
+use crate::error::WriteError;
 use crate::handle::Handle;
 use crate::memory::Memory;
-use crate::mesh::Mesh;
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::Receipt;
-use crate::patience::Congestion;
+use crate::receipt::Receipt;
+use crate::transport::Mesh;
+use access::{Access, Busy, Turnstile};
+use acks::Acks;
+use config::{Declared, Identity, Judging, rules};
 use eviction::Caches;
-use hub::Hub;
-use lists::Lists;
-use parts::access::Access;
-use parts::acks::Acks;
-use parts::declared::{Declared, rules};
-use parts::identity::Identity;
-pub(crate) use parts::judging::FunctionState;
-use parts::judging::Judging;
-use parts::lines::Lines;
-use parts::lock::BellLock;
-use parts::machine::Machine;
-use parts::time::Time;
-use parts::unsent::UnsentRequests;
+use forwarding::UnsentRequests;
+use state::{BellGuard, BellLock, Lines, Machine, Time};
+use std::convert::Infallible;
+use std::future::Future;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
+use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table, TableConfig,
-    TableId, TooOld,
+    Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, Sweep, Table,
+    TableConfig, TableId, TooOld,
 };
 use tombolo_data::{Due, Rules};
-use tombolo_store::{ConcurrentStore, Reader};
+use tombolo_status::PauseStatus;
+use tombolo_store::{Capture, ConcurrentStore, Grain, Reader};
+use watch::hub::Hub;
+use work_lists::Lists;
 
 /// Number of times that a transaction runs without the table's lock before it takes the lock, so
 /// that a busy key cannot starve the transaction.
@@ -684,4 +672,295 @@ impl RawTable {
         }
         self.write_to(&mut machine, |writer| writer.upkeep())
     }
+}
+
+// MERGED: Facts about a table: declaration, size, and the nodes that have it.
+
+/// Declaration and size of a table, and the nodes that have it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TableInfo {
+    /// Name of the table.
+    pub name: String,
+    /// Kind of the table: set, ordered set or bag.
+    pub kind: Kind,
+    /// Policy for concurrent writes.
+    pub policy: Policy,
+    /// The whole declaration.
+    pub declaration: TableConfig,
+    /// Number of keys that hold a value.
+    pub records: usize,
+    /// Bytes of all keys and values, and about 40 more for each record.
+    pub bytes: usize,
+    /// Names of the linked nodes that also have the table.
+    pub other_nodes: Vec<String>,
+    /// Nodes among `other_nodes` that the table is synced with, by name.
+    pub joined: Vec<String>,
+    /// Name of the leader of this node's island.
+    pub leader: String,
+    /// True if the table takes writes on this node.
+    pub writable: bool,
+    /// Pause of the table on this node, if there is one.
+    pub paused: Option<PauseStatus>,
+}
+
+impl RawTable {
+    /// Returns true if the declaration has changed since the table was created.
+    pub fn was_altered(&self) -> bool {
+        self.epochs().current() > 0
+    }
+
+    /// Returns true if this node knows of a write to the table, even if all its records are gone
+    /// again. The result never changes back to false. Alterations are not writes.
+    pub fn was_written(&self) -> bool {
+        // The first test takes no lock.
+        self.records().bytes() > 0 || self.peek(|table| !table.seen().is_empty())
+    }
+
+    /// Returns the declaration, size and peers of the table.
+    pub fn info(&self) -> TableInfo {
+        let view = self.engine().view_of(self);
+        let leader = self.engine().driver().lock().leader_name().to_owned();
+        let (carried, missing) =
+            view.map(|view| (view.carried_by, view.missing)).unwrap_or_default();
+        let joined: Vec<Incarnation> =
+            carried.iter().filter(|peer| !missing.contains(peer)).copied().collect();
+        let declaration = self.declaration();
+        TableInfo {
+            name: self.name().to_owned(),
+            kind: declaration.kind,
+            policy: declaration.policy.clone(),
+            declaration,
+            records: self.len(),
+            bytes: self.records().bytes(),
+            other_nodes: self.engine().mesh().names(&carried),
+            joined: self.engine().mesh().names(&joined),
+            leader,
+            writable: self.is_writable(),
+            paused: self.turnstile().status(),
+        }
+    }
+}
+
+// MERGED: Pausing a table on this node for the lifetime of a guard.
+
+/// Keeps a table paused on this node until the guard is dropped. Returned by
+/// [`Table::pause`](crate::Table::pause).
+#[must_use = "the pause ends as soon as the guard is dropped"]
+pub struct PauseGuard {
+    table: RawTable,
+}
+
+debug_as!(PauseGuard, guard, table: guard.table.name());
+
+impl Drop for PauseGuard {
+    fn drop(&mut self) {
+        let table = &self.table;
+        table.turnstile().open(|| {
+            let id = table.id();
+            let Ok(()) =
+                table.engine().command::<Infallible>(|node, now| Ok(node.unpause(now, id)));
+        });
+    }
+}
+
+/// Turn of a writer that waited for the end of a pause; see [`RawTable::unpaused`]. Dropping it
+/// lets the next waiting writer go.
+struct Turn<'t> {
+    turnstile: &'t Turnstile,
+    /// Place in the queue; `None` if the writer did not have to wait.
+    _place: Option<(SemaphorePermit<'t>, Busy<'t>)>,
+}
+
+impl RawTable {
+    /// Pauses the table on this node until the guard is dropped. That also happens when the task
+    /// that owns the guard ends, panics or is aborted. With several guards the pause lasts until
+    /// the last one is dropped.
+    ///
+    /// During the pause:
+    ///
+    /// - Local writes fail with [`WriteError::Paused`]. [`RawTable::unpaused`] and the writes of
+    ///   typed tables wait instead, in the order in which they came.
+    /// - Writes of other nodes are neither applied nor acknowledged. A writer on another node that
+    ///   asks for [`Ack::All`](crate::Ack::All) waits until its timeout.
+    /// - The table asks for no syncs, and expired values are hidden but not removed.
+    /// - Reads go on, and so do answers to the syncs of other nodes.
+    /// - If this node is the leader, the atomic operations of the whole island wait. If another
+    ///   node is the leader and has written since, no new leader can follow it before this node has
+    ///   those writes.
+    ///
+    /// After the pause the table syncs with every linked node. A long pause costs a sync, but no
+    /// memory.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::{TableConfig, Node, WriteError};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let table = node.raw_table_with("stock", TableConfig::default()).await?;
+    /// let guard = table.pause();
+    /// assert_eq!(table.insert(b"nails", b"7", None), Err(WriteError::Paused));
+    /// drop(guard);
+    /// let turn = table.unpaused().await?;
+    /// table.insert(b"nails", b"7", None)?;
+    /// # drop(turn);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn pause(&self) -> PauseGuard {
+        self.turnstile().close(|| self.engine().driver().lock().pause(self.id()));
+        PauseGuard { table: self.clone() }
+    }
+
+    /// True if a large transaction keeps a thread waiting for the table's lock. Each further writer
+    /// would occupy another thread, unless it waits for [`RawTable::decongested`] first.
+    #[inline]
+    pub fn is_congested(&self) -> bool {
+        self.congestion().is_there()
+    }
+
+    /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn decongested(&self) {
+        self.congestion().eased().await;
+    }
+
+    /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
+    /// pause have not all written yet. It costs one load of an atomic.
+    #[inline]
+    pub fn is_paused(&self) -> bool {
+        !self.turnstile().is_free()
+    }
+
+    /// Waits until the table is not paused and every writer that began to wait earlier has written.
+    /// Returns this writer's turn: drop it after the write, so that the next writer can go. If
+    /// there is nothing to wait for, the call costs one load of an atomic.
+    ///
+    /// The table may be paused again while the turn is held. The write then fails with
+    /// [`WriteError::Paused`], and the caller should wait again.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::TableDropped`] if the table is dropped first, [`WriteError::Stopped`] if the
+    /// node stops.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call gives up its place in the queue.
+    pub async fn unpaused(&self) -> Result<impl Send + use<'_>, WriteError> {
+        let turnstile = self.turnstile();
+        if turnstile.is_free() {
+            return Ok(Turn { turnstile, _place: None });
+        }
+        self.stand_in_line(turnstile).await
+    }
+
+    async fn stand_in_line<'t>(&self, turnstile: &'t Turnstile) -> Result<Turn<'t>, WriteError> {
+        // Count this writer as waiting now, so that later writers queue behind it.
+        let busy = Busy::new(turnstile);
+        let permit = self.while_running(turnstile.first_in_line()).await?;
+        self.while_running(turnstile.no_guard()).await?;
+        Ok(Turn { turnstile, _place: Some((permit, busy)) })
+    }
+
+    /// Calls `write` when it is this writer's turn. If the table is paused again before the write,
+    /// the writer keeps its place in the queue.
+    pub(crate) async fn in_turn<R>(
+        &self,
+        mut write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
+        // Fast path: nearly always the table is open and not paused, and no future is needed.
+        if self.is_writable() && self.turnstile().is_free() {
+            match write() {
+                Err(WriteError::Paused) => {}
+                done => return done,
+            }
+        }
+        // Boxed, so that this rare wait does not enlarge the future of every write.
+        Box::pin(self.wait_for_turn(write)).await
+    }
+
+    async fn wait_for_turn<R>(
+        &self,
+        mut write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
+        self.writable().await?;
+        let turn = self.stand_in_line(self.turnstile()).await?;
+        loop {
+            match write() {
+                Err(WriteError::Paused) => {
+                    self.while_running(turn.turnstile.no_guard()).await?;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Returns the error of a write that timed out before its turn: the table was paused, or had
+    /// not opened yet.
+    pub(crate) fn waited_for(&self) -> WriteError {
+        if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }
+    }
+
+    async fn while_running<R>(&self, wait: impl Future<Output = R>) -> Result<R, WriteError> {
+        tokio::select! {
+            // Prefer a completed wait, even if the node stops at the same moment.
+            biased;
+            done = wait => Ok(done),
+            () = self.access().running().cancelled() => {
+                let is_dropped = self.is_withdrawn();
+                Err(if is_dropped { WriteError::TableDropped } else { WriteError::Stopped })
+            }
+        }
+    }
+
+    pub(crate) fn turnstile(&self) -> &Turnstile {
+        self.access().turnstile()
+    }
+}
+
+// MERGED: Captures of several tables at one moment, for backups and exports.
+
+/// Time for which the locks of some tables are held while another one is busy.
+const PATIENCE: Duration = Duration::from_millis(5);
+
+/// Bytes of replaced records that the capture of a small table may hold.
+const ROOM: usize = 64 << 20;
+
+/// Bytes that a capture may hold however low the node's memory limit is.
+const LEAST_ROOM: usize = 16 << 20;
+
+/// Begins a capture of each table, all at one moment. Returns them with the time of that moment,
+/// or else a table that is catching up.
+///
+/// This is the only place that holds the locks of several tables, and it never waits long for one
+/// while it holds another.
+pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<Capture>, Millis), &RawTable> {
+    let mut machines = Vec::with_capacity(tables.len());
+    while let Some(table) = tables.get(machines.len()) {
+        match table.state.machine.try_lock_for(PATIENCE) {
+            Some(machine) => machines.push(machine),
+            None => {
+                machines.clear();
+                drop(table.state.machine.lock());
+            }
+        }
+    }
+    if let Some(at) = machines.iter().position(|machine| !machine.table().is_whole()) {
+        return Err(&tables[at]);
+    }
+    let begin = |(table, machine): (&RawTable, &mut BellGuard<'_, Machine>)| {
+        let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
+        machine.table_mut().store_mut().capture(grain, room(table))
+    };
+    Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))
+}
+
+/// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.
+fn room(table: &RawTable) -> usize {
+    let spare = (table.memory().room() / 16).max(LEAST_ROOM);
+    (table.state.records.bytes() / 4).max(ROOM).min(spare)
 }

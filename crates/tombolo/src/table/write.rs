@@ -42,7 +42,7 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Access::route`](super::parts::access::Access::route) decides whether a write may run
+//! - Only [`Access::route`](crate::table::access::Access::route) decides whether a write may run
 //!   locally. It reads atomics that may be stale, so the commit checks the leader's lease again
 //!   under the table's lock.
 //! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
@@ -61,23 +61,25 @@
 //!
 //! [optimistic concurrency control]: https://en.wikipedia.org/wiki/Optimistic_concurrency_control
 
-use super::key_watch::KeyWatch;
-use super::oversight::Progress;
-use super::parts::access::Route;
-use super::parts::machine::Machine;
-use super::transaction_batch::TransactionBatch;
+use super::access::Route;
+use super::long_transaction::Progress;
+use super::state::{BellGuard, Machine};
+use super::watch::keys::KeyWatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
-use crate::callback::guard::Guard;
-use crate::clock::{millis_at, moment, now};
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::callback::events::Guard;
+use crate::clock::{millis_at, moment, now, now_and_nanos};
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
+use std::fmt;
 use std::iter::once;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::{Done, Kind, Millis, Refused, Reply, Request, Served};
+use tombolo_data as data;
 use tombolo_data::{
-    self as data, AtomicOp, AtomicResult, Draft, Order, Pressure, Procedure, Reads, Refusal,
+    AtomicOp, AtomicResult, Draft, Edit, Order, Pressure, Procedure, Reads, Refusal, Rules, Start,
     Transaction,
 };
 use tombolo_platform::timer;
@@ -662,7 +664,7 @@ impl RawTable {
     ///
     /// Fails with [`WriteError::Ordered`] if the writes of the table need the leader.
     #[inline]
-    pub(super) fn put_strings<'c>(
+    pub(crate) fn put_strings<'c>(
         &self,
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
         expires: Option<Millis>,
@@ -1017,13 +1019,13 @@ impl RawTable {
 // The commit, under the table's lock. Local writes and the leader share it.
 
 /// Exclusive access to a table, through which `tombolo-data` validates and commits transactions.
-pub(super) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
+pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
 /// The reading of the clock that all writes under one hold of the lock share.
 #[derive(Clone, Copy)]
-pub(super) struct WriteTime {
+pub(crate) struct WriteTime {
     /// The time of the table.
-    pub(super) now: Millis,
+    pub(crate) now: Millis,
     /// True if the process has stood still, and does not know yet whether it still leads.
     has_stalled: bool,
 }
@@ -1141,7 +1143,7 @@ impl RawTable {
 
     /// Does the same as [`RawTable::with_writer`] for a caller that holds the lock already.
     #[inline]
-    pub(super) fn write_to<'r, R>(
+    pub(crate) fn write_to<'r, R>(
         &'r self,
         machine: &mut Machine,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
@@ -1154,7 +1156,7 @@ impl RawTable {
 
     /// Reads the clock for the writes under one hold of the lock.
     #[inline]
-    pub(super) fn write_time(&self, machine: &mut Machine) -> WriteTime {
+    pub(crate) fn write_time(&self, machine: &mut Machine) -> WriteTime {
         let (now, steady) = self.read_clock(machine.table_mut());
         WriteTime { now, has_stalled: self.mesh().has_stalled(steady) }
     }
@@ -1162,7 +1164,7 @@ impl RawTable {
     /// Returns the writer of the locked table. Every write that this node makes passes through such
     /// a writer. The caller must call [`RawTable::finish_writes`] before it releases the lock.
     #[inline]
-    pub(super) fn writer<'w, 'r: 'w>(
+    pub(crate) fn writer<'w, 'r: 'w>(
         &'r self,
         machine: &'w mut Machine,
         WriteTime { now, has_stalled }: WriteTime,
@@ -1183,7 +1185,7 @@ impl RawTable {
 
     /// Ends the writes under one hold of the lock, and has their ops flushed to the peers.
     #[inline]
-    pub(super) fn finish_writes(&self, machine: &mut Machine) {
+    pub(crate) fn finish_writes(&self, machine: &mut Machine) {
         let (table, keyspace, peers) = machine.writing();
         let Some(seq) = peers.take_last() else { return };
         self.memory().count_evictions(keyspace.take_evicted());
@@ -1206,5 +1208,339 @@ impl RawTable {
     pub(crate) fn pressure(&self) -> Pressure {
         let is_exempt = self.state.access.writes_when_full();
         if is_exempt { Pressure::None } else { self.memory().pressure() }
+    }
+}
+
+// MERGED: Consecutive transactions of one caller that share the table's lock and a reading of the
+// clock.
+//
+// A short transaction costs less than the work around it: taking the lock, reading the clock,
+// loading the table's rules, waking watchers, and scheduling a flush of the links. A Redis client
+// that sends `INCR a`, `GET b` and `INCR c` in one packet should pay for that work once.
+//
+// A [`TransactionBatch`] takes the lock at its first write, here `INCR a`, and keeps it until
+// [`TransactionBatch::unlock`] or its drop. A batch that only reads never takes the lock. The ops
+// of all writes under one hold of the lock leave for the peers together.
+//
+// A batch is not a transaction. Each of its transactions commits or fails alone, and readers on
+// other threads may see the first before the second has run. [`TransactionBatch::write`] is in
+// `write.rs`, and [`TransactionBatch::read`] in `read.rs`. A single local write, and a single
+// [`RawTable::look`], is a batch of one.
+//
+// Invariant: no transaction sees a write that was made at a later time than its own. While the
+// batch holds the lock, nobody else writes. Without the lock, it reads the clock again whenever
+// the table has changed.
+
+/// Transactions on one table that share its lock; from [`RawTable::transactions`].
+///
+/// While the batch [is locked](TransactionBatch::is_locked), it holds up every other writer of the
+/// table. The caller must bound that time, and must [unlock](TransactionBatch::unlock) the batch
+/// before it waits, or uses any table in another way.
+#[cfg_attr(feature = "raw", visibility::make(pub))]
+pub(crate) struct TransactionBatch<'t> {
+    table: &'t RawTable,
+    rules: Rules,
+    /// The table's lock, with the time at which it was taken.
+    lock: Option<(BellGuard<'t, Machine>, WriteTime)>,
+    /// The time of the reads without the lock.
+    read_time: Millis,
+    /// The version of the records just before `read_time` was read from the clock.
+    read_version: Option<RecordsVersion>,
+    /// The seed of the latest read's random numbers, or 0 before the first read.
+    seed: u64,
+}
+
+impl fmt::Debug for TransactionBatch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TransactionBatch")
+            .field("is_locked", &self.is_locked())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Counts of the store's changes. Reads between two equal versions have seen one state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordsVersion {
+    /// The number of commits of several records. `None` during such a commit.
+    pub(crate) batches: Option<u64>,
+    /// The number of changes of a record. `None` during such a change.
+    pub(crate) changes: Option<u64>,
+}
+
+impl RecordsVersion {
+    #[inline]
+    pub(crate) fn of(table: &RawTable) -> RecordsVersion {
+        RecordsVersion { batches: table.records().batches(), changes: table.records().changes() }
+    }
+}
+
+impl RawTable {
+    /// Begins a batch of transactions. That takes no lock yet.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    #[inline]
+    pub(crate) fn transactions(&self) -> TransactionBatch<'_> {
+        TransactionBatch {
+            table: self,
+            rules: self.rules(),
+            lock: None,
+            read_time: Millis(0),
+            read_version: None,
+            seed: 0,
+        }
+    }
+}
+
+impl<'t> TransactionBatch<'t> {
+    /// Returns true if the batch holds the table's lock.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    #[inline]
+    pub(crate) fn is_locked(&self) -> bool {
+        self.lock.is_some()
+    }
+
+    /// Releases the table's lock, if the batch holds it. The next write takes the lock again.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    #[inline]
+    pub(crate) fn unlock(&mut self) {
+        if self.is_locked() {
+            self.release_lock();
+        }
+    }
+
+    #[inline(never)]
+    fn release_lock(&mut self) {
+        if let Some((mut machine, _)) = self.lock.take() {
+            self.table.finish_writes(&mut machine);
+        }
+    }
+
+    #[inline(never)]
+    fn take_lock(&mut self) {
+        let mut machine = self.table.state.machine.lock();
+        let time = self.table.write_time(&mut machine);
+        self.rules = machine.keyspace().rules();
+        self.read_version = None;
+        self.lock = Some((machine, time));
+    }
+
+    #[inline]
+    pub(crate) fn table(&self) -> &'t RawTable {
+        self.table
+    }
+
+    /// Returns the table's rules, as of the beginning of the batch or its latest lock.
+    #[inline]
+    pub(crate) fn rules(&self) -> Rules {
+        self.rules
+    }
+
+    /// Does the same as [`RawTable::with_writer`], but usually keeps the lock.
+    #[inline]
+    pub(crate) fn with_writer<R>(&mut self, step: impl FnOnce(&mut Writer<'_, 't>) -> R) -> R {
+        if !self.is_locked() {
+            self.take_lock();
+        }
+        let (machine, time) = self.lock.as_mut().expect("the lock was just taken");
+        let result = step(&mut self.table.writer(machine, *time));
+        // The next write may need the memory of these keys, and their tables have other locks.
+        let displaced = machine.keyspace().take_displaced();
+        if !displaced.is_empty() {
+            self.release_lock();
+            self.table.state.common.caches.evict_displaced(displaced);
+        }
+        result
+    }
+
+    /// Returns the conditions of the next read, which finds the records at `version`.
+    #[inline]
+    pub(crate) fn start_of_read(&mut self, version: RecordsVersion) -> Start {
+        // Such a read may call the application's resolver, which must not run under the lock.
+        if self.rules.has_function {
+            self.unlock();
+        }
+        // Under the lock the clock is needed only for the first seed.
+        if self.seed == 0 || !self.is_locked() && self.read_version != Some(version) {
+            self.read_clock(version);
+        }
+        self.seed = self.seed.wrapping_add(1);
+        let now = self.lock.as_ref().map_or(self.read_time, |(_, time)| time.now);
+        Start::reading(self.rules, now, self.seed)
+    }
+
+    #[inline(never)]
+    fn read_clock(&mut self, version: RecordsVersion) {
+        let (now, nanos) = now_and_nanos();
+        // Picking a random member needs no better seed, and most reads need none.
+        self.seed = self.seed.max(nanos);
+        if let Some(logged) = self.table.state.time.logged() {
+            // The log changes the time and its offset also without a write, so neither is kept.
+            self.read_time = logged;
+            self.rules = self.table.rules();
+        } else {
+            self.read_time = now;
+            let is_settled = version.batches.is_some() && version.changes.is_some();
+            self.read_version = is_settled.then_some(version);
+        }
+    }
+}
+
+impl Drop for TransactionBatch<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.unlock();
+    }
+}
+
+// MERGED: Batches: several writes of one table that readers see together or not at all.
+
+/// Writes of one [`RawTable`] that are made together, in their order; from [`RawTable::batch`].
+/// Nothing is written before [`RawBatch::write`].
+///
+/// A reader on any node that has seen one write of the batch sees all others from then on, or newer
+/// writes of their keys. No reader sees only a part. Reads take no lock for that. There are three
+/// exceptions:
+///
+/// - A walk (an iteration, a scan, a range) is not a snapshot. It shows each key as it finds it.
+/// - A node that is [catching up](RawTable::is_catching_up) gets the batches that it missed in
+///   pieces: when it is filled for the first time, or after a long absence.
+/// - A batch stays a part if all nodes that have its rest end while another is catching up.
+///
+/// A batch has no limit but memory. It holds the table's lock on every node for as long as its
+/// writes take.
+#[must_use = "nothing is written until `write` is called"]
+#[derive(Clone)]
+pub struct RawBatch {
+    table: RawTable,
+    steps: Vec<Step>,
+}
+
+debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.steps.len());
+
+#[derive(Clone)]
+enum Step {
+    Put { key: Vec<u8>, value: Vec<u8>, expires: Option<SystemTime> },
+    Delete { key: Vec<u8> },
+    DeleteObject { key: Vec<u8>, object: Vec<u8> },
+}
+
+impl Step {
+    fn key(&self) -> &[u8] {
+        match self {
+            Step::Put { key, .. } | Step::Delete { key } | Step::DeleteObject { key, .. } => key,
+        }
+    }
+
+    fn size(&self) -> usize {
+        let value = match self {
+            Step::Put { value, .. } => value.len(),
+            Step::DeleteObject { object, .. } => object.len(),
+            Step::Delete { .. } => 0,
+        };
+        self.key().len() + value
+    }
+}
+
+impl RawTable {
+    /// Begins a batch of writes of this table.
+    pub fn batch(&self) -> RawBatch {
+        RawBatch { table: self.clone(), steps: Vec::new() }
+    }
+}
+
+impl RawBatch {
+    /// Adds a put to the batch; see [`RawTable::insert`].
+    pub fn insert(mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> RawBatch {
+        self.steps.push(Step::Put { key: key.to_vec(), value: value.to_vec(), expires });
+        self
+    }
+
+    /// Adds a delete to the batch; see [`RawTable::remove`]. In a bag it deletes all objects of the
+    /// key.
+    pub fn remove(mut self, key: &[u8]) -> RawBatch {
+        self.steps.push(Step::Delete { key: key.to_vec() });
+        self
+    }
+
+    /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
+    /// looked up when the batch is written.
+    pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
+        self.steps.push(Step::DeleteObject { key: key.to_vec(), object: object.to_vec() });
+        self
+    }
+
+    /// Writes the batch, in one step on this node and in one step on every other. Returns the
+    /// receipt of its last write: a node that has that write has the whole batch. Returns `None` if
+    /// there was nothing to write, because all keys and objects to be deleted were absent.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]; no part of the batch is written then. An `ordered` table takes
+    /// [`RawTable::write`] instead.
+    pub fn write(self) -> Result<Option<Receipt>, WriteError> {
+        for step in &self.steps {
+            if let Step::Put { key, value, .. } = step {
+                self.table.check_encoding(key, value)?;
+            }
+        }
+        self.make()
+    }
+
+    pub(crate) fn table(&self) -> &RawTable {
+        &self.table
+    }
+
+    /// Writes the batch as [`RawBatch::write`] does, but keeps it, so that the caller can try again
+    /// after a pause of the table.
+    pub(crate) fn make(&self) -> Result<Option<Receipt>, WriteError> {
+        let RawBatch { table, steps } = self;
+        if steps.is_empty() {
+            return Ok(None);
+        }
+        table.route(Order::Table).require_local()?;
+        Ok(table.try_submit(Order::Table, |transaction| self.fill(transaction))?.0)
+    }
+
+    /// Returns the writes of the batch as operations, for a table that is no bag.
+    pub(crate) fn operations(&self) -> Result<Vec<AtomicOp>, WriteError> {
+        let operation = |step: &Step| match step {
+            Step::Put { key, value, expires } => {
+                let put = Edit::Put { value: value[..].into(), expiry: (*expires).into() };
+                Ok(AtomicOp::new(&key[..], put))
+            }
+            Step::Delete { key } => Ok(AtomicOp::new(&key[..], Edit::Delete)),
+            Step::DeleteObject { .. } => Err(WriteError::Kind(self.table.kind())),
+        };
+        self.steps.iter().map(operation).collect()
+    }
+
+    /// Makes the writes of the batch in a transaction.
+    fn fill(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
+        let table = &self.table;
+        for step in &self.steps {
+            table.check(step.size())?;
+            match step {
+                Step::Put { key, value, expires } => {
+                    table.must_not_be_bag()?;
+                    transaction.put(key, value, *expires)?;
+                }
+                Step::Delete { key } if table.kind() == Kind::Bag => {
+                    for composite in &table.composites(key) {
+                        transaction.delete_stored(composite)?;
+                    }
+                }
+                Step::Delete { key } => drop(transaction.delete_stored(key)?),
+                Step::DeleteObject { key, object } => {
+                    table.must_be_bag()?;
+                    let (composite, value) = table.place(key, object);
+                    // With a second key the bag may hold another version, which must stay.
+                    if transaction
+                        .string(&composite, |held| held.map(|held| held.bytes()) == Some(value))?
+                    {
+                        transaction.delete_stored(&composite)?;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Options, Source, Table, Transaction, Write};
 use crate::codec::{DecodeError, EncodeError, EncodesAs};
-use crate::model::error::{ReadError, WriteError};
+use crate::error::{ReadError, WriteError};
 use crate::table::RawTable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

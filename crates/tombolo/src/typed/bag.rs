@@ -1,18 +1,16 @@
 //! Typed bags.
 
-use super::target::One;
-use super::walk::{Iter, Walked};
+use super::iter::{Iter, Walked};
+use super::write::One;
 use super::{Table, Write};
-
-use crate::codec::Codec;
 use crate::codec::packed::Packed;
-use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
-use crate::model::debug_as;
-use crate::model::receipt::{Ack, Receipt};
-use crate::model::record::RawRecord;
+use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, is_value};
+use crate::debug::debug_as;
+use crate::lease::Lease;
+use crate::receipt::{Ack, Receipt};
 use crate::table::RawTable;
-use crate::table::dump::DumpError;
-use crate::table::lease::Lease;
+use crate::table::read::RawRecord;
+use crate::table::replication::DumpError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
@@ -385,5 +383,17 @@ impl<K> Iterator for BagKeys<K> {
             _ => Bound::Excluded(prefix),
         };
         Some(decode(codec, &key, &[]))
+    }
+}
+
+impl<K, V> Bag<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Automatically removes the values that belong to a node that is down, like
+    /// [`Table::remove_when_down`]. `belongs` is called for each value.
+    pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
+        self.table.remove_when_down(belongs);
     }
 }

@@ -2,11 +2,11 @@
 
 use super::{Call, Options, Table, Write};
 use crate::codec::{Codec, EncodesAs};
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked};
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::receipt::{Ack, Acked};
 use crate::table::Route;
-use crate::table::batch::RawBatch;
+use crate::table::write::RawBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;

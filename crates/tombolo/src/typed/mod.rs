@@ -3,36 +3,35 @@
 mod atomic;
 mod bag;
 mod batch;
-mod cleaning;
-mod conflicts;
-mod ordered;
+mod iter;
 mod pending;
-mod prefix;
 mod read;
-mod target;
 mod transaction;
-mod walk;
 mod write;
 
 pub use bag::Bag;
 pub use batch::Batch;
 pub use pending::Write;
 pub(crate) use pending::{Call, Options};
-pub use prefix::BeginsWith;
-pub use read::Ref;
+pub use read::{BeginsWith, Ref};
 pub use transaction::Transaction;
 pub(crate) use transaction::{Readable, Source};
 
-use crate::codec::Codec;
-use crate::model::debug_as;
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Receipt};
-use crate::table::RawTable;
-use crate::table::freshness::Stale;
-use crate::table::lease::Lease;
-use crate::table::pause::PauseGuard;
+use crate::codec::{Codec, DecodeError, EncodesAs};
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::lease::Lease;
+use crate::node::orphans;
+use crate::receipt::{Ack, Acked, Receipt};
+use crate::table::conflict::{Choice, ResolveError};
+use crate::table::replication::Stale;
+use crate::table::{PauseGuard, RawTable};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::Duration;
+use tombolo_data::Expiry;
+use tombolo_status::Conflict;
 
 /// A replicated map from keys of type `K` to values of type `V`. Open it with
 /// [`Node::open`](crate::Node::open).
@@ -218,4 +217,139 @@ impl<K, V> Table<K, V> {
     fn call(&self, name: &'static str) -> Call<'_> {
         Call(&self.raw, name, Options::new(self.ack, self.timeout))
     }
+}
+
+// MERGED: Removing the records that name a node, once that node is down.
+
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// From now on, automatically removes the records that belong to a node that is down or has
+    /// stopped. Call this once on every node.
+    ///
+    /// `belongs` gets the name of such a node, a key and its value, and returns true if the record
+    /// belongs to that node. If each node writes its own records,
+    /// [`OwnerDown::Hide`](crate::OwnerDown::Hide) is simpler, and also shows the records again
+    /// when the node returns.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::Node;
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// // The key is the user, and the node that the user is connected to.
+    /// let sessions = node.open::<tombolo::Table<(String, String), u32>>("sessions").await?;
+    /// sessions.remove_when_down(|node, (_user, home), _| home == node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The state of the nodes is checked every second. So the cleanup also covers records that
+    /// arrive later or come from snapshots, and the last 64 nodes that stopped before this call.
+    /// After this node restarts, it also removes the records that belonged to this node before the
+    /// restart. If a node returns, the records that it wrote after it went down are kept.
+    ///
+    /// In a network partition, only the larger side removes records. If the sides have the same
+    /// size, the side with the lowest node name counts as larger. The smaller side removes a node's
+    /// records only once that node is known to have stopped or is forgotten, or once this side has
+    /// been the larger one for ten seconds.
+    ///
+    /// The records that the larger side has removed do not come back when the partition heals. So
+    /// each node should write its records again on [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp).
+    pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
+        let codec = self.codec.clone();
+        orphans::remove(self.raw(), move |nodes, key, value| {
+            let record = codec.pair(key, value);
+            record.is_ok_and(|(key, value)| nodes.iter().any(|node| belongs(node, &key, &value)))
+        });
+    }
+}
+
+// MERGED: The conflicts of a typed table.
+
+/// Methods for conflicts, which arise when nodes concurrently write different values to one key.
+///
+/// The value that resolves a conflict inherits its expiry and its owner from the conflicting
+/// values. If you set a TTL or a lease on such a [`Write`], it fails with
+/// [`ResolveError::Options`].
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Returns this node's conflict log for the table, oldest entry first. The log lists the values
+    /// that merges have discarded, and the conflicts that the policy left unresolved.
+    pub fn conflicts(&self) -> Vec<Conflict> {
+        self.raw.conflicts()
+    }
+
+    /// Returns up to `most` keys that have an unresolved conflict. Such a key keeps all its
+    /// conflicting values until you write it, or call [`Table::resolve`]. The list ends early when
+    /// the values of its keys add up to 16 MiB.
+    pub fn unresolved(&self, most: usize) -> Vec<Result<K, DecodeError>> {
+        self.raw.unresolved(most).iter().map(|it| self.codec.decode_key(&it.key)).collect()
+    }
+
+    /// Resolves a conflict by hand. `decide` gets the conflicting values of `key`, newest last, and
+    /// returns the value that replaces them, or `None` to delete the key.
+    ///
+    /// The leader applies the result only if the key still has exactly these values, so only one of
+    /// several concurrent calls succeeds. The new value gets the latest expiry among the old
+    /// values.
+    ///
+    /// # Errors
+    ///
+    /// [`ResolveError::OtherSiblings`] if the key has changed meanwhile, or another
+    /// [`ResolveError`].
+    pub fn resolve<'a, Q>(
+        &self,
+        key: &Q,
+        decide: impl FnOnce(Vec<V>) -> Option<V> + Send + 'a,
+    ) -> Write<'a, Acked, ResolveError>
+    where
+        K: EncodesAs<Q>,
+        V: 'a,
+        Q: Serialize + ?Sized,
+    {
+        let key = self.codec.lookup_key::<K, _>(key);
+        let codec = self.codec.clone();
+        self.call("resolve").write_alone(move |raw, options| async move {
+            check(options)?;
+            let key = key.map_err(WriteError::from)?;
+            let siblings = raw.siblings(&key);
+            let decided = || {
+                let values = siblings.iter().flat_map(|it| &it.value);
+                let values = values.map(|it| codec.decode_value(&key, it));
+                let value = decide(values.collect::<Result<_, _>>()?);
+                Ok::<_, WriteError>(value.map(|it| codec.value::<V, _>(&it)).transpose()?)
+            };
+            let value = decided()?;
+            let choice = value.as_deref().map_or(Choice::Delete, Choice::Value);
+            let seen: Vec<&str> = siblings.iter().map(|it| &*it.dot).collect();
+            raw.resolve(&key, choice, Some(&seen), options.ack, options.timeout).await
+        })
+    }
+
+    /// Reverses how a conflict was resolved, by writing back the newest value that the merge
+    /// discarded. If the newest discarded write was a delete, the key is deleted again. Get
+    /// `conflict` from [`Table::conflicts`].
+    ///
+    /// # Errors
+    ///
+    /// [`ResolveError`], for example if the key has been written since the merge.
+    pub fn undo(&self, conflict: &Conflict) -> Write<'static, Acked, ResolveError> {
+        let id = conflict.id.clone();
+        self.call("undo").write_alone(|raw, options| async move {
+            check(options)?;
+            raw.undo(&id, options.ack, options.timeout).await
+        })
+    }
+}
+
+fn check(options: Options) -> Result<(), ResolveError> {
+    let is_plain =
+        options.lease.is_none() && matches!(options.expiry, Expiry::Default | Expiry::Keep);
+    is_plain.then_some(()).ok_or(ResolveError::Options)
 }

@@ -2,10 +2,10 @@
 
 use super::Transaction;
 use crate::clock::{moment, now};
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked};
+use crate::error::WriteError;
+use crate::lease::{self, Lease};
+use crate::receipt::{Ack, Acked};
 use crate::table::RawTable;
-use crate::table::lease::{self, Lease};
 use crate::table::write::WriteRequest;
 use std::fmt;
 use std::pin::Pin;
@@ -13,8 +13,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
-use tombolo_data::{self as data, AtomicOp, AtomicResult, Edit, Expect, Expiry};
-use tombolo_data::{Order, TransactionError};
+use tombolo_data as data;
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order, TransactionError};
 use tombolo_platform::timer::timeout;
 use tracing::Span;
 

@@ -1,13 +1,15 @@
 //! Reading a typed table.
 
-use super::walk::{Decode, Iter, Walked};
+use super::iter::{Decode, Iter, Range, Walked};
 use super::{Source, Table};
-use crate::codec::Codec;
-use crate::codec::{DecodeError, EncodesAs};
-use crate::table::dump::DumpError;
+use crate::codec::{Codec, DecodeError, EncodesAs};
+use crate::error::ReadError;
+use crate::table::replication::DumpError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
+use tombolo_data::encoding::composite;
 use tombolo_store::Kept;
 
 /// Reads use this node's copy of the table. They take no lock and send no message, so they may miss
@@ -246,5 +248,169 @@ impl Ref<'_> {
     #[inline]
     pub fn decode<'v, T: Deserialize<'v>>(&'v self) -> Result<T, DecodeError> {
         self.codec.decode_value(self.record.key(), self.record.entry().value.unwrap_or_default())
+    }
+}
+
+// MERGED: Typed tables in the order of their keys.
+
+/// Range reads, for tables that are [sorted](crate::Definition::sorted) by key.
+///
+/// Keys sort as a derived `Ord` would sort them: numbers by value, strings and lists
+/// lexicographically, `None` before `Some`, tuples and structs field by field, enums in the order
+/// of their variants, and floats by `total_cmp`. `std::cmp::Reverse` has no effect, because serde
+/// does not see it.
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Iterates over the records whose keys lie in `bounds`, in order; [`rev`](Iterator::rev)
+    /// begins with the greatest key. Finding the first record takes logarithmic time.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`] if the table is not [sorted](crate::Definition::sorted), or a bound cannot be
+    /// encoded.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::{Definition, Node, Table};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let definition = Definition::new("moves").sorted();
+    /// let moves: Table<(String, i32), String> = node.open(definition).await?;
+    /// let key = |game: &str, number| (game.to_owned(), number);
+    /// moves.insert(&key("b", 1), "d4").await?;
+    /// moves.insert(&key("a", 2), "e5").await?;
+    /// moves.insert(&key("a", -1), "start").await?;
+    /// moves.insert(&key("a", 10), "0-0").await?;
+    /// let of_a = moves.range(key("a", i32::MIN)..key("b", i32::MIN))?;
+    /// let of_a = of_a.map(|record| record.map(|(_, text)| text)).collect::<Result<Vec<_>, _>>()?;
+    /// assert_eq!(of_a, ["start", "e5", "0-0"]);
+    ///
+    /// let last_of_a = moves.range(..key("b", i32::MIN))?.next_back().transpose()?;
+    /// assert_eq!(last_of_a, Some((key("a", 10), "0-0".to_owned())));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn range<B: RangeBounds<K>>(
+        &self,
+        bounds: B,
+    ) -> Result<
+        impl DoubleEndedIterator<Item = Result<(K, V), DecodeError>> + use<K, V, B>,
+        ReadError,
+    > {
+        if !self.codec.is_ordered() {
+            return Err(ReadError::NotSorted(self.raw.kind()));
+        }
+        let encode = |bound: Bound<&K>| match bound {
+            Bound::Unbounded => Ok(Bound::Unbounded),
+            Bound::Included(key) => self.codec.lookup_key::<K, _>(key).map(Bound::Included),
+            Bound::Excluded(key) => self.codec.lookup_key::<K, _>(key).map(Bound::Excluded),
+        };
+        let from = encode(bounds.start_bound())?;
+        let to = encode(bounds.end_bound())?;
+        Ok(Range::new(self.source(Codec::pair), from, to))
+    }
+}
+
+// MERGED: Prefixes of keys in ordered tables.
+
+/// Says that a key type can be searched by a prefix of type `P`, in [`Table::prefix`].
+///
+/// The prefix of a `String` is a `str`. The prefix of a tuple is a tuple of references to its first
+/// fields. For example, `(&str,)` is a prefix of `(String, u32)`.
+pub trait BeginsWith<P: ?Sized> {
+    /// The number of bytes at the end of an encoded prefix that only mark its end. They are left
+    /// out when the prefix is compared with a key.
+    const END: usize = 0;
+}
+
+impl BeginsWith<str> for String {
+    const END: usize = composite::END_LEN;
+}
+
+macro_rules! tuples {
+    ($(($($first:ident $prefix:ident),+; $($rest:ident),+))*) => {
+        $(impl<$($first, $prefix: ?Sized,)+ $($rest),+> BeginsWith<($(&$prefix,)+)>
+            for ($($first,)+ $($rest),+,)
+        where
+            $($first: EncodesAs<$prefix>),+
+        {
+        })*
+    };
+}
+
+tuples! {
+    (A P; B)
+    (A P; B, C)
+    (A P, B Q; C)
+    (A P; B, C, D)
+    (A P, B Q; C, D)
+    (A P, B Q, C R; D)
+}
+
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Iterates over the records of a sorted table whose keys begin with `prefix`, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`] if the table is not [sorted](crate::Definition::sorted), or the prefix cannot
+    /// be encoded.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::{Definition, Node, Table};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let definition = Definition::new("rooms").sorted();
+    /// let rooms: Table<(String, u32), String> = node.open(definition).await?;
+    /// rooms.insert(&("lobby".to_owned(), 1), "ada").await?;
+    /// rooms.insert(&("lobby".to_owned(), 2), "grace").await?;
+    /// rooms.insert(&("lobby 2".to_owned(), 1), "edsger").await?;
+    /// assert_eq!(rooms.prefix(&("lobby",))?.count(), 2);
+    ///
+    /// let definition = Definition::new("flags").sorted();
+    /// let flags: Table<String, bool> = node.open(definition).await?;
+    /// flags.insert("shop/new", &true).await?;
+    /// assert_eq!(flags.prefix("shop/")?.count(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "scan_prefix")]
+    pub fn prefix<P>(
+        &self,
+        prefix: &P,
+    ) -> Result<
+        impl DoubleEndedIterator<Item = Result<(K, V), DecodeError>> + use<K, V, P>,
+        ReadError,
+    >
+    where
+        K: BeginsWith<P>,
+        P: Serialize + ?Sized,
+    {
+        let from = self.encode_prefix(prefix)?;
+        let to = composite::upper(&from);
+        Ok(Range::new(self.source(Codec::pair), Bound::Included(from), to))
+    }
+
+    /// Returns the byte prefix shared by exactly those encoded keys that begin with `prefix`.
+    pub(crate) fn encode_prefix<P>(&self, prefix: &P) -> Result<Vec<u8>, ReadError>
+    where
+        K: BeginsWith<P>,
+        P: Serialize + ?Sized,
+    {
+        if !self.codec.is_ordered() {
+            return Err(ReadError::NotSorted(self.raw.kind()));
+        }
+        let mut bytes = self.codec.part_of_key(prefix)?;
+        // Strip the terminator of an encoded string, so that the prefix also matches longer
+        // strings.
+        bytes.truncate(bytes.len() - if self.raw.is_typed() { K::END } else { 0 });
+        Ok(bytes)
     }
 }

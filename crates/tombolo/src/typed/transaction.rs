@@ -2,13 +2,14 @@
 
 use super::Table;
 use super::pending::{Call, Options, Write};
-use crate::model::error::WriteError;
+use crate::error::WriteError;
 use crate::table::RawTable;
 use crate::table::write::WriteRequest;
 use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
-use tombolo_data::{self as data, AtomicOp, AtomicResult};
+use tombolo_data as data;
+use tombolo_data::{AtomicOp, AtomicResult};
 
 /// Reads and writes of several keys that take effect atomically. [`Table::transaction`] and
 /// [`Database::transaction`](crate::Database::transaction) pass it to your closure.

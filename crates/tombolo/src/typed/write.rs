@@ -1,13 +1,20 @@
 //! Writing to a typed table.
 
-use super::target::One;
+use super::pending::{Call, Options};
 use super::{Table, Write};
-use crate::codec::EncodesAs;
+use crate::clock::{millis, moment, now};
+use crate::codec::packed::Packed;
+use crate::codec::{EncodeError, EncodesAs};
+use crate::error::WriteError;
+use crate::receipt::{Acked, Receipt};
+use crate::table::{RawTable, Route};
+use crate::transport::FlushClaim;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
-use std::time::Duration;
-use tombolo_data::{AtomicOp, Edit, Expiry};
+use std::time::{Duration, SystemTime};
+use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
+use tombolo_store::Spot;
 
 impl<K, V> Table<K, V>
 where
@@ -154,5 +161,192 @@ where
             target.execute(AtomicOp::new(&one.key[..], Edit::Expire(target.expiry)))
         });
         touch.expiring(ttl.into().map_or(Expiry::Default, Expiry::In))
+    }
+}
+
+// MERGED: The place at which the plain writes of tables and bags are made.
+
+/// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
+/// to the leader as operations, which no other writer can make fail.
+pub(super) struct Target<'t> {
+    pub(super) raw: &'t RawTable,
+    pub(super) expiry: Expiry,
+    /// True if removals concern only what the lease of the call has written.
+    pub(super) withdraws: bool,
+    /// The operations that are executed together at the end. `None` if each is made at once.
+    ops: Option<Vec<AtomicOp>>,
+    /// The last write so far. A node that has it has all earlier ones.
+    last: Option<Receipt>,
+    claim: Option<FlushClaim<'t>>,
+}
+
+type Done = Result<(), WriteError>;
+
+impl Target<'_> {
+    #[inline]
+    fn new(raw: &RawTable, options: Options, collects: bool) -> Target<'_> {
+        let Options { expiry, has_own_lease: withdraws, .. } = options;
+        let claim = if collects { None } else { raw.claim_flush(options.ack) };
+        Target { raw, expiry, withdraws, ops: collects.then(Vec::new), last: None, claim }
+    }
+
+    /// Returns the expiry of a value that this node can write without an operation, or `None` if it
+    /// cannot. With `Some(None)` the table's TTL applies.
+    #[inline]
+    pub(super) fn direct(&self) -> Option<Option<SystemTime>> {
+        match self.expiry {
+            _ if self.ops.is_some() => None,
+            Expiry::Default => Some(None),
+            Expiry::In(ttl) => Some(Some(moment(now().plus(millis(ttl))))),
+            Expiry::At(at) => Some(Some(at)),
+            Expiry::Keep | Expiry::KeepOr(_) => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> Done {
+        let Some(expires) = self.direct() else {
+            let put = Edit::Put { value: value.into(), expiry: self.expiry };
+            return self.execute(AtomicOp::new(key, put));
+        };
+        self.raw.put_record(key, value, expires).map(|receipt| self.last = Some(receipt))
+    }
+
+    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])]) -> Done {
+        let Some(expires) = self.direct() else {
+            self.raw.check(all.iter().map(|it| it.0.len() + it.1.len()).max().unwrap_or(0))?;
+            return all.iter().try_for_each(|(key, value)| self.put(key, value));
+        };
+        self.raw.must_not_be_bag()?;
+        self.raw.put_records(all, expires).map(|receipt| self.last = receipt.or(self.last))
+    }
+
+    pub(super) fn delete(&mut self, key: &[u8]) -> Done {
+        if self.ops.is_some() {
+            return self.execute(AtomicOp::new(key, Edit::Delete));
+        }
+        self.raw.remove(key).map(|receipt| self.last = receipt.or(self.last))
+    }
+
+    /// Reads and changes a key in one step.
+    pub(super) fn execute(&mut self, op: AtomicOp) -> Done {
+        if let Some(ops) = &mut self.ops {
+            ops.push(op);
+            return Ok(());
+        }
+        let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.apply(&op)?);
+        let (receipt, _) = self.raw.try_submit(Order::Table, run)?;
+        self.last = receipt.or(self.last);
+        Ok(())
+    }
+
+    /// Makes a write to a bag at once. A bag is never `ordered`, and has no transactions.
+    pub(super) fn bag(
+        &mut self,
+        write: impl FnOnce(&RawTable) -> Result<Option<Receipt>, WriteError>,
+    ) -> Done {
+        write(self.raw).map(|receipt| self.last = receipt.or(self.last))
+    }
+
+    /// Executes the operations, if there are any, and waits for acknowledgements.
+    async fn finish(self, options: Options) -> Result<Acked, WriteError> {
+        let Some(ops) = self.ops.filter(|ops| !ops.is_empty()) else {
+            let Options { ack, timeout, .. } = options;
+            return Ok(self.raw.all_acknowledged(self.last, self.claim, ack, timeout).await?);
+        };
+        // Boxed, because this future is large and most tables never need it.
+        Ok(Box::pin(options.operate(self.raw, &ops, Order::Table)).await?.0)
+    }
+}
+
+/// Encoded data of a write.
+pub(super) trait Writes {
+    /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
+    fn arrive(&self, _raw: &RawTable) {}
+}
+
+/// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
+/// The cache miss would otherwise take a quarter of the time to prepare a write.
+pub(super) struct One<R> {
+    pub(super) key: Vec<u8>,
+    pub(super) rest: R,
+    spot: Spot,
+}
+
+impl<R> One<R> {
+    pub(super) fn new(
+        raw: &RawTable,
+        key: Result<Vec<u8>, EncodeError>,
+        rest: impl FnOnce() -> Result<R, EncodeError>,
+    ) -> Result<One<R>, EncodeError> {
+        let key = key?;
+        let spot = raw.records().approach(&key);
+        Ok(One { rest: rest()?, key, spot })
+    }
+}
+
+impl One<()> {
+    pub(super) fn of_key(
+        raw: &RawTable,
+        key: Result<Vec<u8>, EncodeError>,
+    ) -> Result<One<()>, EncodeError> {
+        One::new(raw, key, || Ok(()))
+    }
+}
+
+impl<R> Writes for One<R> {
+    fn arrive(&self, raw: &RawTable) {
+        raw.records().arrive(self.spot);
+    }
+}
+
+impl Writes for Packed {}
+
+impl Call<'_> {
+    /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the
+    /// data in one go.
+    #[inline]
+    pub(super) fn plain<D: Writes + Send + Sync + 'static>(
+        self,
+        encoded: Result<D, EncodeError>,
+        apply: impl Fn(&mut Target<'_>, &D) -> Done + Copy + Send + Sync + 'static,
+    ) -> Write<'static> {
+        let data = (self.0.clone(), encoded);
+        let run = move |(raw, encoded): (RawTable, Result<D, _>), mut options: Options| async move {
+            // An encoding error is only returned here, so that callers handle all errors in one
+            // place.
+            let encoded = encoded?;
+            encoded.arrive(&raw);
+            let collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
+            let given = options;
+            let apply = || {
+                let mut target = Target::new(&raw, given, collects);
+                apply(&mut target, &encoded).map(|()| target)
+            };
+            let target = options.in_turn(&raw, apply).await?;
+            target.finish(options).await
+        };
+        self.write(data, run, move |(raw, encoded), options, within| {
+            within.must_be_of(&raw);
+            let mut target = Target::new(&raw, options, true);
+            apply(&mut target, &encoded?)?;
+            within.apply(&raw, &target.ops.unwrap_or_default(), options)?;
+            Ok(Acked::default())
+        })
+    }
+
+    /// Returns a write of many records in one go. If one of them is too large, none is written.
+    /// `size` returns the size of a key with its value, and `apply` writes one record.
+    pub(super) fn each(
+        self,
+        encoded: Result<Packed, EncodeError>,
+        size: fn(&RawTable, &[u8], &[u8]) -> usize,
+        apply: fn(&mut Target<'_>, &[u8], &[u8]) -> Done,
+    ) -> Write<'static> {
+        self.plain(encoded, move |target, all| {
+            let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));
+            target.raw.check(sizes.max().unwrap_or_default())?;
+            all.iter().try_for_each(|(key, value)| apply(target, key, value))
+        })
     }
 }

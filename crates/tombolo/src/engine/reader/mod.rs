@@ -1,23 +1,24 @@
 //! Reading side of a link's lanes.
 
-mod backlog;
-pub(super) mod input;
-mod reassembly;
+pub(crate) mod input;
 
+use super::Engine;
+use crate::blocking::give_way;
 use crate::clock::millis;
-use crate::engine::Engine;
-use crate::mesh::link::{Link, ReadingEnd};
-use crate::patience::give_way;
+use crate::memory::Account;
 use crate::table::RawTable;
-use backlog::Backlog;
-use input::{Input, LaneError, max_packet_size};
-use reassembly::Reassembly;
+use crate::transport::link::{Link, ReadingEnd};
+use input::{Input, LaneError, Reassembly, max_packet_size};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::task::JoinError;
 use tokio::time::Instant;
-use tombolo_core::{Arrival, AtomicMessage, Event, Message, OpRef, SyncBody};
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{Arrival, AtomicMessage, Event, Message, OpRef, SyncBody, TableId};
+use tombolo_platform::task::{self, TaskSet};
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::{Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
+use tombolo_wire::{Follows, Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
 
 /// Number of frames for which the list of one read has room from the start.
 const USUAL_FRAMES: usize = 64;
@@ -35,7 +36,7 @@ fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
 }
 
 /// Reads the data lane until it ends. Returns the reason.
-pub(super) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
+pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
     let mut backlog = Backlog::new(engine, link, take_in);
     let ended = read_data(engine, link, end, &mut backlog).await;
     backlog.drain().await.err().unwrap_or(ended)
@@ -64,7 +65,7 @@ async fn read_data(
         let consumed = async {
             let (mut frames, consumed) = frames(input.unread())?;
             let complete = reassembly.collect(&mut frames)?;
-            backlog.take_in(reassembly::splice(frames, &complete)?).await.map(|()| consumed)
+            backlog.take_in(input::splice(frames, &complete)?).await.map(|()| consumed)
         };
         let consumed = consumed.await;
         reassembly.release();
@@ -302,7 +303,7 @@ fn touch(engine: &Arc<Engine>, message: &Message) {
 }
 
 /// Reads the control lane until it ends. Returns the reason.
-pub(super) async fn run_control(
+pub(crate) async fn run_control(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     end: ReadingEnd,
@@ -319,7 +320,7 @@ pub(super) async fn run_control(
 }
 
 /// Reads the topics lane until it ends. Returns the reason.
-pub(super) async fn run_topics(
+pub(crate) async fn run_topics(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     end: ReadingEnd,
@@ -366,4 +367,149 @@ async fn run_frames(
             return error;
         }
     }
+}
+
+// MERGED: Frames of the data lane that wait for a large transaction, while those of other tables go
+// on.
+//
+// Tables promise no order among each other, and the frames of one table keep theirs.
+
+/// Size in bytes from which a frame with several records may take long to apply.
+const LARGE_BYTES: usize = 32 << 10;
+
+/// Number of records from which a frame may take long to apply, however small they are.
+const LARGE_RECORDS: usize = 512;
+
+/// Number of bytes from which no further frame is set aside. The whole lane waits then.
+const MOST: usize = 16 << 20;
+
+type Done = Result<(), LaneError>;
+
+/// Processes frames of a link.
+type TakeIn = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> Done;
+
+/// Frames that are set aside, by their table. Those under `None` follow the ops of all tables.
+type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
+
+/// The frames of one link that are set aside.
+struct Backlog<'a> {
+    engine: &'a Arc<Engine>,
+    link: &'a Arc<Link>,
+    take_in: TakeIn,
+    /// Each task returns the size of its frames.
+    tasks: TaskSet<Result<usize, LaneError>>,
+    /// The end of the latest task for each key of [`Diverted`].
+    ends: BTreeMap<Option<TableId>, CancellationToken>,
+    /// Size of the frames that are not known to be processed.
+    bytes: usize,
+    /// The largest size of a task since the backlog was empty. It does not count for the limit.
+    largest: usize,
+}
+
+impl<'a> Backlog<'a> {
+    fn new(engine: &'a Arc<Engine>, link: &'a Arc<Link>, take_in: TakeIn) -> Self {
+        let tasks = TaskSet::default();
+        Backlog { engine, link, take_in, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
+    }
+
+    /// Processes frames at once, except those that would have to wait.
+    async fn take_in(&mut self, mut frames: Vec<&[u8]>) -> Done {
+        let diverted = self.divert(&mut frames).await?;
+        (self.take_in)(self.engine, self.link, &frames)?;
+        // Only now, because the frames above may precede them. `None` comes last this way.
+        diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
+        Ok(())
+    }
+
+    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, LaneError> {
+        self.ends.retain(|_, end| !end.is_cancelled());
+        if self.ends.is_empty() {
+            self.drain().await?;
+        }
+        // Wait only for room: an empty backlog may be seconds away, and other tables wait too.
+        while self.bytes > MOST + self.largest
+            && let Some(task) = self.tasks.join_next().await
+        {
+            let size = ended(task)?;
+            assert!(size <= self.bytes, "the frames of every task were counted");
+            self.bytes -= size;
+        }
+        let mut diverted = Diverted::default();
+        let is_calm = self.ends.is_empty() && !self.engine.tables.are_held();
+        if is_calm && !frames.iter().any(|frame| is_large(frame)) {
+            return Ok(diverted);
+        }
+        if frames.iter().any(|frame| Follows::of(frame) == Follows::Everything) {
+            return self.drain().await.map(|()| diverted);
+        }
+        let is_held = |id| self.engine.table(id).is_some_and(|it| it.congestion().is_there());
+        frames.retain(|frame| {
+            let has_line = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
+            let line = match Follows::of(frame) {
+                Follows::Table(id) if has_line(Some(id)) || is_large(frame) || is_held(id) => {
+                    Some(id)
+                }
+                Follows::Ops => None,
+                Follows::Table(_) | Follows::Nothing | Follows::Everything => return true,
+            };
+            diverted.entry(line).or_default().push(frame.to_vec());
+            false
+        });
+        Ok(diverted)
+    }
+
+    fn push(&mut self, table: Option<TableId>, frames: Vec<Vec<u8>>) {
+        assert!(!frames.is_empty(), "a task has frames to process");
+        let size = frames.iter().map(|frame| size_of_val(frame) + frame.len()).sum();
+        self.bytes += size;
+        self.largest = self.largest.max(size);
+        let Backlog { engine, link, take_in, .. } = *self;
+        let account = Account::of_peers(engine.tables.memory());
+        let _ = account.hold(size);
+        let engine = Arc::clone(engine);
+        let link = Arc::clone(link);
+        let process = move || {
+            let _account = account;
+            // The ops of a link that was replaced must not be applied as the new link's.
+            if link.closed.is_cancelled() {
+                return Err(LaneError::Closed);
+            }
+            take_in(&engine, &link, &frames.iter().map(Vec::as_slice).collect::<Vec<_>>())
+        };
+        let earlier = self.ends.iter().filter(|(line, _)| table.is_none() || **line == table);
+        let earlier: Vec<CancellationToken> = earlier.map(|(_, end)| end.clone()).collect();
+        let end = CancellationToken::new();
+        self.ends.insert(table, end.clone());
+        self.tasks.spawn(async move {
+            let _end = end.drop_guard();
+            for end in earlier {
+                end.cancelled().await;
+            }
+            ended(task::spawn_blocking(process).await).map(|()| size)
+        });
+    }
+
+    /// Waits until all frames are processed.
+    async fn drain(&mut self) -> Done {
+        self.ends.clear();
+        self.bytes = 0;
+        self.largest = 0;
+        while let Some(task) = self.tasks.join_next().await {
+            ended(task)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_large(frame: &[u8]) -> bool {
+    // An invalid frame is refused when it is processed.
+    let records = OpsFrame::parse(frame).ok().flatten().map_or(0, |ops| ops.records());
+    records >= LARGE_RECORDS || records > 1 && frame.len() >= LARGE_BYTES
+}
+
+fn ended<T>(task: Result<Result<T, LaneError>, JoinError>) -> Result<T, LaneError> {
+    task.unwrap_or_else(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => Err(LaneError::Closed),
+    })
 }

@@ -1,0 +1,125 @@
+//! Carries the database number of a table along with that table.
+//!
+//! Most Redis clients select a table by a number. If `rooms` were restored without its number 4,
+//! `SELECT 4` would give them an empty table with other settings. The daemons keep the numbers in
+//! the table [`DATABASE_NUMBERS`], which a backup of all tables saves like any other.
+//!
+//! A backup of one table has only that table's records of [`DATABASE_NUMBERS`]. A restore of one
+//! table does not write these records, because another table may have the number by now. It reports
+//! them in [`RestoredTable::numbers`](crate::backup::RestoredTable::numbers), and the daemon then
+//! assigns the numbers that are free.
+
+use crate::node::Node;
+use std::collections::BTreeSet;
+use tombolo_core::{Policy, TableConfig};
+use tombolo_data::saved::{Piece, Saving};
+use tombolo_wire::BackupTable;
+
+/// Name of the table of the assigned database numbers. Its keys are decimal numbers, and its values
+/// are table names.
+pub const DATABASE_NUMBERS: &str = "tombolo:databases";
+
+/// Returns the declaration of [`DATABASE_NUMBERS`], and the saved form of each number that `table`
+/// has. `None` if it has no number.
+pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
+    let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
+    let mut keys = Vec::new();
+    numbers.for_each(|key, record| {
+        if record.value == table.as_bytes() {
+            keys.push(key.to_vec());
+        }
+    });
+    let save = |key: &Vec<u8>| {
+        numbers.look(|at| {
+            at.value(key, |name| {
+                let mut piece = Vec::new();
+                Saving::begin(key, name, &mut piece);
+                piece
+            })
+        })
+    };
+    (!keys.is_empty()).then(|| (numbers.declaration(), keys.iter().map(save).collect()))
+}
+
+/// Returns the number and the table's name from a saved record of [`DATABASE_NUMBERS`].
+pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
+    Some((str::from_utf8(piece.key).ok()?.parse().ok()?, piece.string()?))
+}
+
+// MERGED: Carries the text of a Lua conflict function along with its table.
+//
+// A table's policy `lua(union@0271…)` names its function only by the digest of a library's text.
+// The daemons keep each such text in the table [`FUNCTION_TEXTS`], under that digest. A table that
+// is restored without its text cannot decide conflicts. Three rules prevent that:
+//
+// 1. A backup of one table also has the text that the table names, as a second table with one key.
+// 2. A restore of one table also restores the text that the table names.
+// 3. A restore never deletes a text, not even an exact one. A table that is newer than the backup
+//    may need it. An unused text does no harm, because the text of a digest never changes.
+//
+// A configuration file can declare a table with `lua(union)` before any library is loaded. That
+// policy names no text yet, so a restore completes it with the digest from the backup.
+
+/// Name of the table that has the text of each library that a policy has named, by its digest.
+pub const FUNCTION_TEXTS: &str = "tombolo:policies";
+
+/// Returns the declaration of [`FUNCTION_TEXTS`], and the saved form of the text that `policy`
+/// names. `None` if the policy names no text, or if this node lacks the text.
+pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, Vec<u8>)> {
+    let digest = policy.lua_digest()?.as_bytes();
+    let texts = node.raw_table(FUNCTION_TEXTS)?;
+    let piece = texts.look(|at| {
+        at.value(digest, |text| {
+            let mut piece = Vec::new();
+            let is_there = !text.is_missing();
+            Saving::begin(digest, text, &mut piece);
+            is_there.then_some(piece)
+        })
+    })?;
+    Some((texts.declaration(), piece))
+}
+
+/// Returns true if `known` is `lua(NAME)` without a digest, and `saved` is `lua(NAME@DIGEST)`.
+pub(super) fn completes(saved: &Policy, known: &Policy) -> bool {
+    let (Policy::Lua(saved), Policy::Lua(known)) = (saved, known) else { return false };
+    saved.split_once('@').is_some_and(|(name, _)| name == known)
+}
+
+/// The state of a restore about the texts of functions.
+#[derive(Default)]
+pub(super) struct RestoredTexts {
+    /// The table [`FUNCTION_TEXTS`] of the backup, with its number, until the restore opens it. It
+    /// waits for the declarations of all other tables, which tell the texts that are needed.
+    pub(super) unopened: Option<(usize, BackupTable)>,
+    /// The digests that the restored tables name.
+    needed: BTreeSet<Vec<u8>>,
+    /// The digests among `needed` whose texts the backup has.
+    found: BTreeSet<Vec<u8>>,
+}
+
+impl RestoredTexts {
+    /// Notes that a restored table has this policy, in the backup or in the cluster.
+    pub(super) fn note_policy(&mut self, policy: &Policy) {
+        self.needed.extend(policy.lua_digest().map(|digest| digest.as_bytes().to_vec()));
+    }
+
+    /// Returns true if some restored table names a text.
+    pub(super) fn needs_any(&self) -> bool {
+        !self.needed.is_empty()
+    }
+
+    /// Notes that the backup has the text of `digest`. Returns true if a restored table names it.
+    pub(super) fn note_text(&mut self, digest: &[u8]) -> bool {
+        let is_needed = self.needed.contains(digest);
+        if is_needed {
+            self.found.insert(digest.to_vec());
+        }
+        is_needed
+    }
+
+    /// Returns true if the backup or the node has the text that `policy` names.
+    pub(super) fn has_text(&self, node: &Node, policy: &Policy) -> bool {
+        let is_found = |digest: &str| self.found.contains(digest.as_bytes());
+        policy.lua_digest().is_some_and(is_found) || saved_text(node, policy).is_some()
+    }
+}

@@ -1,0 +1,252 @@
+//! Functions of the program that settle conflicts: resolvers, and functions that find the version
+//! of a value.
+
+pub use crate::encoding::field::Scalar as Version;
+pub use tombolo_store::{Resolution, Resolver, Sibling};
+
+use super::events::{Events, NodeEvent};
+use crate::clock::{steady, steady_moment};
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo_data::Interpreter;
+use tombolo_status::{FaultStatus, LongTask};
+
+/// Returns the version of a value, or `None` if it has none.
+pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
+
+/// The name of a function, and the table whose definition has brought it.
+type Name = (String, Option<String>);
+
+/// Returns the table's own function of that name, or else the one for all tables.
+fn find<F: Clone>(all: &RwLock<BTreeMap<Name, F>>, name: &str, table: &str) -> Option<F> {
+    let all = all.read();
+    let get = |table: Option<&str>| all.get(&(name.to_owned(), table.map(str::to_owned)));
+    get(Some(table)).or_else(|| get(None)).cloned()
+}
+
+/// The functions that the program registered, by name.
+#[derive(Default)]
+pub(crate) struct Functions {
+    /// Running calls of these functions, and their faults.
+    pub(crate) tasks: Arc<Tasks>,
+    resolvers: RwLock<BTreeMap<Name, Arc<dyn Resolver>>>,
+    versioners: RwLock<BTreeMap<Name, Versioner>>,
+    interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
+}
+
+impl Functions {
+    pub(crate) fn add_resolver(&self, name: &str, table: Option<&str>, it: Arc<dyn Resolver>) {
+        self.resolvers.write().insert((name.to_owned(), table.map(str::to_owned)), it);
+    }
+
+    pub(crate) fn add_versioner(&self, name: &str, table: &str, versioner: Versioner) {
+        self.versioners.write().insert((name.to_owned(), Some(table.to_owned())), versioner);
+    }
+
+    pub(crate) fn resolver(&self, name: &str, table: &str) -> Option<Arc<dyn Resolver>> {
+        find(&self.resolvers, name, table)
+    }
+
+    pub(crate) fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
+        *self.interpreter.write() = Some(interpreter);
+    }
+
+    pub(crate) fn interpreter(&self) -> Option<Arc<dyn Interpreter>> {
+        self.interpreter.read().clone()
+    }
+
+    /// The names of all resolvers.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.resolvers.read().keys().map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(crate) fn versioner(&self, name: &str, table: &str) -> Option<Versioner> {
+        find(&self.versioners, name, table)
+    }
+}
+
+/// Runs a function of the program. Catches a panic, and returns it as text.
+pub(crate) fn guarded<R>(run: impl FnOnce() -> R) -> Result<R, String> {
+    // Unwind safety: the panic can leave only the user program's own state inconsistent.
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        // `panic!` with a literal carries a `&str`, and with arguments a `String`.
+        let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+    })
+}
+
+// MERGED: Calls of the program's functions: those that are running, and the faults of those that
+// failed.
+//
+// Hooks, resolvers and discovery back-ends may block, panic or take long. Every call is
+// listed while it runs, so that the node's status can name long calls. A panic is reported once,
+// however often it repeats.
+
+/// Age in milliseconds at which a running call appears in the status.
+const LONG: u64 = 1_000;
+
+/// Number of different faults that are kept; newer ones replace the oldest.
+const KEPT: usize = 64;
+
+/// Running calls of the program's functions, and the faults of those that failed.
+#[derive(Default)]
+pub(crate) struct Tasks {
+    /// Receives an event for each new fault.
+    pub(crate) events: Events,
+    /// Number of calls so far, and the running ones by their number.
+    running: Mutex<(u64, BTreeMap<u64, Task>)>,
+    faults: Mutex<Vec<FaultStatus>>,
+}
+
+struct Task {
+    what: String,
+    table: Option<String>,
+    since: u64,
+}
+
+impl Task {
+    fn is(&self, what: &str, table: Option<&str>) -> bool {
+        self.what == what && self.table.as_deref() == table
+    }
+}
+
+impl Tasks {
+    /// Calls a user callback. The status lists the call if it takes long. A panic is caught,
+    /// recorded as a fault, and returned as text.
+    pub(crate) fn call<R>(
+        &self,
+        what: &str,
+        table: Option<&str>,
+        run: impl FnOnce() -> R,
+    ) -> Result<R, String> {
+        let number = self.begin(what, table);
+        let called = self.call_short(what, table, run);
+        self.running.lock().1.remove(&number);
+        called
+    }
+
+    /// Does the same as [`Tasks::call`] for a callback that cannot take long, and so is not listed.
+    pub(crate) fn call_short<R>(
+        &self,
+        what: &str,
+        table: Option<&str>,
+        run: impl FnOnce() -> R,
+    ) -> Result<R, String> {
+        let called = guarded(run);
+        if let Err(panic) = &called {
+            self.fault(what, table, &format!("it panicked: {panic}"));
+        }
+        called
+    }
+
+    fn begin(&self, what: &str, table: Option<&str>) -> u64 {
+        let task =
+            Task { what: what.to_owned(), table: table.map(str::to_owned), since: steady().0 };
+        let mut running = self.running.lock();
+        running.0 += 1;
+        let number = running.0;
+        running.1.insert(number, task);
+        number
+    }
+
+    /// Returns the number of running calls of a function.
+    pub(crate) fn under_way(&self, what: &str, table: Option<&str>) -> usize {
+        self.running.lock().1.values().filter(|task| task.is(what, table)).count()
+    }
+
+    /// Records a fault of the program's function `what`. The first fault of a function and table is
+    /// logged and sent as an event; later ones are only counted.
+    pub(crate) fn fault(&self, what: &str, table: Option<&str>, cause: &str) {
+        let now = steady_moment();
+        let mut faults = self.faults.lock();
+        let same = |fault: &&mut FaultStatus| fault.what == what && fault.table.as_deref() == table;
+        // A function that fails with every call must not flood the log and the listeners.
+        if let Some(known) = faults.iter_mut().find(same) {
+            known.last = now;
+            known.count += 1;
+            cause.clone_into(&mut known.cause);
+            return;
+        }
+        if faults.len() == KEPT {
+            faults.remove(0);
+        }
+        let what = what.to_owned();
+        let table = table.map(str::to_owned);
+        let cause = cause.to_owned();
+        faults.push(FaultStatus {
+            what: what.clone(),
+            table: table.clone(),
+            cause: cause.clone(),
+            first: now,
+            last: now,
+            count: 1,
+        });
+        drop(faults);
+        tracing::error!(
+            what,
+            table,
+            cause,
+            "a callback of the application failed; the node keeps running"
+        );
+        self.events.tell(NodeEvent::Fault { what, table, cause });
+    }
+
+    /// Returns the running calls that take long, oldest first.
+    pub(crate) fn long(&self) -> Vec<LongTask> {
+        let now = steady().0;
+        let running = self.running.lock();
+        let age = |task: &Task| now.saturating_sub(task.since);
+        // Call numbers increase over time, so the oldest call comes first.
+        let long = running.1.values().filter(|task| age(task) > LONG);
+        let named = long.map(|task| LongTask {
+            what: task.what.clone(),
+            table: task.table.clone(),
+            age: Duration::from_millis(age(task)),
+        });
+        named.collect()
+    }
+
+    /// Returns the recorded faults, oldest first.
+    pub(crate) fn faults(&self) -> Vec<FaultStatus> {
+        self.faults.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_fault_is_reported_once_and_counted_even_if_its_text_varies() {
+        let tasks = Tasks::default();
+        let mut heard = tasks.events.listen(tokio_util::sync::CancellationToken::new());
+        for number in 0..3 {
+            let failed = tasks.call("hook 1", Some("t"), || panic!("number {number}"));
+            assert_eq!(failed, Err::<(), _>(format!("number {number}")));
+        }
+        let faults = tasks.faults();
+        assert_eq!((faults.len(), faults[0].count), (1, 3));
+        assert_eq!(faults[0].cause, "it panicked: number 2");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async {
+            let told = heard.next().await;
+            assert!(matches!(told, Some(NodeEvent::Fault { table: Some(t), .. }) if t == "t"));
+            tasks.events.tell(NodeEvent::Complete { table: "after".to_owned() });
+            assert!(matches!(heard.next().await, Some(NodeEvent::Complete { .. })));
+        });
+    }
+
+    #[test]
+    fn a_call_counts_as_running_until_it_returns_or_panics() {
+        let tasks = Tasks::default();
+        let seen = tasks.call("resolver \"r\"", None, || {
+            let _ = tasks.call("resolver \"r\"", None, || panic!("over"));
+            tasks.under_way("resolver \"r\"", None)
+        });
+        assert_eq!(seen, Ok(1));
+        assert_eq!(tasks.under_way("resolver \"r\"", None), 0);
+    }
+}

@@ -1,0 +1,282 @@
+//! A key of a database, as the handles of the types use it.
+
+use crate::codec::{DecodeError, EncodeError, plain};
+use crate::encoding::error::KeyForm;
+use crate::error::ReadError;
+use crate::error::WriteError::{self, Lost};
+use crate::receipt::Ack;
+use crate::table::RawTable;
+use crate::typed::{Call, Options, Source, Write};
+use serde::de::DeserializeOwned;
+use std::ops::{Bound, Range, RangeBounds};
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_data::{
+    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
+};
+use tombolo_platform::timer::{sleep, timeout};
+
+/// Pause between two attempts of a wait that finds no majority.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A key of a database, with the options of its writes.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    pub(super) raw: RawTable,
+    pub(super) key: Vec<u8>,
+    pub(super) ack: Ack,
+    pub(super) timeout: Duration,
+}
+
+/// Returns the ranks in `bounds` that are below `len`.
+pub(super) fn ranks(bounds: impl RangeBounds<usize>, len: usize) -> Range<usize> {
+    let start = match bounds.start_bound() {
+        Bound::Unbounded => 0,
+        Bound::Included(rank) => *rank,
+        Bound::Excluded(rank) => rank.saturating_add(1),
+    };
+    let end = match bounds.end_bound() {
+        Bound::Unbounded => len,
+        Bound::Included(rank) => rank.saturating_add(1).min(len),
+        Bound::Excluded(rank) => len.min(*rank),
+    };
+    start.min(end)..end
+}
+
+/// The function that makes the output of a write from the result of its operation.
+pub(super) type Output<T> = fn(&Place, AtomicResult) -> Result<T, WriteError>;
+
+/// Returns the number that a change has returned.
+pub(super) fn number<T: DeserializeOwned + Default>(
+    place: &Place,
+    result: AtomicResult,
+) -> Result<T, WriteError> {
+    let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) = result;
+    Ok(result.map(|digits| place.decode(&digits)).transpose()?.unwrap_or_default())
+}
+
+/// Returns true if a change has returned 1.
+pub(super) fn flag(place: &Place, result: AtomicResult) -> Result<bool, WriteError> {
+    Ok(number::<u8>(place, result)? == 1)
+}
+
+/// Returns true if the condition of a change has held.
+pub(super) fn is_done(_: &Place, result: AtomicResult) -> Result<bool, WriteError> {
+    Ok(matches!(result, AtomicResult::Done(_)))
+}
+
+/// Returns an operation, and the one that gives its key an expiry in the same step.
+pub(super) fn expiring(mut op: AtomicOp, expiry: Expiry) -> Vec<AtomicOp> {
+    let key = match &mut op.edit {
+        Edit::Put { expiry: own, .. } | Edit::Expire(own) => {
+            *own = expiry;
+            None
+        }
+        Edit::Delete => None,
+        _ if matches!(expiry, Expiry::Default | Expiry::Keep) => None,
+        Edit::MoveTo(other) => Some(other.to_vec()),
+        _ => Some(op.key.clone()),
+    };
+    [op].into_iter().chain(key.map(|key| AtomicOp::new(key, Edit::Expire(expiry)))).collect()
+}
+
+impl Place {
+    /// Returns the members that `source` shows.
+    pub(super) fn members(
+        &self,
+        source: &impl Source,
+        of: CollectionType,
+    ) -> Result<Members, ReadError> {
+        let found = source.look(&self.raw, |at| at.members(&self.key, of));
+        found.or(Err(ReadError::OtherType))
+    }
+
+    /// Returns the string that `source` shows.
+    pub(super) fn string<T: DeserializeOwned>(
+        &self,
+        source: &impl Source,
+    ) -> Result<Option<T>, ReadError> {
+        let decode = |text: Option<Text<'_>>| text.map(|text| self.decode(text.bytes()));
+        let found = source.look(&self.raw, |at| at.string(&self.key, decode));
+        Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
+    }
+
+    pub(super) fn call(&self, name: &'static str) -> Call<'_> {
+        Call(&self.raw, name, Options::new(self.ack, self.timeout))
+    }
+
+    /// Returns the write of a change that any node may make, unless the database is ordered.
+    pub(super) fn edit<T: 'static>(
+        &self,
+        call: &'static str,
+        edit: Result<Edit, EncodeError>,
+        output: Output<T>,
+    ) -> Write<'static, T> {
+        self.edit_if(call, (Order::Table, Expect::Anything), edit, output)
+    }
+
+    /// Returns the write of a change that is made if the key is as expected.
+    pub(super) fn edit_if<T: 'static>(
+        &self,
+        call: &'static str,
+        (order, expect): (Order, Expect),
+        edit: Result<Edit, EncodeError>,
+        output: Output<T>,
+    ) -> Write<'static, T> {
+        let op = edit.map(|edit| AtomicOp { expect, ..self.op(edit) });
+        self.write(call, op, output, move |place, ops, options| async move {
+            output(&place, options.operate(&place.raw, &ops, order).await?.1.ok_or(Lost)?)
+        })
+    }
+
+    /// Returns the write of an operation, which `run` makes unless a transaction does.
+    pub(super) fn write<T: 'static, F>(
+        &self,
+        call: &'static str,
+        op: Result<AtomicOp, EncodeError>,
+        output: Output<T>,
+        run: impl FnOnce(Place, Vec<AtomicOp>, Options) -> F + Send + 'static,
+    ) -> Write<'static, T>
+    where
+        F: Future<Output = Result<T, WriteError>> + Send,
+    {
+        self.call(call).write(
+            (self.clone(), op),
+            |(place, op), it| async move { run(place, expiring(op?, it.expiry), it).await },
+            move |(place, op), options, within| {
+                let result = within.apply(&place.raw, &expiring(op?, options.expiry), options)?;
+                output(&place, result.ok_or(Lost)?)
+            },
+        )
+    }
+
+    pub(super) fn clear(&self, call: &'static str) -> Write<'static, bool> {
+        self.edit_if(call, (Order::Table, Expect::Present), Ok(Edit::Delete), is_done)
+    }
+
+    pub(super) fn touch(&self, ttl: Option<Duration>) -> Write<'static, bool> {
+        let expire = Ok(Edit::Expire(Expiry::Default));
+        let touch = self.edit_if("touch", (Order::Table, Expect::Present), expire, is_done);
+        touch.expiring(ttl.map_or(Expiry::Default, Expiry::In))
+    }
+
+    pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DecodeError> {
+        let key = (&self.key[..], KeyForm::Plain);
+        plain::decode(bytes).map_err(|cause| DecodeError::new(self.raw.name(), key, bytes, cause))
+    }
+
+    /// Decodes members of a sorted set.
+    pub(super) fn scored<'m, T: DeserializeOwned>(
+        &self,
+        members: impl Iterator<Item = Member<'m>>,
+    ) -> Result<Vec<(T, f64)>, DecodeError> {
+        members.map(|member| Ok((self.decode(member.name())?, member.score()))).collect()
+    }
+
+    pub(super) fn op(&self, edit: Edit) -> AtomicOp {
+        AtomicOp::new(&self.key[..], edit)
+    }
+
+    /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
+    /// [line](crate::raw::KeyWatch::in_line) `line`. `is_here` says if this node has that.
+    pub(super) async fn wait<T, F>(
+        &self,
+        limit: Duration,
+        line: Option<&[u8]>,
+        is_here: impl Fn() -> bool,
+        attempt: impl Fn() -> F,
+    ) -> Result<Option<T>, WriteError>
+    where
+        F: Future<Output = Result<Option<T>, WriteError>>,
+    {
+        let begun = Instant::now();
+        // Watched first, so that no element is missed that comes during an attempt.
+        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(line);
+        loop {
+            match attempt().await {
+                Ok(None) => {}
+                Err(WriteError::NoMajority(_)) if begun.elapsed() < limit => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                ended => return ended,
+            }
+            let left = limit.saturating_sub(begun.elapsed());
+            // Only the wait has a limit: a move that was cut short would not name its element.
+            if left.is_zero() || timeout(left, watch.next_attempt(is_here())).await.is_err() {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+/// Returns the change that writes a string in place of the key's value.
+pub(super) fn put(value: Box<[u8]>) -> Edit {
+    Edit::Put { value, expiry: Expiry::Default }
+}
+
+/// Defines a handle of one key, with the methods that all types have.
+macro_rules! handle {
+    ($(#[$doc:meta])* $name:ident <$($of:ident),*>) => {
+        $(#[$doc])*
+        ///
+        /// You can ignore the type parameter `S`, which marks handles that read [inside a
+        /// transaction](crate::Transaction::read).
+        pub struct $name<$($of,)* S = ()> {
+            pub(super) place: super::key::Place,
+            source: S,
+            types: std::marker::PhantomData<fn() -> ($($of,)*)>,
+        }
+
+        crate::debug::debug_as!(
+            $name<$($of,)* S>, it, key: it.place.key.escape_ascii().to_string()
+        );
+
+        impl<$($of),*> Clone for $name<$($of),*> {
+            fn clone(&self) -> Self {
+                Self::new(self.place.clone())
+            }
+        }
+
+        impl<$($of),*> crate::typed::Readable for $name<$($of),*> {
+            type Within<'t> = $name<$($of,)* crate::Transaction<'t>>;
+
+            fn within<'t>(&self, source: crate::Transaction<'t>) -> Self::Within<'t> {
+                $name { place: self.place.clone(), source, types: self.types }
+            }
+        }
+
+        impl<$($of,)* S: Source> $name<$($of,)* S> {
+            /// Returns the key's remaining TTL. Returns `None` if the key does not exist, or does
+            /// not expire.
+            #[doc(alias = "ttl")]
+            pub fn remaining(&self) -> Option<std::time::Duration> {
+                self.source.remaining(&self.place.raw, &self.place.key)
+            }
+        }
+
+        /// The key as a whole.
+        impl<$($of),*> $name<$($of),*> {
+            pub(super) fn new(place: super::key::Place) -> Self {
+                $name { place, source: (), types: std::marker::PhantomData }
+            }
+
+            /// Sets the key's TTL, like `EXPIRE`, or removes the TTL with `None`. Returns false if
+            /// the key does not exist.
+            #[doc(alias = "expire", alias = "persist")]
+            pub fn touch(
+                &self,
+                ttl: impl Into<Option<std::time::Duration>>,
+            ) -> Write<'static, bool> {
+                self.place.touch(ttl.into())
+            }
+
+            /// Deletes the key, whatever its data type. Returns false if the key did not exist.
+            /// Elements that other nodes add concurrently survive.
+            pub fn clear(&self) -> Write<'static, bool> {
+                self.place.clear("clear")
+            }
+        }
+    };
+}
+pub(super) use handle;

@@ -1,0 +1,159 @@
+//! The node machine behind its lock, and the wake-ups of the tasks that drive it.
+
+use crate::blocking::{Holds, PatientMutex};
+use crate::registry::{Host, Tables};
+use crate::table::RawTable;
+use parking_lot::{MutexGuard, RwLockWriteGuard};
+use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
+use tokio::sync::Notify;
+use tombolo_core::{Event, Incarnation, JoinState, Member, Node, NodeId};
+use tombolo_wire::hello::Lane;
+
+/// The node machine.
+pub(crate) struct Driver {
+    node: PatientMutex<Node<Host>>,
+    /// The large transactions. A step of the node machine that waited for a table would hold up the
+    /// requests of all others. So it waits for them before it takes the lock.
+    holds: Holds,
+    /// Admits one caller at a time to the wait for the machine, so that no other blocks a thread.
+    asking: tokio::sync::Mutex<()>,
+    /// Wakes the ticker when the node machine has work to do.
+    roused: Notify,
+    /// Wakes the task that drives syncs, when a sync has work to do.
+    pump: Notify,
+}
+
+impl Driver {
+    pub(crate) fn new(node: Node<Host>, holds: Holds) -> Driver {
+        Driver {
+            node: PatientMutex::new(node),
+            holds,
+            asking: tokio::sync::Mutex::default(),
+            roused: Notify::new(),
+            pump: Notify::new(),
+        }
+    }
+
+    /// Locks the machine for a step that may use any table.
+    pub(crate) fn lock(&self) -> NodeGuard<'_> {
+        loop {
+            let no_holds = self.holds.wait();
+            let node = self.node.lock();
+            // A large transaction may have begun during the wait for the machine.
+            if no_holds.is_some() || !self.holds.are_there() {
+                return NodeGuard { node, _no_holds: no_holds };
+            }
+        }
+    }
+
+    /// Locks the machine for a step that concerns one table, or none.
+    pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeGuard<'_> {
+        let node = self.node.lock();
+        if table.is_some_and(|table| table.congestion().is_there()) {
+            drop(node);
+            return self.lock();
+        }
+        NodeGuard { node, _no_holds: None }
+    }
+
+    /// Waits for the turn to hand the machine a request to `table`.
+    pub(crate) async fn turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
+        // A request that waited for its table with the turn would hold up those of all others.
+        loop {
+            table.congestion().eased().await;
+            let turn = self.asking.lock().await;
+            if !table.congestion().is_there() {
+                return turn;
+            }
+        }
+    }
+
+    /// Locks the machine for the step that handles `event`.
+    pub(crate) fn lock_to_handle(&self, tables: &Tables, event: &Event) -> NodeGuard<'_> {
+        let table = match event {
+            Event::Received { message, .. } => message.table(),
+            Event::Answered { table, .. } => Some(*table),
+            _ => None,
+        };
+        match table.filter(|_| self.holds.are_there()) {
+            Some(table) => self.lock_for(tables.get(table).as_ref()),
+            None => self.lock(),
+        }
+    }
+
+    /// Wakes the tasks for which a step has left work. No effect announces syncs or ticks.
+    pub(crate) fn wake_tasks(&self, node: &Node<Host>) {
+        if node.has_syncs() {
+            self.pump.notify_one();
+        }
+        if !node.is_at_rest() {
+            self.roused.notify_one();
+        }
+    }
+
+    /// Waits until the machine needs a tick.
+    pub(crate) async fn needs_tick(&self) {
+        self.roused.notified().await;
+    }
+
+    /// Waits until a sync has work to do.
+    pub(crate) async fn has_syncs(&self) {
+        self.pump.notified().await;
+    }
+
+    pub(crate) fn has_joined(&self) -> bool {
+        self.lock().join_state() == JoinState::Joined
+    }
+
+    /// Returns the other members with their names, except those that said goodbye and so apply no
+    /// more writes.
+    pub(crate) fn other_members(&self) -> Vec<(Incarnation, String)> {
+        let node = self.lock();
+        let awaited = node.members().awaited();
+        let ids = node.members().others().map(|known| &known.member.id);
+        let counted = ids.filter(|id| awaited.contains(&id.incarnation()));
+        counted.map(|id| (id.incarnation(), id.name.clone())).collect()
+    }
+
+    /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
+    /// data lane carries the full list.
+    pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
+        let node = self.lock();
+        match lane {
+            Lane::Data => node.members().to_tell(),
+            Lane::Control | Lane::Topics => vec![node.members().me().member.clone()],
+        }
+    }
+
+    /// Returns the linked peer that advertises `address`.
+    pub(crate) fn linked_at(&self, address: SocketAddr) -> Option<NodeId> {
+        let address = address.to_string();
+        let node = self.lock();
+        let mut others = node.members().others();
+        let known = others.find(|known| {
+            known.member.address == address && node.liveness().is_linked(&known.member.id)
+        })?;
+        Some(known.member.id.clone())
+    }
+}
+
+/// The locked machine. A large transaction that has waited with it begins only after the step.
+pub(crate) struct NodeGuard<'a> {
+    node: MutexGuard<'a, Node<Host>>,
+    _no_holds: Option<RwLockWriteGuard<'a, ()>>,
+}
+
+impl Deref for NodeGuard<'_> {
+    type Target = Node<Host>;
+
+    fn deref(&self) -> &Node<Host> {
+        &self.node
+    }
+}
+
+impl DerefMut for NodeGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Node<Host> {
+        &mut self.node
+    }
+}

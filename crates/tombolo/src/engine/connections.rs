@@ -1,0 +1,622 @@
+//! Life of a link: coming up, its tasks, and its end.
+
+use super::reader::input::LaneError;
+use super::{Engine, reader};
+use crate::lifecycle::Life;
+use crate::membership::discovery;
+use crate::transport::handshake::{HandshakeError, Peer};
+use crate::transport::link::{Connections, Incoming, Link};
+use crate::transport::security::{self, Connection};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::task::AbortHandle;
+use tokio_util::sync::DropGuard;
+use tombolo_core::{Event, Incarnation, Member, Met, NodeId};
+use tombolo_platform::net::{Listener, Stream};
+use tombolo_platform::random;
+use tombolo_platform::task::TaskSet;
+use tombolo_wire::hello::{Hello, Lane, Refusal};
+
+impl Engine {
+    /// Adds a link whose lanes are all connected.
+    ///
+    /// If two processes dial each other at once, the lower incarnation decides which link stays, so
+    /// that both ends choose the same. The lower process accepts no link beside one that it has
+    /// dialled and confirmed. The higher process gives up its own link in that case. Neither
+    /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
+    fn link_up(self: &Arc<Self>, link: Link, incoming: Incoming, peer: Peer) {
+        let Peer { address, members, level, profile, .. } = peer;
+        if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
+            return self.admission.bar(&link.peer.name, "its start time is far in the future");
+        }
+        let linking = self.admission.gate().linking();
+        if linking.has_confirmed(link.incarnation) && self.me().incarnation() < link.dialled_by {
+            return;
+        }
+        if let Some(old) = self.mesh().link(link.incarnation) {
+            if old.dialled_by < link.dialled_by {
+                return;
+            }
+            self.end_link(&old, "a newer connection replaced it");
+        }
+        // The handshake may have begun before a drill cut the link.
+        if self.life.has_ended() || self.admission.gate().is_cut(&link.peer.name) {
+            return;
+        }
+        let link = Arc::new(link);
+        tracing::info!(peer = link.peer.name, address, "linked");
+        self.forget_name_refusal(Duration::ZERO);
+        self.upgrade.follow(&self.links, level);
+        let site = profile.site().to_owned();
+        self.membership.set_profile(&link.peer.name, Some(profile));
+        // Add the link to the mesh first, because the effects of `Linked` send messages on it.
+        self.links.add(&link);
+        self.upgrade.tell_releases(&link);
+        // Before `Linked`, so that the peer knows the strict tables before it opens others.
+        self.links.greet_strict(&link);
+        self.handle(Event::Linked { peer: link.peer.clone(), site, members });
+        drop(linking);
+        self.spawn_link(&link, incoming);
+    }
+
+    fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: Incoming) {
+        // A task for each, because a reader may wait for a table or for the node machine.
+        self.spawn_for(link, move |engine, link| async move {
+            engine.judge_end(&link, &reader::run_data(&engine, &link, incoming.data).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            engine.judge_end(&link, &reader::run_control(&engine, &link, incoming.control).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            engine.judge_end(&link, &reader::run_topics(&engine, &link, incoming.topics).await)
+        });
+        self.spawn_for(link, move |engine, link| async move {
+            engine.mesh().resume_flushes(&link).await;
+            "a write to the connection failed".to_owned()
+        });
+        let engine = Arc::clone(self);
+        let asked = Arc::clone(link);
+        self.life.runtime().spawn(async move {
+            let answers = engine.links.answer_dumps(&engine.tables, &asked);
+            asked.closed.run_until_cancelled(answers).await;
+        });
+    }
+
+    /// Runs a task for as long as the link is up. The link ends with the task, which returns why.
+    fn spawn_for<F: Future<Output = String> + Send + 'static>(
+        self: &Arc<Self>,
+        link: &Arc<Link>,
+        task: impl FnOnce(Arc<Engine>, Arc<Link>) -> F,
+    ) {
+        let task = task(Arc::clone(self), Arc::clone(link));
+        let engine = Arc::clone(self);
+        let link = Arc::clone(link);
+        self.life.runtime().spawn(async move {
+            // However this task ends, even by a panic, the other tasks of the link end with it.
+            let _closes = link.closed.clone().drop_guard();
+            let ended = tokio::select! {
+                // Check for closing first, so that a resulting read error is not reported as the
+                // cause.
+                biased;
+                () = link.closed.cancelled() => "the link was closed".to_owned(),
+                () = engine.life.ended() => "this node is shutting down".to_owned(),
+                why = task => why,
+            };
+            engine.link_down(&link, &ended);
+        });
+    }
+
+    /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
+    /// ended.
+    fn judge_end(&self, link: &Link, error: &LaneError) -> String {
+        let why = error.to_string();
+        if error.is_fault() {
+            self.admission.bar(&link.peer.name, &why);
+        } else if matches!(error, LaneError::Forged(_)) {
+            self.admission.refused(&link.peer.name, &why);
+        }
+        why
+    }
+
+    /// Ends a link, unless another has replaced it already.
+    pub(crate) fn link_down(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
+        let _linking = self.admission.gate().linking();
+        let known = self.mesh().link(link.incarnation);
+        if known.is_some_and(|known| Arc::ptr_eq(&known, link)) {
+            self.end_link(link, why);
+        }
+    }
+
+    /// Ends the link with a peer, and refuses new ones.
+    pub(crate) fn cut(self: &Arc<Self>, peer: &str) {
+        // Record the cut before closing the link, or the two nodes would link again at once.
+        self.admission.gate().cut(peer);
+        if let Some(link) = self.mesh().named(peer) {
+            self.link_down(&link, "fault injection cut the link");
+        }
+    }
+
+    /// Tells the node machine that its name is free, if the last refusal is at least `ago` old.
+    pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
+        if self.admission.forget_name_refusals(ago) {
+            self.handle(Event::NameTaken { taken: false });
+        }
+    }
+
+    fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
+        let why = link.explain(why, self.links.timeouts().node_timeout);
+        tracing::info!(peer = link.peer.name, why, "the link is down");
+        self.membership.downs().link_ended(
+            &link.peer.name,
+            &why,
+            link.counters.fresh.load(Relaxed),
+        );
+        // The link may have made this node sure since the last tick.
+        self.membership.check_unsure(&self.driver);
+        self.links.remove(link);
+        // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
+        // still needed to tell waiting writers which peers have their writes.
+        if !self.mesh().has_ended() {
+            let closed =
+                link.data.is_closed() || link.control.is_closed() || link.topics.is_closed();
+            self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
+            self.membership.peer_lost().notify_waiters();
+        }
+    }
+}
+
+// MERGED: Dialling of links to other nodes.
+
+/// The time limit for the lookup of a name, and for a connection to each of its addresses.
+const CONNECT: Duration = Duration::from_secs(3);
+
+/// Pause between two attempts while the other side refuses this node's name.
+const NAME_PAUSE: Duration = Duration::from_millis(250);
+
+/// Time after which a handshake no longer counts as under way: the peer may be frozen.
+const STRAGGLING: Duration = Duration::from_secs(1);
+
+/// Result of an attempt: the node that answered, which may be this node itself, or the error.
+type Dialled = Result<NodeId, HandshakeError>;
+
+/// Tries once to link with each address that the node machine asks for, and reports the results.
+pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
+    while let Some(address) = addresses.recv().await {
+        let dialler = Arc::clone(&engine);
+        engine.spawn(async move {
+            let dialled = dial_name(&dialler, &address).await;
+            dialler.discovery.dialled(&address, &dialled);
+            dialler.handle(Event::Dialled { address, met: met(dialled) });
+        });
+    }
+}
+
+/// Dials all addresses of a name at the same time. Returns the most informative result. From best
+/// to worst: another node, a refusal, silence, a closed port, this node itself.
+async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
+    let late = || unreachable("the DNS lookup timed out".to_owned());
+    let found = tokio::time::timeout(CONNECT, discovery::addresses(name)).await;
+    let found = found.map_err(|_| late())?.map_err(|error| unreachable(error.to_string()))?;
+    let mut dials = TaskSet::default();
+    for address in found {
+        let dialler = Arc::clone(engine);
+        dials.spawn(async move { dial_until_told(&dialler, address).await });
+    }
+    let weight = |dialled: &Dialled| match dialled {
+        Ok(peer) if peer == engine.me() => 0,
+        Ok(_) => 5,
+        Err(HandshakeError::Closed(_)) => 1,
+        Err(HandshakeError::Unreachable(_)) => 2,
+        Err(error) if is_refusal(error) => 4,
+        Err(_) => 3,
+    };
+    let mut results = Vec::new();
+    while let Some(ended) = dials.join_next().await {
+        results.extend(ended);
+    }
+    let best = results.into_iter().max_by_key(weight);
+    best.unwrap_or_else(|| Err(unreachable("the host name has no address in DNS".to_owned())))
+}
+
+fn unreachable(cause: String) -> HandshakeError {
+    HandshakeError::Unreachable(cause)
+}
+
+/// Translates the outcome of an attempt for the node machine.
+fn met(dialled: Dialled) -> Met {
+    match dialled {
+        Ok(peer) => Met::Node(peer),
+        Err(HandshakeError::Closed(_)) => Met::Closed,
+        Err(HandshakeError::Unreachable(_)) => Met::Silence,
+        Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => Met::Stranger,
+        Err(error) if is_refusal(&error) => Met::Refusal,
+        Err(_) => Met::Process,
+    }
+}
+
+/// Returns true if a handshake failed because of the set-up of two nodes, and not the network.
+fn is_refusal(error: &HandshakeError) -> bool {
+    match error.refusal() {
+        // Fault injection stands for a broken network.
+        Some(Refusal::Cut | Refusal::Damaged | Refusal::NotTombolo) => false,
+        Some(_) => true,
+        None => matches!(error, HandshakeError::Tls(_)),
+    }
+}
+
+/// Dials an address, and retries while the refusal is temporary. That is the case if the other side
+/// still counts an earlier process of this node as alive.
+async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
+    loop {
+        let offset = engine.driver.lock_for(None).clock().ahead();
+        let dialled = match dial(engine, address).await {
+            Err(HandshakeError::Refused { refusal: Refusal::OneSelf, .. }) => {
+                Ok(engine.me().clone())
+            }
+            dialled => dialled,
+        };
+        engine.discovery.dialled(&address.to_string(), &dialled);
+        let Err(error) = &dialled else { return dialled };
+        explain(engine, address, error);
+        if let Some(ahead) = time_ahead(error) {
+            engine.handle(Event::TimeRefused { address: address.to_string(), ahead, offset });
+        }
+        let HandshakeError::RefusedByPeer { refusal, proved: true, .. } = error else {
+            return dialled;
+        };
+        let Refusal::NameTaken { .. } = refusal else { return dialled };
+        tokio::time::sleep(NAME_PAUSE).await;
+    }
+}
+
+/// Logs why an attempt failed.
+fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
+    match (error.refusal(), error) {
+        (_, HandshakeError::Tls(_) | HandshakeError::LargePackets) => {
+            engine.admission.refused(&address.to_string(), &error.to_string());
+        }
+        (None | Some(Refusal::Cut), _) => {
+            tracing::debug!(%address, %error, "no link");
+        }
+        (Some(refusal), _) => {
+            engine.admission.refused(&address.to_string(), &error.to_string());
+            // A refusal may stop this node, so it must come from a node that knows the secret.
+            if matches!(error, HandshakeError::RefusedByPeer { proved: true, .. }) {
+                on_refused(engine, refusal);
+            }
+        }
+    }
+}
+
+/// Handles a refusal by a peer, which may stop this node.
+fn on_refused(engine: &Arc<Engine>, refusal: &Refusal) {
+    if let Refusal::NameTaken { .. } = refusal {
+        engine.handle(Event::NameTaken { taken: true });
+    }
+    if let Some(reason) = engine.admission.refused_by_peer(&engine.driver, &engine.links, refusal) {
+        engine.stop(reason);
+    }
+}
+
+/// Returns the lead of the other side's clock over this node's, in milliseconds, if the clocks are
+/// the reason for the refusal.
+fn time_ahead(error: &HandshakeError) -> Option<i64> {
+    // `ahead` describes the clock of the refused side. That is the peer's if this node refused.
+    let (refusal, theirs) = match error {
+        HandshakeError::Refused { refusal, .. } => (refusal, true),
+        // This node adjusts its time by the result, so only an authenticated peer may be trusted.
+        HandshakeError::RefusedByPeer { refusal, proved: true, .. } => (refusal, false),
+        _ => return None,
+    };
+    let Refusal::ClockDrift { millis, ahead, .. } = refusal else { return None };
+    let millis = i64::try_from(*millis).ok()?;
+    Some(if *ahead == theirs { millis } else { -millis })
+}
+
+async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, HandshakeError> {
+    let connected =
+        tokio::time::timeout(CONNECT, tombolo_platform::current().connect(address)).await;
+    let late = |_| unreachable(format!("no reply within {} s", CONNECT.as_secs()));
+    let stream = connected.map_err(late)?.map_err(|error| match error.kind() {
+        io::ErrorKind::ConnectionRefused => HandshakeError::Closed(error),
+        _ => unreachable(error.to_string()),
+    })?;
+    crate::transport::tune(&stream, engine.links.timeouts().tcp_timeout());
+    Ok(stream)
+}
+
+/// Dials a link as soon as few enough handshakes are under way.
+async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
+    // Connect first, so that silent addresses never hold up the others.
+    let first = connect(engine, address).await?;
+    let (first, permit) = match engine.admission.gate().try_permit() {
+        Some(permit) => (first, permit),
+        None => {
+            // The other side would close a connection that stays silent during the wait.
+            drop(first);
+            let permit = engine.admission.gate().permit().await;
+            if let Some(peer) = engine.driver.linked_at(address) {
+                return Ok(peer);
+            }
+            (connect(engine, address).await?, permit)
+        }
+    };
+    let mut dialling = pin!(dial_link(engine, address, first));
+    let early = tokio::time::timeout(STRAGGLING, &mut dialling).await;
+    drop(permit);
+    match early {
+        Ok(dialled) => dialled,
+        Err(_) => dialling.await,
+    }
+}
+
+/// Makes all lanes of a link. `first` is the connection for the data lane.
+async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> Dialled {
+    // The number tells the other side which lanes make up one link.
+    let number: u64 = random();
+    let members = |lane| move || Ok(engine.driver.members_for(lane));
+    let (data, peer) =
+        security::dial(first, engine.admission.local(), Lane::Data, number, members(Lane::Data))
+            .await?;
+    let is_linked = || engine.mesh().link(peer.id.incarnation()).is_some();
+    if is_linked() {
+        // The peer is already linked under another address. Returning its id maps this address to
+        // it, too.
+        return Ok(peer.id);
+    }
+    // This refusal depends on the peer's name, which is known only after the first handshake.
+    engine.admission.gate().admit(&peer.id.name)?;
+    let Some(turn) = engine.admission.gate().turn(peer.id.incarnation()) else {
+        // Another task is making a link to the same process under another address.
+        return Ok(peer.id);
+    };
+    let (control, second) =
+        dial_lane(engine, address, Lane::Control, number, members(Lane::Control)).await?;
+    let confirm = || turn.confirm(is_linked).map(|()| engine.driver.members_for(Lane::Topics));
+    let last = dial_lane(engine, address, Lane::Topics, number, confirm).await;
+    let (topics, third) = match last {
+        Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {
+            return Ok(peer.id);
+        }
+        last => last?,
+    };
+    if second.id != peer.id || third.id != peer.id {
+        // The process behind the address was replaced between two lanes. The next attempt meets
+        // only the new one.
+        return Err(HandshakeError::Timeout);
+    }
+    let connections = Connections { data, control, topics };
+    let me = engine.me().incarnation();
+    let (link, incoming) = Link::new(peer.id.clone(), me, connections, peer.outdated);
+    let id = peer.id.clone();
+    engine.link_up(link, incoming, peer);
+    Ok(id)
+}
+
+async fn dial_lane(
+    engine: &Arc<Engine>,
+    address: SocketAddr,
+    lane: Lane,
+    number: u64,
+    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+) -> Result<(Connection, Peer), HandshakeError> {
+    let stream = connect(engine, address).await?;
+    security::dial(stream, engine.admission.local(), lane, number, confirm).await
+}
+
+// MERGED: Accepting links that other nodes dial.
+
+/// Largest number of connections that have not sent a byte yet: in total, and from one address.
+const SILENT: (usize, usize) = (256, 64);
+
+/// Time limit for the first byte of a connection.
+const FIRST_BYTES: Duration = Duration::from_millis(500);
+
+/// Largest number of handshakes under way: in total, and from one address.
+const HANDSHAKES: (usize, usize) = (128, 64);
+
+/// Time after a link's first lane within which its last lane must connect.
+const LAST_LANE: Duration = Duration::from_secs(5);
+
+/// Lanes that wait for the other lanes of their link, by peer and link number.
+type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<Lane, (Connection, Peer)>>>;
+
+/// The port for other nodes. Fields are dropped in their order, so it is free when that is told.
+pub(crate) struct Port {
+    listener: Listener,
+    _freed: DropGuard,
+}
+
+impl Port {
+    pub(crate) fn new(life: &Life, listener: Listener) -> Port {
+        Port { listener, _freed: life.hold_port() }
+    }
+}
+
+/// Accepts links until the node ends.
+pub(crate) async fn accept_links(engine: Arc<Engine>, port: Port) {
+    let silent = Strangers::new(SILENT.0, SILENT.1);
+    let speaking = Arc::new(Strangers::new(HANDSHAKES.0, HANDSHAKES.1));
+    let parts = Arc::new(Parts::default());
+    loop {
+        let (stream, address) = match port.listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                let reason = format!(
+                    "cannot accept a connection from a node: {error}. If this continues, raise \
+                     the limit of open files (ulimit -Hn)"
+                );
+                // `refused` logs only the first of a series of equal errors.
+                engine.admission.refused("any node", &reason);
+                // The usual cause is a lack of file descriptors. Other connections will close and
+                // free some. Until then, the next attempt would fail at once.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let engine = Arc::clone(&engine);
+        let parts = Arc::clone(&parts);
+        let speaking = Arc::clone(&speaking);
+        let runtime = engine.life.runtime().clone();
+        let waits = runtime.clone().spawn(async move {
+            // A node sends its hello at once. A port scan sends nothing, and must not use up a
+            // handshake slot.
+            let spoke = tokio::time::timeout(FIRST_BYTES, stream.peek()).await;
+            if !matches!(spoke, Ok(Ok(_))) {
+                tracing::debug!(%address, "closed a connection that sent nothing in time");
+                return;
+            }
+            let handshake = runtime.spawn(handshake(engine, parts, stream, address));
+            speaking.admit(address.ip(), handshake.abort_handle());
+        });
+        silent.admit(address.ip(), waits.abort_handle());
+    }
+}
+
+async fn handshake(engine: Arc<Engine>, parts: Arc<Parts>, stream: Stream, address: SocketAddr) {
+    let Err(error) = lane(&engine, &parts, stream).await else { return };
+    // These cases are normal and not worth a warning: a node dialled itself, a drill cut the link,
+    // two dialled each other at once, or a port check closed the connection.
+    let is_normal = match error.refusal() {
+        None => !matches!(error, HandshakeError::Tls(_)),
+        Some(refusal) => {
+            matches!(refusal, Refusal::OneSelf | Refusal::Cut | Refusal::AlreadyLinked)
+        }
+    };
+    if is_normal {
+        tracing::debug!(%address, %error, "no link");
+    } else {
+        engine.admission.refused(&address.to_string(), &error.to_string());
+    }
+}
+
+/// Does the handshake of one lane. The last lane of a link completes the link.
+async fn lane(
+    engine: &Arc<Engine>,
+    parts: &Arc<Parts>,
+    stream: Stream,
+) -> Result<(), HandshakeError> {
+    crate::transport::tune(&stream, engine.links.timeouts().tcp_timeout());
+    let admit = |hello: &Hello| engine.admission.admit(&engine.driver, &engine.links, hello);
+    let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
+    let key = (peer.id.incarnation(), peer.link);
+    let mut waiting = parts.lock();
+    // The lanes can complete in any order: the dialer does not wait for an answer to its
+    // confirmation, and a lost packet can delay the first lane.
+    let lanes = waiting.entry(key).or_default();
+    let is_first = lanes.is_empty();
+    lanes.insert(peer.lane, (connection, peer));
+    if lanes.len() == Lane::ALL.len() {
+        let lanes = waiting.remove(&key).unwrap_or_default();
+        drop(waiting);
+        link(engine, key.0, lanes);
+    } else if is_first {
+        let parts = Arc::clone(parts);
+        engine.life.runtime().spawn(async move {
+            tokio::time::sleep(LAST_LANE).await;
+            // A completed link has already left the map. Link numbers are random, so this removes
+            // no other link.
+            parts.lock().remove(&key);
+        });
+    }
+    Ok(())
+}
+
+/// Assembles a link from its lanes.
+fn link(
+    engine: &Arc<Engine>,
+    dialled_by: Incarnation,
+    mut lanes: BTreeMap<Lane, (Connection, Peer)>,
+) {
+    let mut take = |lane| lanes.remove(&lane);
+    let (Some((data, peer)), Some((control, _)), Some((topics, _))) =
+        (take(Lane::Data), take(Lane::Control), take(Lane::Topics))
+    else {
+        return;
+    };
+    let connections = Connections { data, control, topics };
+    let (link, incoming) = Link::new(peer.id.clone(), dialled_by, connections, peer.outdated);
+    engine.link_up(link, incoming, peer);
+}
+
+// MERGED: Limits on connections that have not proved yet that they belong to a node.
+//
+// No connection is refused. If there is no room, a new connection replaces the oldest, or the
+// oldest from its own address if that address has too many. A real node sends its hello as soon as
+// it is connected. So it finishes before it is replaced, however many connections stay silent.
+
+/// Tasks that each serve a connection that is not authenticated yet, the oldest first.
+struct Strangers {
+    most: usize,
+    most_of_one: usize,
+    tasks: Mutex<VecDeque<(IpAddr, AbortHandle)>>,
+}
+
+impl Strangers {
+    /// Creates room for `most` connections, of which `most_of_one` may come from one address.
+    fn new(most: usize, most_of_one: usize) -> Strangers {
+        Strangers { most, most_of_one, tasks: Mutex::default() }
+    }
+
+    /// Admits a connection from `source`. If there is no room, the task of an older one is aborted.
+    fn admit(&self, source: IpAddr, task: AbortHandle) {
+        let mut tasks = self.tasks.lock();
+        // Finished tasks belong to connections that are authenticated or closed, and free their
+        // slots.
+        tasks.retain(|(_, task)| !task.is_finished());
+        let of_source = tasks.iter().filter(|(from, _)| *from == source).count();
+        // A flood from one address replaces only connections from that address.
+        let oldest = if of_source >= self.most_of_one {
+            tasks.iter().position(|(from, _)| *from == source)
+        } else {
+            (tasks.len() >= self.most).then_some(0)
+        };
+        if let Some((_, oldest)) = oldest.and_then(|oldest| tasks.remove(oldest)) {
+            oldest.abort();
+        }
+        tasks.push_back((source, task));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::Ipv4Addr;
+
+    #[test]
+    fn only_a_node_that_knows_the_secret_can_tell_the_time() {
+        let refusal = Refusal::ClockDrift { millis: 5_000, ahead: false, max: 1_000 };
+        let told = |proved| {
+            let refusal = refusal.clone();
+            time_ahead(&HandshakeError::RefusedByPeer { refusal, peer: None, proved })
+        };
+        assert_eq!(told(true), Some(5_000));
+        assert_eq!(told(false), None);
+        assert_eq!(time_ahead(&refusal.clone().into()), Some(-5_000), "this node refused");
+    }
+
+    #[tokio::test]
+    async fn a_new_connection_takes_the_place_of_the_oldest() {
+        let strangers = Strangers::new(4, 2);
+        let [one, other] = [1, 2].map(|last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last)));
+        let third = IpAddr::from(Ipv4Addr::new(10, 0, 0, 3));
+        let mut tasks = Vec::new();
+        for source in [one, one, other, one, other, third] {
+            let task = tokio::spawn(std::future::pending::<()>());
+            strangers.admit(source, task.abort_handle());
+            tasks.push(task);
+        }
+        tokio::task::yield_now().await;
+        let ended: Vec<bool> = tasks.iter().map(|task| task.is_finished()).collect();
+        // The third connection of `one` replaced its first. That of `third` replaced the oldest of
+        // all, because all places were taken.
+        assert_eq!(ended, [true, true, false, false, false, false]);
+    }
+}

@@ -1,0 +1,231 @@
+//! Leases of Rust programs (rule 20).
+
+use crate::debug::debug_as;
+use crate::error::WriteError;
+use crate::receipt::Ack;
+use crate::table::RawTable;
+use crate::table::write::WriteRequest;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+use tombolo_core::LeaseId;
+use tombolo_data::{Order, Transaction, TransactionError};
+use tombolo_platform::timer::{sleep, timeout_at};
+
+/// The user to whom the leases of programs belong.
+pub(crate) const USER: u64 = 0;
+
+/// Ties records to the lifetime of something in your application, such as a client connection. When
+/// the lease ends, its records disappear on all nodes. Create a lease with
+/// [`Table::lease`](crate::Table::lease), and attach records with
+/// [`Write::lease`](crate::Write::lease).
+///
+/// The lease renews itself each time a third of its term has passed. A renewal is one write,
+/// however many records the lease has. Dropping the lease revokes it in the background. If the
+/// process crashes, the lease ends when its term runs out.
+///
+/// In a network partition, the other side receives no renewals. It hides the lease's records after
+/// the term, and shows them again when the partition heals.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+/// # use std::time::Duration;
+/// use tombolo::{Bag, Definition, OwnerDown, Policy};
+///
+/// const ROOMS: Definition<Bag<String, String>> =
+///     Definition::new("rooms").policy(Policy::Newest).owner_down(OwnerDown::Hide);
+///
+/// let rooms = node.open(ROOMS).await?;
+/// let connection = rooms.lease(Duration::from_secs(10)).await?;
+/// rooms.insert("lobby", "ada").lease(&connection).await?;
+/// assert_eq!(rooms.get_all("lobby")?, ["ada"]);
+/// connection.revoke().await?;
+/// assert!(!rooms.contains("lobby"));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "the lease is revoked when it is dropped"]
+pub struct Lease {
+    holder: Holder,
+    term: Term,
+    is_revoked: bool,
+}
+
+debug_as!(Lease, lease, id: lease.id().to_string(), is_held: lease.is_held());
+
+#[derive(Clone)]
+struct Holder {
+    table: RawTable,
+    ack: Ack,
+    timeout: Duration,
+    id: LeaseId,
+}
+
+impl Holder {
+    /// Renews or revokes the lease. Returns false if it has ended.
+    async fn write(
+        self,
+        write: fn(&mut Transaction<'_>, LeaseId) -> Result<bool, TransactionError>,
+    ) -> Result<bool, WriteError> {
+        let Holder { table, ack, timeout, id } = self;
+        let run = |at: &mut Transaction<'_>| match write(at, id) {
+            Err(TransactionError::NoLease | TransactionError::NoLeases) => Ok(false),
+            written => written.map_err(WriteError::from),
+        };
+        let request = WriteRequest::closure(Order::Table, run);
+        Ok(table.submit(request, ack, timeout).await?.acknowledged()?.1)
+    }
+
+    async fn revoke(self) -> Result<bool, WriteError> {
+        self.write(|at, id| at.revoke_lease(USER, id)).await
+    }
+}
+
+impl Lease {
+    /// A lease whose caller has gone has no records, and ends with its term.
+    pub(crate) async fn take(
+        table: RawTable,
+        length: Duration,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Lease, WriteError> {
+        let length = Term::allowed(length);
+        let asked = Instant::now();
+        let grant = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.grant_lease(USER, length)?);
+        let request = WriteRequest::closure(Order::Table, grant);
+        let (_, id) = table.submit(request, ack, timeout).await?.acknowledged()?;
+        let holder = Holder { table, ack, timeout, id };
+        // A slow node must not delay a renewal.
+        let renewer = Holder { ack: Ack::Local, ..holder.clone() };
+        let renew = move || renewer.clone().write(|at, id| at.renew_lease(USER, id).map(|_| true));
+        Ok(Lease {
+            term: Term::keep(&holder.table, asked, length, renew),
+            holder,
+            is_revoked: false,
+        })
+    }
+
+    pub(crate) fn id(&self) -> LeaseId {
+        self.holder.id
+    }
+
+    /// Returns true if the lease is still valid: its term has not run out by this machine's clock,
+    /// and no renewal has found that it has ended.
+    pub fn is_held(&self) -> bool {
+        self.term.lasts()
+    }
+
+    /// Waits until the lease is lost, for example because the process was suspended for longer than
+    /// the term. Then create a new lease, and write the records again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn lost(&self) {
+        self.term.ended().await;
+    }
+
+    /// Ends the lease, so that its records disappear on all nodes. Returns false if the lease had
+    /// already ended.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]. The lease then ends when its term runs out, at the latest.
+    ///
+    /// # Cancel safety
+    ///
+    /// The lease is also revoked if the future is dropped.
+    pub async fn revoke(mut self) -> Result<bool, WriteError> {
+        self.term.stop_renewing();
+        let revoked = self.holder.clone().revoke().await;
+        self.is_revoked = true;
+        revoked
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if !self.is_revoked {
+            // If that fails, the term ends by itself.
+            self.holder.table.engine().runtime().spawn(self.holder.clone().revoke());
+        }
+    }
+}
+
+// MERGED: The term of a lock or a lease, as its holder knows it.
+
+/// Pause after a renewal that has failed.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A term that is renewed after each third, until this is dropped.
+pub(crate) struct Term {
+    /// The end of the term. The sender is dropped when a renewal has failed for good.
+    until: watch::Receiver<Instant>,
+    renewing: AbortHandle,
+}
+
+impl Term {
+    /// Returns the nearest length that a term can have: 100 ms to a year.
+    pub(crate) fn allowed(length: Duration) -> Duration {
+        length.clamp(Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600))
+    }
+
+    /// Keeps a term that was `asked` for at that time. `renew` returns false if it has ended.
+    pub(crate) fn keep<F>(
+        table: &RawTable,
+        asked: Instant,
+        length: Duration,
+        mut renew: impl FnMut() -> F + Send + 'static,
+    ) -> Term
+    where
+        F: Future<Output = Result<bool, WriteError>> + Send,
+    {
+        let (renewed, until) = watch::channel(asked + length);
+        let renewing = table.engine().runtime().spawn(async move {
+            loop {
+                let end = *renewed.borrow();
+                let next = timeout_at(end, async {
+                    sleep(end.saturating_duration_since(Instant::now() + length * 2 / 3)).await;
+                    loop {
+                        let asked = Instant::now();
+                        match renew().await {
+                            Ok(is_held) => return is_held.then_some(asked + length),
+                            Err(WriteError::Stopped | WriteError::TableDropped) => return None,
+                            Err(_) => sleep(PAUSE).await,
+                        }
+                    }
+                });
+                let Ok(Some(end)) = next.await else { return };
+                renewed.send_replace(end);
+            }
+        });
+        Term { until, renewing: renewing.abort_handle() }
+    }
+
+    pub(crate) fn lasts(&self) -> bool {
+        self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
+    }
+
+    pub(crate) async fn ended(&self) {
+        let mut until = self.until.clone();
+        loop {
+            let end = *until.borrow_and_update();
+            if !matches!(timeout_at(end, until.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn stop_renewing(&self) {
+        self.renewing.abort();
+    }
+}
+
+impl Drop for Term {
+    fn drop(&mut self) {
+        self.stop_renewing();
+    }
+}

@@ -1,0 +1,127 @@
+//! The process of a node: its identity, its tasks and its end.
+
+use crate::clock::steady;
+use crate::error::StopReason;
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tombolo_core::{Millis, NodeId};
+use tombolo_platform::task::Runtime;
+
+/// One process of a node, from its start to its end.
+pub(crate) struct Life {
+    me: NodeId,
+    /// Start of this node, by the steady clock.
+    started: Millis,
+    /// The process of this name whose snapshots this one has loaded.
+    predecessor: Option<NodeId>,
+    runtime: Runtime,
+    /// Cancelled when the node ends.
+    running: CancellationToken,
+    stopped: watch::Sender<Option<StopReason>>,
+    /// Cancelled once the port for other nodes is free again.
+    port_freed: CancellationToken,
+}
+
+impl Life {
+    pub(crate) fn new(
+        me: NodeId,
+        predecessor: Option<NodeId>,
+        runtime: Runtime,
+        running: CancellationToken,
+    ) -> Life {
+        let is_earlier = |it: &NodeId| it.name == me.name && it.started <= me.started;
+        assert!(predecessor.as_ref().is_none_or(is_earlier), "a process follows its predecessor");
+        Life {
+            me,
+            started: steady(),
+            predecessor,
+            runtime,
+            running,
+            stopped: watch::Sender::new(None),
+            port_freed: CancellationToken::new(),
+        }
+    }
+
+    pub(crate) fn me(&self) -> &NodeId {
+        &self.me
+    }
+
+    pub(crate) fn predecessor(&self) -> Option<&NodeId> {
+        self.predecessor.as_ref()
+    }
+
+    /// Returns the milliseconds since the start.
+    pub(crate) fn age(&self) -> u64 {
+        steady().since(self.started)
+    }
+
+    /// Returns the runtime, for tasks that do not end with the node.
+    pub(crate) fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    /// Returns a token that is cancelled when the node ends.
+    pub(crate) fn running(&self) -> CancellationToken {
+        self.running.clone()
+    }
+
+    /// Runs a task until it ends or the node stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.running().run_until_cancelled_owned(task));
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.running.is_cancelled()
+    }
+
+    /// Resolves when the node ends.
+    pub(crate) fn ended(&self) -> impl Future<Output = ()> {
+        self.running.cancelled()
+    }
+
+    /// Returns the result of `work`, or `None` if the node ends first.
+    pub(crate) async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        self.running.run_until_cancelled(work).await
+    }
+
+    /// Keeps and logs the reason for the stop, unless there is one already.
+    pub(crate) fn note_stop(&self, reason: StopReason) {
+        self.stopped.send_if_modified(|stopped| {
+            let first = stopped.is_none();
+            if first {
+                match &reason {
+                    StopReason::Left | StopReason::Removed | StopReason::Outranked { .. } => {
+                        tracing::info!("{reason}")
+                    }
+                    _ => tracing::error!("stopping: {reason}"),
+                }
+                *stopped = Some(reason);
+            }
+            first
+        });
+    }
+
+    /// Ends the tasks of the node.
+    pub(crate) fn end(&self) {
+        assert!(self.stopped.borrow().is_some(), "a node ends only with a reason");
+        self.running.cancel();
+    }
+
+    /// Waits until the node stops, and returns the reason.
+    pub(crate) async fn stopped(&self) -> StopReason {
+        let mut stopped = self.stopped.subscribe();
+        let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        reason.expect("the sender outlives this call")
+    }
+
+    /// Returns a guard that is to be dropped once the port for other nodes is closed.
+    pub(crate) fn hold_port(&self) -> DropGuard {
+        assert!(!self.port_freed.is_cancelled(), "a node opens its port once");
+        self.port_freed.clone().drop_guard()
+    }
+
+    /// Resolves once the port for other nodes is free again.
+    pub(crate) fn port_freed(&self) -> impl Future<Output = ()> {
+        self.port_freed.cancelled()
+    }
+}

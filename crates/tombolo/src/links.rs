@@ -1,0 +1,250 @@
+//! The links that are up, and the traffic on them.
+
+use crate::lifecycle::Life;
+use crate::pubsub::Topics;
+use crate::registry::Tables;
+use crate::table::Common;
+use crate::transport::Mesh;
+use crate::transport::flow_control::Throttle;
+use crate::transport::link::Link;
+use crate::transport::send_queue::FlowId;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tombolo_core::{Incarnation, LivenessTimeouts, Message, SyncWindow};
+use tombolo_status::Latencies;
+
+/// Maximum number of refused tables that the status lists for each peer.
+const KEPT_TABLES: usize = 32;
+
+/// The strict tables of a node, as its links see them.
+pub(crate) trait StrictEnd: Send + Sync {
+    /// Queues the first messages of a new link.
+    fn greet(&self, link: &Link);
+
+    /// Takes in a message. Returns false if it is malformed.
+    fn receive(&self, link: &Link, message: &[u8]) -> bool;
+}
+
+/// Every link that is up.
+pub(crate) struct Links {
+    mesh: Arc<Mesh>,
+    /// Publish/subscribe state of this node and its peers.
+    topics: Arc<Topics>,
+    /// Intervals and timeouts of the failure detector.
+    timeouts: LivenessTimeouts,
+    /// Limit on the bandwidth of syncs, if there is one.
+    throttle: Option<Throttle>,
+    /// Latencies from the arrival of remote writes until they are applied to the tables.
+    applied: Latencies,
+    /// The tables of linked peers that cannot be created here, by peer.
+    refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    strict: OnceLock<Box<dyn StrictEnd>>,
+}
+
+impl Links {
+    pub(crate) fn new(
+        me: Incarnation,
+        common: &Common,
+        timeouts: LivenessTimeouts,
+        throttle: Option<Throttle>,
+    ) -> Links {
+        assert!(timeouts.is_valid(), "the builder has checked the timeouts");
+        Links {
+            mesh: Arc::clone(&common.mesh),
+            topics: Arc::new(Topics::new(
+                me.0,
+                &common.mesh,
+                &common.memory,
+                timeouts.probe_timeout(),
+            )),
+            timeouts,
+            throttle,
+            applied: Latencies::default(),
+            refused_tables: Mutex::default(),
+            strict: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn mesh(&self) -> &Arc<Mesh> {
+        &self.mesh
+    }
+
+    pub(crate) fn topics(&self) -> &Arc<Topics> {
+        &self.topics
+    }
+
+    pub(crate) fn timeouts(&self) -> &LivenessTimeouts {
+        &self.timeouts
+    }
+
+    /// Sets the receiver of the messages about strict tables.
+    pub(crate) fn set_strict(&self, strict: Box<dyn StrictEnd>) {
+        assert!(self.strict.set(strict).is_ok(), "a node starts once");
+    }
+
+    pub(crate) fn greet_strict(&self, link: &Link) {
+        self.strict.get().inspect(|strict| strict.greet(link));
+    }
+
+    /// Passes on a message about strict tables. Returns false if it is malformed.
+    pub(crate) fn receive_strict(&self, link: &Link, message: &[u8]) -> bool {
+        self.strict.get().is_none_or(|strict| strict.receive(link, message))
+    }
+
+    pub(crate) fn applied(&self) -> &Latencies {
+        &self.applied
+    }
+
+    /// Returns the name of a peer, or the empty one if it is not linked.
+    pub(crate) fn name_of(&self, peer: Incarnation) -> String {
+        self.mesh.link(peer).map(|link| link.peer.name.clone()).unwrap_or_default()
+    }
+
+    /// Adds a link. The caller has the exclusive right to do so.
+    pub(crate) fn add(&self, link: &Arc<Link>) {
+        assert!(self.mesh.link(link.incarnation).is_none(), "a process has one link at a time");
+        self.mesh.add(Arc::clone(link));
+    }
+
+    /// Removes a link and closes it. The caller has the exclusive right to do so.
+    pub(crate) fn remove(&self, link: &Arc<Link>) {
+        assert!(self.mesh.has(link), "a link ends once");
+        self.refused_tables.lock().remove(&link.peer.name);
+        self.mesh.remove(link);
+        link.closed.cancel();
+        // Dropping the link would not close its sockets: a table that is still read after the node
+        // has ended holds its links.
+        link.shut();
+    }
+
+    /// Notes that the messages of a link are late, because one of its nodes is busy.
+    pub(crate) fn excuse(&self, link: &Link) {
+        self.mesh.excuse(link, self.timeouts.node_timeout);
+    }
+
+    /// Tells the subscribers that a process has ended, and publishes no more.
+    pub(crate) fn end_source(&self, life: &Life, process: Incarnation, left: bool) {
+        let may_have_lost = !(left && self.topics.reaches(process.0));
+        let topics = Arc::clone(&self.topics);
+        // The caller has locked the node, and a subscriber's waker may run code of the program.
+        life.runtime().spawn(async move { topics.end_source(process.0, may_have_lost) });
+    }
+
+    /// Measures the memory of the node, with the bytes that wait in queues. Also has quiet links
+    /// free their spare buffers, which count as used memory.
+    pub(crate) fn measure_memory(&self, tables: &Tables) {
+        let links = self.mesh.links();
+        links.iter().for_each(|link| link.data.shrink_if_quiet());
+        let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
+        tables.memory().look(queued as usize + self.topics.waiting());
+    }
+
+    /// Keeps the name of a peer's table that cannot be created here, for the status. Returns true
+    /// if the name is new and the list had room for it.
+    pub(crate) fn refuse_table(&self, peer: &str, table: &str) -> bool {
+        let mut refused = self.refused_tables.lock();
+        let tables = refused.entry(peer.to_owned()).or_default();
+        tables.len() < KEPT_TABLES && tables.insert(table.to_owned())
+    }
+
+    /// Returns the tables of linked peers that cannot be created here, by peer.
+    pub(crate) fn refused_tables(&self) -> BTreeMap<String, BTreeSet<String>> {
+        self.refused_tables.lock().clone()
+    }
+}
+
+// MERGED: Sending on the links: messages of the node machine, pieces of syncs, and dumps.
+
+/// Interval at which the queue to a peer is checked while it has no room for a part.
+const NO_ROOM: Duration = Duration::from_millis(5);
+
+/// The flushes that are due after one step of the node machine.
+#[derive(Default)]
+pub(crate) struct Unflushed {
+    data: bool,
+    control: bool,
+    /// Links with a message that measures a clock.
+    timed: Vec<Arc<Link>>,
+}
+
+impl Unflushed {
+    /// Notes that a table has queued something.
+    pub(crate) fn note_data(&mut self) {
+        self.data = true;
+    }
+}
+
+impl Links {
+    /// Queues a message of the node machine, if the peer is linked.
+    pub(crate) fn send(
+        &self,
+        tables: &Tables,
+        to: Incarnation,
+        message: &Message,
+        unflushed: &mut Unflushed,
+    ) {
+        let Some(link) = self.mesh.link(to) else { return };
+        link.send(message);
+        unflushed.control |= link.control.waiting() > 0;
+        if let Message::AskClock { .. } | Message::Clock { .. } = message {
+            link.say_memory(tables.memory().used(), tables.memory().limit());
+            unflushed.timed.push(link);
+        } else {
+            unflushed.data |= link.data.waiting() > 0;
+        }
+    }
+
+    /// Flushes at the end of a step, so that all control messages to a peer share a packet.
+    pub(crate) fn flush(&self, unflushed: Unflushed) {
+        if unflushed.control {
+            self.mesh.flush_control();
+        }
+        // Flush clock messages at once, because a scheduled flush would distort the measurement.
+        unflushed.timed.iter().for_each(|link| self.mesh.flush_data(link));
+        if unflushed.data {
+            self.mesh.schedule_flush();
+        }
+    }
+
+    /// Returns which pieces of syncs a link takes now, or `None` if it takes no piece at all.
+    pub(crate) fn make_room_for_piece(&self, link: &Link) -> Option<SyncWindow> {
+        // The queue may only be full because no flush has come yet.
+        if !link.data.has_room() {
+            self.mesh.flush_data(link);
+        }
+        link.in_flight.set_backlogged_syncs(link.data.count_backlogged_syncs());
+        // More pieces would fill the sockets, and delay the ops behind them.
+        link.in_flight.window()
+    }
+
+    /// Queues a piece of a sync, and counts it against the limit on the bandwidth.
+    pub(crate) fn send_piece(&self, link: &Link, piece: &Message) {
+        let sent = link.send_piece(piece);
+        if let Some(throttle) = &self.throttle {
+            throttle.spend(sent);
+        }
+    }
+
+    /// Returns the pause before the next piece of a sync, if the bandwidth is used up.
+    pub(crate) fn pause_of_syncs(&self) -> Option<Duration> {
+        self.throttle.as_ref().and_then(Throttle::wait)
+    }
+
+    /// Answers the peer's requests for dumps for as long as the link is up.
+    pub(crate) async fn answer_dumps(&self, tables: &Tables, link: &Link) {
+        loop {
+            link.dumps.wanted().await;
+            while !link.data.has_room_for_dump() {
+                tokio::time::sleep(NO_ROOM).await;
+            }
+            if let Some(ask) = link.dumps.take_wanted() {
+                let part = tables.dump(ask);
+                let encode = |out: &mut Vec<u8>| tombolo_wire::encode_dump_part(out, &part);
+                link.data.push_in_flow(FlowId::Dump, encode);
+                self.mesh.flush_data(link);
+            }
+        }
+    }
+}

@@ -1,0 +1,565 @@
+//! Queries to the discovery back-ends, and the results of dialling the addresses that they found.
+
+use crate::callback::Callbacks;
+use crate::callback::functions::Tasks;
+use crate::clock::steady_moment;
+use crate::lifecycle::Life;
+use crate::transport::handshake::{HandshakeError, Local};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{Event, NodeId};
+use tombolo_discovery::{Discovery, DiscoveryError, Found, Registration};
+use tombolo_platform::task::{self, Runtime};
+use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
+use tombolo_wire::hello::Refusal;
+
+/// Time after which a back-end that has not answered is reported. The node keeps waiting for it.
+const ANSWER: Duration = Duration::from_secs(1);
+
+/// Pause between two queries to a back-end. The first value applies after an error and while the
+/// back-end has found no other node, the second one otherwise.
+const PACE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
+/// Longest pause after repeated panics of a back-end.
+const LONGEST: Duration = Duration::from_secs(32);
+
+/// Number of consecutive answers without another node that prove that there is none. A single
+/// answer is not enough: the list that the back-end reads may be incomplete, with only this node in
+/// it so far. A list that does not even have this node must also last for `bootstrap_timeout`.
+const EMPTY_ANSWERS: u32 = 3;
+
+/// Shortest pause before a back-end is queried again because a node came up or went down.
+const SOON: Duration = Duration::from_millis(100);
+
+/// Number of addresses whose dial results are kept.
+const KEPT: usize = 4_096;
+
+/// State of the discovery: the back-ends, the addresses that they found, and the results of
+/// dialling.
+#[derive(Default)]
+pub(crate) struct DiscoveryState {
+    backends: Mutex<Vec<State>>,
+    /// The addresses behind host names.
+    names: Names,
+    /// Discovery result that was last reported to the node machine and the log.
+    told: Mutex<Told>,
+    /// Number of times that a node came up or went down. Each change makes the back-ends be queried
+    /// again early.
+    recheck: watch::Sender<u64>,
+    /// For each address: the result of dialling it, and true for a refusal that will not pass.
+    reached: Mutex<BTreeMap<String, (Reach, bool)>>,
+    /// See [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
+    bootstrap_timeout: Option<Duration>,
+}
+
+/// Everything that the tasks of the discovery know of their node.
+struct Search {
+    state: Arc<DiscoveryState>,
+    me: Registration,
+    tasks: Arc<Tasks>,
+    runtime: Runtime,
+    running: CancellationToken,
+    /// Hands an event to the node machine.
+    report: Box<dyn Fn(Event) + Send + Sync>,
+}
+
+/// Combined answer of all back-ends.
+pub(crate) struct Discovered {
+    pub(crate) addresses: Vec<String>,
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Default)]
+struct Told {
+    addresses: Vec<String>,
+    /// True once every back-end has answered, and every name was looked up.
+    complete: bool,
+    error: Option<String>,
+}
+
+struct State {
+    status: BackendStatus,
+    /// True once the back-end has named another node, or has answered [`EMPTY_ANSWERS`] times in a
+    /// row that there is none.
+    answered: bool,
+    empty_answers: u32,
+    /// The time since which the back-end has named no other node, and has had no problem.
+    empty_since: Instant,
+    problems: Vec<String>,
+}
+
+impl DiscoveryState {
+    pub(crate) fn new(bootstrap_timeout: Option<Duration>) -> DiscoveryState {
+        DiscoveryState { bootstrap_timeout, ..DiscoveryState::default() }
+    }
+
+    /// Starts the queries. `report` hands their results to the node machine.
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        life: &Life,
+        callbacks: &Callbacks,
+        local: &Local,
+        backends: Vec<Box<dyn Discovery>>,
+        report: impl Fn(Event) + Send + Sync + 'static,
+    ) {
+        assert!(self.backends.lock().is_empty(), "discovery starts once");
+        let search = Search {
+            state: Arc::clone(self),
+            me: Registration {
+                name: local.id.name.clone(),
+                address: local.address.clone(),
+                clusters: local.clusters.clone(),
+            },
+            tasks: Arc::clone(callbacks.tasks()),
+            runtime: life.runtime().clone(),
+            running: life.running(),
+            report: Box::new(report),
+        };
+        spawn(&Arc::new(search), backends);
+    }
+
+    pub(crate) fn bootstrap_timeout(&self) -> Option<Duration> {
+        self.bootstrap_timeout
+    }
+
+    /// Returns the addresses of a name. There are none if it was never found, or is an IP address
+    /// itself.
+    pub(crate) fn addresses_of(&self, name: &str) -> Vec<String> {
+        self.names.addresses(name)
+    }
+
+    /// Queries the back-ends again soon, because a node came up or went down.
+    pub(crate) fn recheck(&self) {
+        self.recheck.send_modify(|count| *count += 1);
+    }
+
+    /// Returns the current status of every back-end.
+    pub(crate) fn backends(&self) -> Vec<BackendStatus> {
+        self.backends.lock().iter().map(|state| state.status.clone()).collect()
+    }
+
+    /// Returns the addresses and errors of all back-ends together.
+    pub(crate) fn discovered(&self) -> Discovered {
+        let backends = self.backends.lock();
+        let mut addresses: Vec<String> = Vec::new();
+        for address in backends.iter().flat_map(|state| &state.status.addresses) {
+            // Several back-ends may name the same node.
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        let problems: Vec<&String> = backends
+            .iter()
+            .flat_map(|state| state.problems.iter().chain(&state.status.error))
+            .collect();
+        let error = problems.iter().map(|text| text.as_str()).collect::<Vec<_>>().join("; ");
+        let error = (!error.is_empty()).then_some(error);
+        Discovered { addresses, error }
+    }
+
+    /// Returns the result of the last attempt to dial an address.
+    pub(crate) fn reach(&self, address: &str) -> Reach {
+        self.reached.lock().get(address).map_or(Reach::Unknown, |(reach, _)| reach.clone())
+    }
+
+    /// Returns true if the node at an address is refused until one of the two is set up otherwise.
+    pub(crate) fn is_refused_for_good(&self, address: &str) -> bool {
+        self.reached.lock().get(address).is_some_and(|(_, lasts)| *lasts)
+    }
+
+    /// Notes the result of an attempt to dial an address.
+    pub(crate) fn dialled(&self, address: &str, outcome: &Result<NodeId, HandshakeError>) {
+        let reach = match outcome {
+            Ok(peer) => Reach::Node(peer.name.clone()),
+            Err(error) => match (error.refusal(), error) {
+                (Some(refusal @ Refusal::NotTombolo), _) => Reach::NotTombolo(refusal.to_string()),
+                (Some(_), _) => Reach::Refused(error.to_string()),
+                (None, HandshakeError::Unreachable(cause)) => Reach::Nobody(cause.clone()),
+                (None, HandshakeError::Closed(error)) => Reach::Nobody(error.to_string()),
+                (None, HandshakeError::Timeout) => Reach::Nobody(error.to_string()),
+                (None, HandshakeError::LargePackets) => Reach::Refused(error.to_string()),
+                (None, _) => Reach::NotTombolo(error.to_string()),
+            },
+        };
+        let lasts =
+            outcome.as_ref().err().and_then(HandshakeError::refusal).is_some_and(|refusal| {
+                use Refusal::{Certificate, Cluster, Protocol, Secret};
+                matches!(refusal, Secret | Certificate | Cluster { .. } | Protocol { .. })
+            });
+        let mut reached = self.reached.lock();
+        // Bound the map, which would grow for ever if each restart of a node brings a new address.
+        if reached.len() >= KEPT && !reached.contains_key(address) {
+            reached.clear();
+        }
+        reached.insert(address.to_owned(), (reach, lasts));
+    }
+
+    fn change(&self, index: usize, change: impl FnOnce(&mut State)) {
+        change(self.backends.lock().get_mut(index).expect("no back-end is ever removed"));
+    }
+}
+
+/// Queries the back-ends for as long as the node runs, each at its own pace. They may block, fail
+/// or panic: the node keeps using the addresses that each found last.
+fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
+    let mut names: BTreeSet<String> = BTreeSet::new();
+    for backend in &backends {
+        // The status and the log tell back-ends apart by their names.
+        let called = backend.name();
+        let mut name = called.clone();
+        let mut number = 1;
+        while !names.insert(name.clone()) {
+            number += 1;
+            name = format!("{called} ({number})");
+        }
+        let status = BackendStatus { name, ..BackendStatus::default() };
+        let state = State {
+            status,
+            answered: false,
+            empty_answers: 0,
+            empty_since: Instant::now(),
+            problems: Vec::new(),
+        };
+        search.state.backends.lock().push(state);
+    }
+    // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
+    // report.
+    tell(search);
+    for (index, backend) in backends.into_iter().enumerate() {
+        let asking = run(Arc::clone(search), index, backend);
+        search.runtime.spawn(search.running.clone().run_until_cancelled_owned(asking));
+    }
+}
+
+/// Result of a query. The inner error is the back-end's own, the outer one is its panic.
+type Asked = Result<Result<Found, DiscoveryError>, String>;
+
+async fn run(search: Arc<Search>, index: usize, mut backend: Box<dyn Discovery>) {
+    backend.register(&search.me);
+    let mut recheck = search.state.recheck.subscribe();
+    // `spawn` added a state for each back-end, and none is ever removed.
+    let name = search.state.backends.lock()[index].status.name.clone();
+    let mut ready = false;
+    let mut panics = 0_u32;
+    // Each query moves the back-end to a thread that may block, and gives it back.
+    while let Some((answer, is_ready, asked)) = ask(&search, index, &name, backend, ready).await {
+        backend = asked;
+        ready = is_ready;
+        panics = if answer.is_err() { panics + 1 } else { 0 };
+        let pause = match &answer {
+            // The pauses are 1, 2, 4, 8, 16 and 32 s. After a panic `panics` is at least 1.
+            Err(_) => LONGEST.min(PACE.0 * (1 << (panics - 1).min(5))),
+            Ok(Ok(found)) if names_others(&search, &found.addresses) => PACE.1,
+            Ok(_) => PACE.0,
+        };
+        note(&search, index, answer, pause);
+        let rechecked = async {
+            // Nodes often come or go together, and one query is enough for all of them.
+            tokio::time::sleep(SOON).await;
+            // The sender lives as long as the node, so this cannot fail.
+            let _ = recheck.changed().await;
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            // After a panic the full pause applies, even if nodes come and go.
+            () = rechecked, if panics == 0 => {}
+        }
+    }
+}
+
+/// Queries a back-end on a thread that may block. Returns `None` if the node's runtime ends.
+async fn ask(
+    search: &Arc<Search>,
+    index: usize,
+    name: &str,
+    mut backend: Box<dyn Discovery>,
+    ready: bool,
+) -> Option<(Asked, bool, Box<dyn Discovery>)> {
+    search.state.change(index, |state| state.status.asked = Some(steady_moment()));
+    let tasks = Arc::clone(&search.tasks);
+    let what = format!("discovery by {name}");
+    let mut asking = task::spawn_blocking(move || {
+        let mut is_ready = ready;
+        let answer = tasks.call(&what, None, || {
+            if !is_ready {
+                backend.init()?;
+                is_ready = true;
+            }
+            backend.nodes()
+        });
+        // A back-end that panicked may be in any state, so it is initialised again.
+        (is_ready && answer.is_ok(), answer, backend)
+    });
+    // A blocking call cannot be cancelled. So a back-end that hangs is reported and waited for.
+    loop {
+        if let Ok(asked) = tokio::time::timeout(ANSWER, &mut asking).await {
+            search.state.change(index, |state| state.status.asked = None);
+            let (ready, answer, backend) = asked.ok()?;
+            return Some((answer, ready, backend));
+        }
+        search.state.change(index, |state| {
+            // Keep an earlier error, which is more informative. Otherwise the log would alternate
+            // between the two messages while a slow back-end keeps failing.
+            if state.status.error.is_none() {
+                let error = format!("{name} has not replied; still waiting for it");
+                fail(&mut state.status, error);
+            }
+        });
+        tell(search);
+    }
+}
+
+/// True if one of the addresses is not this node's own.
+fn names_others(search: &Search, addresses: &[String]) -> bool {
+    addresses.iter().any(|address| *address != search.me.address)
+}
+
+fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
+    search.state.change(index, |state| {
+        if let Ok(Ok(found)) = &answer {
+            let others = names_others(search, &found.addresses);
+            // An answer with problems does not prove that there is no other node, and this node
+            // must not begin a second cluster (rule 1).
+            let empty = !others && found.problems.is_empty();
+            state.empty_answers = if empty { state.empty_answers + 1 } else { 0 };
+            if state.empty_answers <= 1 {
+                state.empty_since = Instant::now();
+            }
+            let is_over = |after: Duration| state.empty_since.elapsed() >= after;
+            let waited =
+                !found.addresses.is_empty() || search.state.bootstrap_timeout.is_some_and(is_over);
+            // A back-end that fails after its first answer does not hold up the node any more.
+            state.answered |= others || state.empty_answers >= EMPTY_ANSWERS && waited;
+        }
+        let status = &mut state.status;
+        let error = match answer {
+            Ok(Ok(found)) => {
+                status.answered = Some(steady_moment());
+                state.problems = found.problems.iter().map(ToString::to_string).collect();
+                status.addresses = found.addresses;
+                None
+            }
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(panic) => {
+                let name = &status.name;
+                let pause = pause.as_secs();
+                Some(format!("{name} panicked ({panic}); retrying in {pause} s"))
+            }
+        };
+        match error {
+            Some(error) => fail(status, error),
+            None => {
+                status.error = None;
+                status.failing_since = None;
+            }
+        }
+        status.phase = match (&status.error, names_others(search, &status.addresses)) {
+            (Some(_), _) => DiscoveryPhase::Retrying,
+            (None, false) => DiscoveryPhase::StartUp,
+            (None, true) => DiscoveryPhase::Regular,
+        };
+    });
+    tell(search);
+}
+
+/// Tells the node machine and the log if addresses or errors have changed.
+fn tell(search: &Arc<Search>) {
+    // The lock is held to the end: otherwise an older result of one caller could overwrite the
+    // newer one of another.
+    let mut told = search.state.told.lock();
+    let found = search.state.discovered();
+    if let Some(error) = found.error.as_ref().filter(|error| told.error.as_ref() != Some(error)) {
+        tracing::warn!("discovery: {error}");
+    }
+    told.error = found.error;
+    follow(search, &found.addresses);
+    let (addresses, looked_up) = search.state.names.resolved(&found.addresses, &search.me.address);
+    let complete = looked_up && search.state.backends.lock().iter().all(|state| state.answered);
+    if complete != told.complete || addresses != told.addresses {
+        tracing::debug!(?addresses, complete, "discovery");
+        told.complete = complete;
+        told.addresses.clone_from(&addresses);
+        (search.report)(Event::Discovered { addresses, complete });
+    }
+}
+
+/// Records a failed request. `failing_since` keeps the time of the first failure in a series.
+fn fail(status: &mut BackendStatus, error: String) {
+    status.error = Some(error);
+    status.failing_since.get_or_insert_with(steady_moment);
+}
+
+// MERGED: Lookups of the host names that discovery gives.
+//
+// One name may resolve to every node of a cluster, and its addresses change as nodes come and go.
+// So each name is looked up repeatedly, and each of its addresses is dialled as if discovery had
+// given it.
+
+/// Pause before a name is looked up again. The first value applies until the name was found
+/// [`EMPTY_ANSWERS`] times in a row, the second one afterwards.
+const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
+/// The names that discovery currently gives, with their lookups.
+#[derive(Default)]
+struct Names(Mutex<BTreeMap<String, Lookup>>);
+
+/// State of the lookups of one name.
+#[derive(Clone, Default)]
+struct Lookup {
+    /// Identity of the task that looks the name up.
+    task: Arc<()>,
+    /// True once a lookup has finished, with or without an address.
+    ended: bool,
+    /// Number of lookups in a row that found an address.
+    answers: u32,
+    /// The addresses that were found last.
+    addresses: Vec<String>,
+}
+
+impl Names {
+    fn addresses(&self, name: &str) -> Vec<String> {
+        self.0.lock().get(name).map(|lookup| lookup.addresses.clone()).unwrap_or_default()
+    }
+
+    /// Returns the addresses to dial for the given names, and true if every name was looked up
+    /// often enough. A name that was not found is returned itself, so that dialling it reports the
+    /// cause.
+    fn resolved(&self, given: &[String], own: &str) -> (Vec<String>, bool) {
+        let names = self.0.lock();
+        let mut addresses: Vec<String> = Vec::new();
+        for address in given {
+            let found = names.get(address).map_or(&[][..], |lookup| &lookup.addresses);
+            let pending = names.get(address).is_some_and(|lookup| !lookup.ended);
+            // Dial nothing while the first lookup is pending: its addresses follow in a moment.
+            let itself = (found.is_empty() && !pending).then_some(address);
+            for address in found.iter().chain(itself) {
+                if !addresses.contains(address) {
+                    addresses.push(address.clone());
+                }
+            }
+        }
+        // Wait for repeated answers if only this node was found: DNS may list it before the others.
+        let is_alone = addresses.iter().all(|address| address == own);
+        let is_enough = |it: &Lookup| it.ended && (!is_alone || it.answers >= EMPTY_ANSWERS);
+        (addresses, names.values().all(is_enough))
+    }
+}
+
+/// Looks up each name among `given` for as long as discovery gives it. The node's own address needs
+/// no lookup.
+fn follow(search: &Arc<Search>, given: &[String]) {
+    let is_name = |address: &&String| {
+        **address != search.me.address && address.parse::<SocketAddr>().is_err()
+    };
+    let mut names = search.state.names.0.lock();
+    // Removing a name also ends its `look_up` task.
+    names.retain(|name, _| given.contains(name));
+    for name in given.iter().filter(is_name) {
+        if !names.contains_key(name) {
+            let lookup = Lookup::default();
+            let lookups = look_up(Arc::clone(search), name.clone(), Arc::clone(&lookup.task));
+            names.insert(name.clone(), lookup);
+            search.runtime.spawn(search.running.clone().run_until_cancelled_owned(lookups));
+        }
+    }
+}
+
+async fn look_up(search: Arc<Search>, name: String, task: Arc<()>) {
+    loop {
+        let found = addresses(&name).await;
+        let pause = {
+            let mut names = search.state.names.0.lock();
+            // Stop if the name was removed, or was removed and added again with a new task.
+            let lookup = names.get_mut(&name).filter(|lookup| Arc::ptr_eq(&lookup.task, &task));
+            let Some(lookup) = lookup else { return };
+            lookup.ended = true;
+            lookup.answers = if found.is_ok() { lookup.answers.saturating_add(1) } else { 0 };
+            // A failed lookup keeps the earlier addresses: the nodes are still there if only the
+            // DNS server is down.
+            if let Ok(found) = found {
+                lookup.addresses = found.iter().map(ToString::to_string).collect();
+            }
+            if lookup.answers < EMPTY_ANSWERS { AGAIN.0 } else { AGAIN.1 }
+        };
+        tell(&search);
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Returns every address of `HOST:PORT`, sorted.
+pub(crate) async fn addresses(name: &str) -> io::Result<Vec<SocketAddr>> {
+    let mut found = tombolo_platform::current().resolve(name).await?;
+    // DNS servers change the order with every answer, which must not look like a change.
+    found.sort_unstable();
+    found.dedup();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Instant;
+    use tombolo_discovery::Registration;
+
+    #[tokio::test]
+    async fn a_name_that_comes_and_goes_is_looked_up_by_one_task() {
+        let search = &Arc::new(Search {
+            state: Arc::default(),
+            me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
+            tasks: Arc::default(),
+            runtime: tombolo_platform::task::Runtime::current(),
+            running: Default::default(),
+            report: Box::new(drop),
+        });
+        // Without a port a lookup fails at once, and is repeated after a second.
+        let name = ["nowhere".to_owned()];
+        for _ in 0..50 {
+            follow(search, &name);
+            while !search.state.names.resolved(&name, "").1 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            follow(search, &[]);
+        }
+        follow(search, &name);
+        let begun = Instant::now();
+        while tokio::runtime::Handle::current().metrics().num_alive_tasks() > 1 {
+            assert!(begun.elapsed() < Duration::from_secs(30), "all tasks go on");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    #[test]
+    fn a_name_stands_for_each_of_its_addresses() {
+        let names = Names::default();
+        let given = ["service:1".to_owned(), "10.0.0.9:1".to_owned()];
+        let resolved = || names.resolved(&given, "10.0.0.1:1");
+        names.0.lock().insert(given[0].clone(), Lookup::default());
+        assert_eq!(resolved(), (vec![given[1].clone()], false), "it is looked up");
+        let addresses: Vec<String> = (1..4).map(|number| format!("10.0.0.{number}:1")).collect();
+        let found = Lookup { ended: true, addresses: addresses.clone(), ..Lookup::default() };
+        names.0.lock().insert(given[0].clone(), found);
+        assert_eq!(resolved(), ([&addresses[..], &given[1..]].concat(), true));
+        names.0.lock().insert(given[0].clone(), Lookup { ended: true, ..Lookup::default() });
+        assert_eq!(resolved(), (given.to_vec(), true), "whoever dials it learns why");
+    }
+
+    #[test]
+    fn a_name_that_leads_only_to_this_node_is_looked_up_again_before_that_is_believed() {
+        let names = Names::default();
+        let own = "10.0.0.1:1".to_owned();
+        for answers in 0..=EMPTY_ANSWERS {
+            let addresses = vec![own.clone()];
+            let found = Lookup { ended: true, answers, addresses, ..Lookup::default() };
+            names.0.lock().insert("service:1".to_owned(), found);
+            let resolved = names.resolved(&["service:1".to_owned()], &own);
+            assert_eq!(resolved, (vec![own.clone()], answers == EMPTY_ANSWERS));
+        }
+    }
+}

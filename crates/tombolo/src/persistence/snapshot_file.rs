@@ -1,0 +1,220 @@
+//! The file of a snapshot: the recorded sync (rule 4) of one table, in a container.
+
+use super::container::{Content, Damage, Reader, Writer};
+use crate::error::StartError;
+use serde::{Deserialize, Serialize};
+use std::fmt::Write as _;
+use std::io;
+use std::path::{Path, PathBuf};
+use tombolo_core::{Epochs, Member, Message, SyncBody, TableConfig, TableId};
+use tombolo_platform::disk::{NewFile, disk};
+use tombolo_store::ConcurrentStore;
+use tombolo_wire::{Frame, MAX_FRAME};
+
+/// File name ending of snapshots.
+pub(super) const ENDING: &str = ".snapshot";
+
+/// File name ending of snapshots that are being written.
+pub(super) const UNFINISHED: &str = ".snapshot.tmp";
+
+/// The process that wrote a snapshot, and the time.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) cluster: String,
+    pub(super) node: String,
+    /// Start time of the process, in microseconds since the Unix epoch.
+    pub(super) started: u64,
+    /// Time of writing, in milliseconds since the Unix epoch.
+    pub(super) written: u64,
+}
+
+/// Reason why a snapshot cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unusable {
+    #[error("it cannot be read: {0}")]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Damage(#[from] Damage),
+    #[error("it belongs to the cluster {0:?}")]
+    OtherCluster(String),
+    #[error("its parts are out of order")]
+    Order,
+    #[error("it contains the table {0:?}, whose snapshot has another file name")]
+    OtherTable(String),
+    #[error("its table cannot be created: {0}")]
+    TableConfig(tombolo_core::DeclareError),
+}
+
+impl Unusable {
+    /// Returns the error that ends the start, with the remedy.
+    pub(super) fn at(&self, file: &Path) -> StartError {
+        let remedy = match self {
+            Unusable::Io(_) => "Check the owner of the file, and the disk",
+            Unusable::Damage(Damage::Version { .. }) => "Start the release that wrote it",
+            Unusable::OtherCluster(_) => {
+                "Correct the name of the cluster, or give this node another data directory"
+            }
+            _ => {
+                "Move the file out of the data directory, and start again. Its content must then \
+                 come from the other nodes, or from a backup"
+            }
+        };
+        StartError::Unreadable { file: file.to_owned(), reason: format!("{self}. {remedy}") }
+    }
+}
+
+/// Returns the path of a table's snapshot. Characters that some file system refuses are replaced in
+/// the name of the table. The number of the table keeps the paths distinct.
+pub(super) fn path_of(dir: &Path, table: &str) -> PathBuf {
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '_' };
+    let mut name: String = table.chars().take(40).map(plain).collect();
+    // Writing to a string cannot fail.
+    let _ = write!(name, "-{:016x}{ENDING}", TableId::of(table).0);
+    dir.join(name)
+}
+
+/// A snapshot that is being written. It has a temporary name until it is complete and on disk.
+pub(super) struct Unfinished {
+    new: NewFile,
+    writer: Writer,
+    out: Vec<u8>,
+    written: u64,
+}
+
+impl Unfinished {
+    pub(super) fn create(path: PathBuf, header: &Header) -> io::Result<Unfinished> {
+        // The table's part of the name has no dot, so this replaces only the ending.
+        let new = NewFile::create_as(path.with_extension("snapshot.tmp"), path)?;
+        let mut out = Vec::new();
+        let mut writer = Writer::new(Content::Snapshot, &mut out);
+        let header = postcard::to_stdvec(header).map_err(io::Error::other)?;
+        writer.raw().extend_from_slice(&header);
+        // The header is not a message, so it has a block of its own.
+        writer.end_block(&mut out);
+        Ok(Unfinished { new, writer, out, written: 0 })
+    }
+
+    pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
+        tombolo_wire::encode_message(self.writer.raw(), message);
+        self.writer.settle(&mut self.out);
+        // Write each finished block at once, so that at most one is held in memory.
+        self.new.file().write_all(&self.out)?;
+        self.written += self.out.len() as u64;
+        self.out.clear();
+        Ok(())
+    }
+
+    /// Completes the snapshot, which then replaces the previous one. Returns its size in bytes.
+    pub(super) fn finish(mut self) -> io::Result<u64> {
+        self.writer.end(&mut self.out);
+        self.new.file().write_all(&self.out)?;
+        self.new.keep()?;
+        Ok(self.written + self.out.len() as u64)
+    }
+}
+
+/// Content of a checked snapshot, without the records.
+pub(super) struct Checked {
+    pub(super) header: Header,
+    pub(super) name: String,
+    pub(super) declaration: TableConfig,
+    pub(super) epochs: Epochs,
+    pub(super) members: Vec<Member>,
+}
+
+/// The message that must come next in a snapshot.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Table,
+    Members,
+    Begin,
+    Walk,
+    End,
+}
+
+/// Checks a snapshot from beginning to end. Nothing of it is used yet.
+pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusable> {
+    let mut table = None;
+    let mut members = Vec::new();
+    let mut stage = Stage::Table;
+    let header = walk(path, clusters, &mut |message| {
+        ConcurrentStore::check_pages(&message).map_err(content)?;
+        stage = match (stage, message) {
+            (Stage::Table, Message::Declare { name, declaration, epochs }) => {
+                // A copy of a snapshot under another name would fill the table a second time.
+                if path.file_name() != path_of(path, &name).file_name() {
+                    return Err(Unusable::OtherTable(name));
+                }
+                table = Some((name, declaration, epochs));
+                Stage::Members
+            }
+            (Stage::Members, Message::Members(known)) => {
+                members = known;
+                Stage::Begin
+            }
+            (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
+            | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
+            (Stage::Walk, Message::Sync { body: SyncBody::Done(_), .. }) => Stage::End,
+            _ => Err(content(format!("it has an unexpected message in place of its {stage:?}")))?,
+        };
+        Ok(())
+    })?;
+    // Valid checksums do not prove that the sync is complete.
+    let (Stage::End, Some((name, declaration, epochs))) = (stage, table) else {
+        return Err(content("its end marker is missing").into());
+    };
+    Ok(Checked { header, name, declaration, epochs, members })
+}
+
+/// Passes every message of a file to `see`, if the file is of one of the `clusters`. An error may
+/// follow after any message, for example if the file was cut off.
+pub(super) fn walk(
+    path: &Path,
+    clusters: &[String],
+    see: &mut dyn FnMut(Message) -> Result<(), Unusable>,
+) -> Result<Header, Unusable> {
+    let mut file = disk().open(path)?;
+    let mut reader = Reader::new(Content::Snapshot);
+    let mut piece = vec![0; 64 << 10];
+    let mut next_block = || loop {
+        if let Some(block) = reader.next()? {
+            return Ok::<_, Unusable>(Some(block));
+        }
+        match file.read(&mut piece)? {
+            0 => return Ok(reader.end().map(|()| None)?),
+            count => reader.push(&piece[..count]),
+        }
+    };
+    let header = next_block()?.unwrap_or_default();
+    let header: Header = postcard::from_bytes(&header).map_err(content)?;
+    if !clusters.contains(&header.cluster) {
+        return Err(Unusable::OtherCluster(header.cluster));
+    }
+    while let Some(block) = next_block()? {
+        let mut rest = &block[..];
+        while let Some((message, after)) = message(rest)? {
+            see(message)?;
+            rest = after;
+        }
+    }
+    Ok(header)
+}
+
+/// Decodes the first message in a block. Returns it with the remaining bytes.
+pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let cut = || Damage::Content("a message extends beyond its block".to_owned());
+    let (frame, length) =
+        tombolo_wire::split(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
+    match tombolo_wire::decode_frame(frame) {
+        Ok(Frame::Message(message)) => Ok(Some((message, &bytes[length..]))),
+        Ok(_) => Err(Damage::Content("a frame does not contain a valid message".to_owned())),
+        Err(error) => Err(content(error)),
+    }
+}
+
+pub(crate) fn content(error: impl ToString) -> Damage {
+    Damage::Content(error.to_string())
+}

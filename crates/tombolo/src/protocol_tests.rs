@@ -1,0 +1,433 @@
+//! Nodes beside an insider: a peer that knows the secret, and sends what no node sends.
+//! The insider also shows which frames a node sends to its peers.
+
+use crate::node::Node;
+use crate::receipt::Ack;
+use crate::table::RawTable;
+use crate::transport::handshake::{HandshakeError, Local, Peer};
+use crate::transport::security::{self, Connection};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tombolo_core::{
+    Consistency, Dot, EntryRef, Epochs, Incarnation, Mark, Member, Message, NodeId, OpRef, Stamp,
+    TableConfig, TableId,
+};
+use tombolo_data::Order;
+use tombolo_data::encoding::{PartKey, Role};
+use tombolo_status::ClusterState;
+use tombolo_store::ConcurrentStore;
+use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
+use tombolo_wire::{
+    Frame, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops, encode_message,
+};
+
+pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Starts two nodes that are linked.
+pub(crate) async fn pair() -> [Node; 2] {
+    let start = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
+    let a = start("a").start().await.unwrap();
+    let b = start("b").join([a.status().address]).start().await.unwrap();
+    until("the nodes are whole", || b.status().cluster_state == ClusterState::Healthy).await;
+    [a, b]
+}
+
+/// The lanes of the insider's link, which it writes to itself.
+struct Insider {
+    id: NodeId,
+    lanes: Vec<(Connection, Peer)>,
+}
+
+/// Settings of an insider for its handshakes.
+fn local(id: &NodeId) -> Local {
+    Local {
+        level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
+        profile: Default::default(),
+        speaks: tombolo_wire::hello::PROTOCOLS,
+        id: id.clone(),
+        clusters: vec!["tombolo".to_owned()],
+        address: "127.0.0.1:1".to_owned(),
+        secrets: vec![Secret::none()],
+        #[cfg(feature = "tls")]
+        certificate: None,
+        encrypts: false,
+        max_drift: 1_000,
+        clock: crate::clock::now,
+    }
+}
+
+impl Insider {
+    async fn link(node: &Node, name: &str) -> Result<Insider, HandshakeError> {
+        let id = NodeId { name: name.to_owned(), started: crate::clock::unix_micros() };
+        Insider::link_as(node, id, &[]).await
+    }
+
+    /// Links with `node` as the process `id`, and tells it of `members`.
+    async fn link_as(
+        node: &Node,
+        id: NodeId,
+        members: &[Member],
+    ) -> Result<Insider, HandshakeError> {
+        let mut lanes = Vec::new();
+        for lane in Lane::ALL {
+            let stream = TcpStream::connect(node.status().address).await.unwrap();
+            let confirm = || Ok(members.to_vec());
+            lanes.push(security::dial(stream.into(), &local(&id), lane, 7, confirm).await?);
+        }
+        until("it is linked", || node.status().links.iter().any(|link| link.peer == id.name)).await;
+        Ok(Insider { id, lanes })
+    }
+
+    async fn send(&mut self, lane: Lane, write: impl FnOnce(&mut Vec<u8>)) {
+        let mut packet = Vec::new();
+        tombolo_wire::packet(&mut packet, write);
+        let of = |(_, peer): &&mut (Connection, Peer)| peer.lane == lane;
+        let ((stream, _), _) = self.lanes.iter_mut().find(of).unwrap();
+        stream.write_all(&packet).await.unwrap();
+    }
+}
+
+fn member(id: NodeId) -> Member {
+    Member {
+        address: "127.0.0.1:1".to_owned(),
+        id,
+        left: false,
+        forgotten: 0,
+        linked_to: Vec::new(),
+        links_version: 0,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
+    let [a, _b] = pair().await;
+    let table = a.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let message = |message: Message| {
+        let mut frame = Vec::new();
+        encode_message(&mut frame, &message);
+        frame
+    };
+    let made_up = |count: usize, started| {
+        let id = |number| NodeId { name: format!("nobody-{number}"), started };
+        message(Message::Members((0..count).map(|number| member(id(number))).collect()))
+    };
+    let nonsense = [
+        ("longer", Lane::Data, vec![200, 0, 0, 0, 9]),
+        ("unknown", Lane::Control, vec![1, 0, 0, 0, 200]),
+        ("crowd", Lane::Control, made_up(100_000, 1)),
+        ("late", Lane::Control, made_up(1, u64::MAX)),
+        ("later", Lane::Control, made_up(1, u64::MAX / 2)),
+        ("far", Lane::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
+        // A frame of ops whose only record continues an op that has not begun.
+        ("ops", Lane::Data, frame(TableId::of("t"), 1, &[0])),
+        (
+            "names",
+            Lane::Data,
+            message(Message::Declare {
+                name: "t\u{1}1\u{1}1".to_owned(),
+                declaration: TableConfig::last_writer_wins(),
+                epochs: Epochs::default(),
+            }),
+        ),
+        ("topics", Lane::Topics, message(Message::Ack { table: TableId::of("t"), seq: 1 })),
+    ];
+    let insiders = nonsense.len();
+    for (name, lane, frame) in nonsense {
+        let mut insider = Insider::link(&a, name).await.unwrap();
+        insider.send(lane, |out| out.extend_from_slice(&frame)).await;
+        let named = || {
+            let refusals = a.status().refusals;
+            refusals.iter().any(|it| it.peer == name && it.reason.starts_with("blocked for"))
+        };
+        until(name, named).await;
+        let again = Insider::link(&a, name).await.err();
+        let refusal = again.as_ref().and_then(HandshakeError::refusal);
+        assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
+        assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
+    }
+    assert_eq!(a.status().nodes.len(), 2 + insiders, "nobody was made up");
+    let receipt = table.insert(b"key", b"value", None).unwrap();
+    let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
+    assert_eq!(*acked.by, ["b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
+    let a = Node::builder().name("a").listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+    // The lower incarnation decides between two links, so the peer is the higher one.
+    let now = crate::clock::unix_micros();
+    let ids = (0..).map(|number| NodeId { name: "peer".to_owned(), started: now - number });
+    let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me().incarnation()).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let peer = Member { address, ..member(id.clone()) };
+    let friend = NodeId { name: "friend".to_owned(), started: now };
+    let _friend = Insider::link_as(&a, friend, &[peer]).await.unwrap();
+
+    // The node dials the peer, which links by itself before the last lane is there.
+    let admit = |_: &Hello| Ok(Vec::new());
+    let mut lanes = Vec::new();
+    for _ in 1..Lane::ALL.len() {
+        let (stream, _) = listener.accept().await.unwrap();
+        lanes.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
+    }
+    let (last, _) = listener.accept().await.unwrap();
+    let _linked = Insider::link_as(&a, id.clone(), &[]).await.unwrap();
+    let refused = security::accept(last.into(), &local(&id), admit).await.err();
+    let refusal = refused.as_ref().and_then(HandshakeError::refusal);
+    assert_eq!(refusal, Some(&Refusal::AlreadyLinked));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_insider_cannot_take_the_names_of_living_nodes() {
+    let [a, b] = pair().await;
+    let mut insider = Insider::link(&a, "insider").await.unwrap();
+    let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
+    let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
+    // It speaks for itself, and for b.
+    let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer.clone()];
+    let mut told: Vec<Member> = rivals.iter().cloned().map(member).collect();
+    told.extend(peers.map(|id| Member {
+        linked_to: rivals.iter().map(NodeId::incarnation).collect(),
+        links_version: 1_000,
+        ..member(id)
+    }));
+    insider.send(Lane::Control, |out| encode_message(out, &Message::Members(told))).await;
+    // A lane keeps its order. So if a node refuses this frame, it has applied the members before
+    // it.
+    insider.send(Lane::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
+    until("it is cut off", || !a.status().refusals.is_empty()).await;
+    for (node, other) in [(&a, "b"), (&b, "a")] {
+        let status = node.status();
+        assert!(status.links.iter().any(|link| link.peer == other), "{other} is linked");
+        let known = status.nodes.iter().find(|member| member.name == other).unwrap();
+        assert!(
+            crate::clock::millis_at(known.started).0 < tomorrow / 1_000,
+            "{other} is who it was"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_from_the_far_future_are_replaced_by_later_writes() {
+    let [a, b] = pair().await;
+    let table = a.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    until("both have the table", || b.raw_table("t").is_some()).await;
+    let mut insider = Insider::link(&a, "insider").await.unwrap();
+    let id = TableId::of("t");
+    let key = b"key";
+    let entry = EntryRef {
+        dot: Dot { origin: insider.id.incarnation(), seq: 1 },
+        stamp: Stamp(u64::MAX),
+        mark: Mark::default(),
+        expires: None,
+        value: Some(b"future"),
+    };
+    let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
+    let declare = Message::Declare {
+        name: "t".to_owned(),
+        declaration: TableConfig::last_writer_wins(),
+        epochs: Epochs::default(),
+    };
+    let write = |out: &mut Vec<u8>| {
+        encode_message(out, &declare);
+        encode_message(out, &Message::Attach { table: id, seq: 0 });
+        let mut ops = OpsEncoder::new(id);
+        ops.add(&op);
+        out.extend_from_slice(&ops.finish()[PACKET_HEAD..]);
+    };
+    insider.send(Lane::Data, write).await;
+    until("the record came", || table.get(key).is_some()).await;
+    for (node, value) in [(&a, b"one"), (&b, b"two"), (&a, b"now")] {
+        node.raw_table("t").unwrap().insert(key, value, None).unwrap();
+        for reader in [&a, &b] {
+            let reader = reader.raw_table("t").unwrap();
+            let reads = || reader.get(key).is_some_and(|read| *read == *value);
+            until("a later write is read", reads).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_forgotten() {
+    let [a, _b] = pair().await;
+    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let invented = |number| member(NodeId { name: format!("nobody-{number}"), started: 1 });
+    let frames = |out: &mut Vec<u8>| {
+        for first in (0..6_500).step_by(500) {
+            encode_message(out, &Message::Members((first..first + 500).map(invented).collect()));
+        }
+    };
+    insider.send(Lane::Control, frames).await;
+    let is_named = || a.status().refusals.iter().any(|it| it.peer == "liar");
+    until("it is named", is_named).await;
+    until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
+    let is_invented = |name: &str| name.starts_with("nobody-");
+    until("they are forgotten", || !a.status().nodes.iter().any(|it| is_invented(&it.name))).await;
+    assert!(a.status().refusals.iter().all(|it| it.peer != "b"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
+    let [a, _b] = pair().await;
+    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
+    let marker = NodeId { name: "marker".to_owned(), started: 1 };
+    let rumour = Message::Members(vec![member(late), member(marker)]);
+    insider.send(Lane::Control, |out| encode_message(out, &rumour)).await;
+    until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
+    Insider::link(&a, "c").await.unwrap();
+}
+
+// MERGED: The frames of ops that a node sends to its peers, as the insider receives them.
+
+type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
+
+/// Returns a frame of ops with its length. It announces `records` records, whatever `body` has.
+fn frame(table: TableId, records: u64, body: &[u8]) -> Vec<u8> {
+    let header = [table.0, records, 1].map(u64::to_le_bytes).concat();
+    let length = (1 + header.len() + body.len()) as u32;
+    [&length.to_le_bytes()[..], &[1], &header, body].concat()
+}
+
+/// What a frame of ops contains.
+#[derive(PartialEq, Debug)]
+struct FrameShape {
+    ops: usize,
+    /// The number of records in each group that a receiver applies at once.
+    transactions: Vec<usize>,
+}
+
+/// An insider that is attached to a table of a node.
+struct Listener {
+    insider: Insider,
+    table: RawTable,
+    _nodes: [Node; 2],
+}
+
+impl Listener {
+    async fn start() -> Listener {
+        let nodes = pair().await;
+        let declaration = TableConfig::database(Consistency::Eventual);
+        let table = nodes[0].raw_table_with("t", declaration.clone()).await.unwrap();
+        let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
+        let declare =
+            Message::Declare { name: "t".to_owned(), declaration, epochs: Epochs::default() };
+        insider.send(Lane::Data, |out| encode_message(out, &declare)).await;
+        let mut listener = Listener { insider, table, _nodes: nodes };
+        while !matches!(
+            decode_frame(&listener.next_frame().await).unwrap(),
+            Frame::Message(Message::Attach { .. })
+        ) {}
+        listener
+    }
+
+    /// Reads the next packet of the data lane, and returns its first frame. Ops share their packet
+    /// with no other frame.
+    async fn next_frame(&mut self) -> Vec<u8> {
+        let lanes = &mut self.insider.lanes;
+        let ((stream, _), _) = lanes.iter_mut().find(|(_, it)| it.lane == Lane::Data).unwrap();
+        let mut packet = vec![0; PACKET_HEAD];
+        let read = async {
+            stream.read_exact(&mut packet).await.unwrap();
+            packet.resize(tombolo_wire::packet_size(&packet).unwrap().unwrap(), 0);
+            stream.read_exact(&mut packet[PACKET_HEAD..]).await.unwrap();
+        };
+        tokio::time::timeout(Duration::from_secs(30), read).await.expect("a packet arrives");
+        let mut frames = Vec::new();
+        tombolo_wire::frames(&packet[PACKET_HEAD..], |frame| frames.push(frame)).unwrap();
+        frames[0].to_vec()
+    }
+
+    async fn next_ops(&mut self) -> FrameShape {
+        loop {
+            let frame = self.next_frame().await;
+            let Some(ops) = OpsFrame::parse(&frame).unwrap() else { continue };
+            let mut buffer = OpsBuffer::default();
+            let decoded = decode_ops(&[ops], self.table.me(), usize::MAX, &mut buffer).unwrap();
+            let transactions = decoded.transactions().map(<[_]>::len).collect();
+            return FrameShape { ops: decoded.count_ops(), transactions };
+        }
+    }
+}
+
+fn set(writer: &mut Writer<'_, '_>, key: &[u8]) {
+    let mut transaction = writer.begin();
+    transaction.put(key, b"value", None).unwrap();
+    writer.commit(transaction.finish(), Order::Table).unwrap();
+}
+
+fn hset_of_four(writer: &mut Writer<'_, '_>, key: &[u8]) {
+    let mut transaction = writer.begin();
+    for field in [b"a", b"b", b"c", b"d"] {
+        transaction.hash_mut(key).unwrap().insert(field, b"value", None).unwrap();
+    }
+    writer.commit(transaction.finish(), Order::Table).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_hset_of_four_fields_is_one_op() {
+    let mut listener = Listener::start().await;
+    listener.table.with_writer(|writer| hset_of_four(writer, b"h"));
+    assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![4] });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commits_of_one_hold_share_a_frame_until_it_is_full() {
+    let mut listener = Listener::start().await;
+    listener.table.with_writer(|writer| {
+        set(writer, b"x");
+        hset_of_four(writer, b"h");
+        set(writer, b"x");
+        set(writer, b"x");
+    });
+    assert_eq!(listener.next_ops().await, FrameShape { ops: 4, transactions: vec![1, 4, 1, 1] });
+    listener.table.with_writer(|writer| (0..300).for_each(|_| set(writer, b"x")));
+    for ops in [256, 44] {
+        assert_eq!(listener.next_ops().await, FrameShape { ops, transactions: vec![1; ops] });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
+    let mut listener = Listener::start().await;
+    let write = |writer: &mut Writer<'_, '_>| {
+        hset_of_four(writer, b"h");
+        panic!("the next command has a bug");
+    };
+    catch_unwind(AssertUnwindSafe(|| listener.table.with_writer(write))).unwrap_err();
+    listener.table.with_writer(|writer| set(writer, b"x"));
+    assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![4] });
+    assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![1] });
+}
+
+/// `tombolo-wire` cannot use `PartKey`, and knows its shape by itself.
+#[test]
+fn all_records_of_a_key_share_an_op_whatever_their_role() {
+    for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {
+        let name = |role| if role == Role::Lifetime { &b""[..] } else { b"name" };
+        let parts = Role::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
+        let keys: Vec<&[u8]> = parts.iter().chain([&key]).map(Vec::as_slice).collect();
+        let mut encoder = OpsEncoder::new(TableId(1));
+        for (seq, key) in (1..).zip(&keys) {
+            let dot = Dot { origin: Incarnation(1), seq };
+            let mark = Mark::default();
+            let entry = EntryRef { dot, stamp: Stamp(seq), mark, expires: None, value: None };
+            encoder.add(&OpRef { key, entry, replaces: &[], after: &[], request: None });
+        }
+        let packet = encoder.finish();
+        let ops = OpsFrame::parse(&packet[PACKET_HEAD + 4..]).unwrap().unwrap();
+        let mut buffer = OpsBuffer::default();
+        let decoded = decode_ops(&[ops], Incarnation(1), usize::MAX, &mut buffer).unwrap();
+        assert_eq!(decoded.count_ops(), 1);
+        assert!(decoded.records().iter().map(|record| record.key).eq(keys));
+    }
+}

@@ -1,0 +1,192 @@
+//! Messages that wait for one subscriber.
+
+use crate::memory::{Account, Memory};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+
+/// Bookkeeping overhead of each queued message, in bytes.
+const OVERHEAD: usize = 64;
+
+/// A published message, as a [`Subscriber`](crate::pubsub::Subscriber) receives it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Published {
+    /// Topic that the message was published to.
+    pub topic: Arc<[u8]>,
+    /// Pattern by which the subscription matched. `None` for a subscription to the topic itself. A
+    /// subscriber gets a message once for each subscription that matches.
+    pub pattern: Option<Arc<[u8]>>,
+    /// Content of the message.
+    pub message: Arc<[u8]>,
+}
+
+/// A bounded queue of messages.
+pub(super) struct Inbox {
+    limit: usize,
+    state: Mutex<Waiting>,
+    account: Account,
+}
+
+#[derive(Default)]
+struct Waiting {
+    messages: VecDeque<Published>,
+    bytes: usize,
+    /// Sum of the weights of the subscriptions.
+    weight: usize,
+    /// The other processes whose messages have come, until they end.
+    sources: Vec<u64>,
+    /// True if the inbox accepts no more messages.
+    ended: bool,
+    /// True if the inbox ended because it exceeded its limit, or missed a message.
+    cut_off: bool,
+    waker: Option<Waker>,
+}
+
+impl Inbox {
+    pub(super) fn new(limit: usize, memory: &Arc<Memory>) -> Arc<Inbox> {
+        Arc::new_cyclic(|inbox: &Weak<Inbox>| {
+            let inbox = Weak::clone(inbox);
+            let close = move || inbox.upgrade().iter().for_each(|inbox| inbox.cut_off());
+            Inbox { limit, state: Mutex::default(), account: Account::open(memory, close) }
+        })
+    }
+
+    /// Sum of the weights of the subscriptions; `None` once the subscriber is cut off.
+    pub(super) fn weight(&self) -> Option<usize> {
+        let waiting = self.state.lock();
+        (!waiting.cut_off).then_some(waiting.weight)
+    }
+
+    /// Adds to the weight of the subscriptions, or subtracts from it.
+    pub(super) fn add_weight(&self, weight: isize) {
+        let mut waiting = self.state.lock();
+        waiting.weight = waiting.weight.saturating_add_signed(weight);
+        self.settle(waiting);
+    }
+
+    /// Brings the account up to date, after releasing the lock: that may cut off any inbox.
+    fn settle(&self, waiting: MutexGuard<'_, Waiting>) {
+        let bytes = waiting.bytes + waiting.weight;
+        drop(waiting);
+        // A closed account cuts its inbox off by itself.
+        let _ = self.account.hold(bytes);
+    }
+
+    /// Drops all messages, and accepts no more.
+    pub(super) fn cut_off(&self) {
+        let mut waiting = self.state.lock();
+        waiting.messages = VecDeque::new();
+        waiting.bytes = 0;
+        waiting.cut_off = true;
+        self.settle(waiting);
+        self.end();
+    }
+
+    /// Accepts no more messages, because one is missing. Those before the gap can still be read.
+    pub(super) fn interrupt(&self) {
+        self.state.lock().cut_off = true;
+        self.end();
+    }
+
+    /// Forgets a process. Returns true if a message has come from it.
+    pub(super) fn remove_source(&self, process: u64) -> bool {
+        self.state.lock().sources.extract_if(.., |source| *source == process).count() > 0
+    }
+
+    /// Adds a message, or cuts the inbox off if it would exceed its limit. `source` is the process
+    /// of the publisher, if that is another one. The caller must hold no lock, because the
+    /// subscriber is woken.
+    pub(super) fn offer(&self, message: Published, source: Option<u64>) {
+        let mut waiting = self.state.lock();
+        if waiting.ended {
+            return;
+        }
+        let new = source.filter(|source| !waiting.sources.contains(source));
+        waiting.sources.extend(new);
+        let size = message.topic.len() + message.message.len() + OVERHEAD;
+        // An empty inbox accepts a message of any size, because its subscriber is keeping up.
+        if waiting.bytes + size > self.limit && !waiting.messages.is_empty() {
+            drop(waiting);
+            return self.cut_off();
+        }
+        waiting.messages.push_back(message);
+        waiting.bytes += size;
+        let waker = waiting.waker.take();
+        self.settle(waiting);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Closes the inbox for new messages. Queued messages can still be read.
+    pub(super) fn end(&self) {
+        let mut waiting = self.state.lock();
+        waiting.ended = true;
+        let waker = waiting.waker.take();
+        drop(waiting);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Takes the next message. Returns `None` once the inbox is closed and empty.
+    pub(super) fn poll(&self, context: &Context<'_>) -> Poll<Option<Published>> {
+        let mut waiting = self.state.lock();
+        if let Some(message) = waiting.messages.pop_front() {
+            waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
+            self.settle(waiting);
+            return Poll::Ready(Some(message));
+        }
+        if waiting.ended {
+            return Poll::Ready(None);
+        }
+        waiting.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    /// Takes the next message, if there is one.
+    pub(super) fn take(&self) -> Option<Published> {
+        let mut waiting = self.state.lock();
+        let message = waiting.messages.pop_front()?;
+        waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
+        self.settle(waiting);
+        Some(message)
+    }
+
+    /// Resolves when the subscriber is cut off.
+    pub(super) fn poll_cut_off(&self, context: &Context<'_>) -> Poll<()> {
+        let mut waiting = self.state.lock();
+        if waiting.cut_off {
+            return Poll::Ready(());
+        }
+        waiting.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.state.lock().cut_off
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(size: usize) -> Published {
+        let topic = Arc::from(&b""[..]);
+        Published { topic, pattern: None, message: vec![0; size].into() }
+    }
+
+    #[test]
+    fn a_subscriber_that_does_not_read_is_cut_off() {
+        let inbox = Inbox::new(1_000, &Arc::new(Memory::new(None)));
+        inbox.offer(message(5_000), None);
+        assert_eq!(inbox.take(), Some(message(5_000)), "an empty inbox takes any size");
+        inbox.offer(message(500), None);
+        inbox.offer(message(300), None);
+        assert!(!inbox.is_cut_off());
+        inbox.offer(message(100), None);
+        assert!(inbox.is_cut_off());
+        assert_eq!(inbox.take(), None);
+        inbox.offer(message(1), None);
+        assert_eq!(inbox.take(), None, "it takes no more");
+    }
+}

@@ -1,0 +1,409 @@
+//! Another process: its subscriptions, and the streams to it and from it.
+
+use super::index::{Index, WEIGHT_LIMIT, read, write};
+use super::outbox::{ControlOrder, Kind, Outbox, Route, Step, Subscription, WINDOW, size};
+use crate::memory::{Account, Memory};
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tombolo_platform::timer;
+use tombolo_wire::Subscribers;
+
+/// Time after which a process that is out of reach is forgotten.
+pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+
+/// Returns the frame that `encode` writes.
+pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    bytes.into_boxed_slice().into()
+}
+
+/// The numbers of the next items of both streams: all that stays of a forgotten process.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Position {
+    sent: u64,
+    received: u64,
+}
+
+/// The receiving end of a stream.
+struct Incoming {
+    received: u64,
+    /// Size of the items since the last acknowledgement.
+    unacknowledged: usize,
+}
+
+/// A process that is in reach, or was so lately.
+pub(super) struct Peer {
+    pub(super) process: u64,
+    /// Locked while an item is delivered, because two links may bring items at once. `None` once
+    /// the process is forgotten.
+    incoming: Mutex<Option<Incoming>>,
+    pub(super) control_order: ControlOrder,
+    /// Number of the peer's subscribers for each topic and pattern.
+    index: RwLock<Index<usize>>,
+    /// The memory of `index`.
+    account: Account,
+    pub(super) outbox: Mutex<Outbox>,
+    contact: watch::Sender<Contact>,
+    /// Wakes the task that asks for acknowledgements.
+    roused: Arc<Notify>,
+}
+
+impl Peer {
+    pub(super) fn new(
+        process: u64,
+        at: Position,
+        memory: &Arc<Memory>,
+        roused: &Arc<Notify>,
+    ) -> Peer {
+        Peer {
+            process,
+            incoming: Mutex::new(Some(Incoming { received: at.received, unacknowledged: 0 })),
+            control_order: ControlOrder::beginning_at(at.received),
+            index: RwLock::default(),
+            account: Account::of_peers(memory),
+            outbox: Mutex::new(Outbox::beginning_at(at.sent)),
+            contact: watch::Sender::new(Contact::new()),
+            roused: Arc::clone(roused),
+        }
+    }
+
+    pub(super) fn is_in_reach(&self) -> bool {
+        self.contact.borrow().lost.is_none()
+    }
+
+    /// Returns true if the process has a link with this node, and its subscriptions are known.
+    pub(super) fn is_linked(&self) -> bool {
+        let is_direct = self.outbox.lock().route().is_some_and(|route| route.path.len() == 2);
+        let contact = self.contact.borrow();
+        is_direct && contact.has_answered(contact.returned)
+    }
+
+    pub(super) fn set_route(&self, route: Option<Route>) {
+        match (self.is_in_reach(), &route) {
+            (true, None) => self.contact.send_modify(|it| it.lost = Some(Instant::now())),
+            (false, Some(_)) => {
+                let has_subscriptions = read(&self.index).weight > 0;
+                let returned = if has_subscriptions { self.ask() } else { 0 };
+                self.contact.send_modify(|it| {
+                    it.lost = None;
+                    it.returned = returned;
+                });
+            }
+            _ => {}
+        }
+        if let Some(route) = &route {
+            self.contact.send_modify(|it| {
+                it.is_remote = route.is_remote;
+                it.is_indirect = route.path.len() > 2;
+            });
+        }
+        self.outbox.lock().set_route(route);
+    }
+
+    /// Records whether writers skip the peer.
+    pub(super) fn set_skipped(&self, is_skipped: bool) {
+        let has_changed = self
+            .contact
+            .send_if_modified(|it| std::mem::replace(&mut it.is_skipped, is_skipped) != is_skipped);
+        // When the link of a suspended peer times out, the peer is indirect for a moment. This ping
+        // is overdue by then, so that subscriptions do not wait for the peer a second time.
+        if has_changed && is_skipped {
+            self.ask();
+        }
+    }
+
+    /// Returns true if a wait for the peers in `scope` includes this peer.
+    pub(super) fn is_awaited(&self, scope: PeerScope) -> bool {
+        self.contact.borrow().is_awaited(scope)
+    }
+
+    /// Ends the streams if the process has been out of reach for long, or if too many changes of
+    /// subscriptions wait for it.
+    pub(super) fn give_up(&self, now: Instant) -> Option<Position> {
+        let is_gone = self.contact.borrow().lost.is_some_and(|at| at + FORGOTTEN_AFTER <= now);
+        if !is_gone && self.outbox.lock().other_bytes() <= WEIGHT_LIMIT {
+            return None;
+        }
+        // Waiting would break the lock order. The next round tries again.
+        let received = self.incoming.try_lock()?.take()?.received;
+        self.set_route(None);
+        Some(Position { sent: self.outbox.lock().next(), received })
+    }
+
+    /// Locks the outbox for new items.
+    fn filling(&self) -> MutexGuard<'_, Outbox> {
+        let outbox = self.outbox.lock();
+        if outbox.is_empty() {
+            self.roused.notify_one();
+        }
+        outbox
+    }
+
+    pub(super) fn push(&self, kind: Kind, bytes: Bytes) {
+        self.filling().push(kind, bytes);
+    }
+
+    /// Sends the peer's subscribers of `topic` a message. They get a gap instead if they are out of
+    /// reach, or `limit` bytes wait for them. Returns the number of those that get the message.
+    pub(super) fn publish(
+        &self,
+        topic: &[u8],
+        limit: usize,
+        frame: impl FnOnce() -> Bytes,
+    ) -> usize {
+        let mut count: usize = 0;
+        let mut patterns = Vec::new();
+        read(&self.index).find(topic, |pattern, there| {
+            count = count.saturating_add(*there);
+            patterns.push(pattern.cloned());
+        });
+        if count == 0 {
+            return 0;
+        }
+        let subscriptions = patterns.iter().map(|pattern| -> Subscription {
+            (pattern.is_some(), Bytes::copy_from_slice(pattern.as_deref().unwrap_or(topic)))
+        });
+        let frame = frame();
+        let mut outbox = self.filling();
+        let gaps = outbox.gaps();
+        let is_in_vain = !gaps.is_empty() && subscriptions.clone().all(|it| gaps.contains(&it));
+        if outbox.has_room(limit) && !is_in_vain {
+            outbox.push(Kind::Message, frame);
+            return count;
+        }
+        subscriptions.for_each(|subscription| outbox.push_gap(subscription));
+        0
+    }
+
+    /// Takes in a step. Calls `deliver` if it is the next item.
+    pub(super) fn on_step(&self, step: Step, bytes: &[u8], deliver: impl FnOnce(Kind)) {
+        let Some(incoming) = &mut *self.incoming.lock() else { return };
+        let failed = match step {
+            Step::Ack { received, failed } => {
+                self.outbox.lock().on_ack(received, failed);
+                return self.flush();
+            }
+            Step::Early { .. } => unreachable!("early copies have a queue of their own"),
+            Step::Probe { sent, attempt } => (incoming.received < sent).then_some(attempt),
+            Step::Item { number, kind } => {
+                let skips = kind == Kind::Restart && number > incoming.received;
+                if number != incoming.received && !skips {
+                    return;
+                }
+                match kind {
+                    Kind::Message | Kind::Gap { .. } => deliver(kind),
+                    Kind::Control | Kind::Restart => {
+                        self.control_order.apply(0, number, || deliver(kind));
+                    }
+                }
+                incoming.received = number.saturating_add(1);
+                incoming.unacknowledged += size(bytes);
+                if incoming.unacknowledged < WINDOW / 16 {
+                    return;
+                }
+                None
+            }
+        };
+        incoming.unacknowledged = 0;
+        self.outbox.lock().send(Step::Ack { received: incoming.received, failed }, &[]);
+        self.flush();
+    }
+
+    fn flush(&self) {
+        let link = self.outbox.lock().route().map(|route| Arc::clone(&route.link));
+        let Some(link) = link else { return };
+        if link.control.waiting() > 0 {
+            link.flush_control();
+        }
+        link.flush_topics();
+    }
+
+    /// Sends the subscriptions and pings so far at once, [ahead](crate::pubsub::outbox) of any
+    /// backlog.
+    pub(super) fn hurry(&self) {
+        self.outbox.lock().hurry();
+        self.flush();
+    }
+
+    /// Returns true if the peer's patterns can be matched against `topic` within the limit of work.
+    pub(super) fn can_match(&self, topic: &[u8]) -> bool {
+        read(&self.index).can_match(topic)
+    }
+
+    /// Returns the number of the peer's subscribers to the topic by its name.
+    pub(super) fn by_name(&self, topic: &[u8]) -> usize {
+        read(&self.index).all(false).get(topic).copied().unwrap_or(0)
+    }
+
+    /// Adds the peer's subscribers to those of other nodes.
+    pub(super) fn add_to(
+        &self,
+        patterns: bool,
+        prefix: &[u8],
+        all: &mut BTreeMap<Arc<[u8]>, usize>,
+    ) {
+        for (name, count) in read(&self.index).beginning(patterns, prefix) {
+            *all.entry(Arc::clone(name)).or_default() += count;
+        }
+    }
+
+    /// Records the peer's subscriber count for a topic or pattern. The peer enforces the same
+    /// limits, so only a peer that breaks the protocol exceeds them. The excess names are ignored.
+    pub(super) fn on_subscribers(&self, told: Subscribers<'_>) {
+        let mut index = write(&self.index);
+        if told.count == 0 {
+            index.remove(told.pattern, told.name);
+        } else if let Ok(count) = index.entry(told.pattern, told.name) {
+            *count = usize::try_from(told.count).unwrap_or(usize::MAX);
+        }
+        let weight = index.weight;
+        drop(index);
+        let _ = self.account.hold(weight);
+    }
+
+    pub(super) fn forget_subscribers(&self) {
+        *write(&self.index) = Index::default();
+        let _ = self.account.hold(0);
+    }
+
+    /// Pings the peer, to confirm that it has processed all subscriptions sent so far. Returns the
+    /// ping's number.
+    pub(super) fn ask(&self) -> u64 {
+        let mut outbox = self.filling();
+        let number = outbox.next() + 1;
+        outbox.push(Kind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
+        drop(outbox);
+        self.contact.send_modify(|contact| contact.on_ping_sent(number));
+        self.hurry();
+        number
+    }
+
+    pub(super) fn on_ping(&self, number: u64) {
+        self.push(Kind::Control, frame(|out| tombolo_wire::encode_pong(out, number)));
+        self.hurry();
+    }
+
+    pub(super) fn on_pong(&self, number: u64) {
+        self.contact.send_modify(|contact| contact.on_pong(number));
+    }
+
+    /// Waits until the peer has answered the ping with this number, or is no longer awaited.
+    pub(super) async fn answered(&self, number: u64, scope: PeerScope, probe_timeout: Duration) {
+        let mut changes = self.contact.subscribe();
+        loop {
+            let deadline = {
+                let contact = changes.borrow_and_update();
+                if contact.has_answered(number) || !contact.is_awaited(scope) {
+                    return;
+                }
+                contact.deadline(probe_timeout)
+            };
+            // `changed` cannot fail, because the sender lives as long as `self`.
+            match deadline {
+                None => _ = changes.changed().await,
+                Some(at) if at <= Instant::now() => return,
+                Some(at) => _ = timer::timeout_at(at, changes.changed()).await,
+            }
+        }
+    }
+}
+
+// MERGED: Decides for which peers the confirmation of a subscription waits.
+//
+// A node sends a message only to the peers that it knows to have subscribers. Suppose that a
+// client subscribes on node A, and another client then publishes on node B. B must know the
+// subscription by then. So A sends B a ping behind the subscription, and confirms the subscription
+// when B has answered.
+//
+// If A waited for every peer, one suspended machine or one distant site would delay all
+// subscriptions. A therefore waits only as a writer does:
+//
+// - A does not wait for a peer in another site.
+// - A does not wait for a peer that the [failure detector](tombolo_core::Liveness) tells writers
+//   to skip.
+// - A cannot probe a peer that it reaches only through other nodes. A stops waiting for such a
+//   peer once a ping is as late as an overdue probe, and waits again after the next answer.
+//
+// Invariant: a peer that was not waited for still gets the subscription before every message that
+// is published on A afterwards, because both are items of one stream. So the reply to a request
+// that is published on A always finds its subscriber.
+
+/// The peers that a wait for subscriptions concerns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerScope {
+    /// The peers in this node's site.
+    OwnSite,
+    /// The peers in all sites.
+    AllSites,
+}
+
+/// The reachability of one peer, and the state of the pings in the stream to that peer.
+pub(super) struct Contact {
+    /// The time since which the peer has been out of reach.
+    pub(super) lost: Option<Instant>,
+    /// Number of the ping at the peer's last return. Its subscriptions may be old until the answer.
+    pub(super) returned: u64,
+    /// True if the peer is in another site.
+    pub(super) is_remote: bool,
+    /// True if the route to the peer leads through other nodes.
+    pub(super) is_indirect: bool,
+    /// True if writers skip the peer.
+    pub(super) is_skipped: bool,
+    /// Number of the latest ping that was sent.
+    asked: u64,
+    /// Number of the latest ping that the peer has answered.
+    answered: u64,
+    /// The time since which the peer has owed an answer, and has sent none.
+    silent_since: Option<Instant>,
+}
+
+impl Contact {
+    /// Returns the contact of a peer that has no route yet.
+    pub(super) fn new() -> Contact {
+        Contact {
+            lost: Some(Instant::now()),
+            returned: 0,
+            is_remote: false,
+            is_indirect: false,
+            is_skipped: false,
+            asked: 0,
+            answered: 0,
+            silent_since: None,
+        }
+    }
+
+    pub(super) fn on_ping_sent(&mut self, number: u64) {
+        self.asked = self.asked.max(number);
+        // Another thread may have flushed the ping, and read its answer already.
+        if !self.has_answered(number) {
+            self.silent_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) fn on_pong(&mut self, number: u64) {
+        self.answered = self.answered.max(number);
+        self.silent_since = (self.answered < self.asked).then(Instant::now);
+    }
+
+    pub(super) fn has_answered(&self, number: u64) -> bool {
+        self.answered >= number
+    }
+
+    /// Returns true if a wait for the peers in `scope` includes this peer.
+    pub(super) fn is_awaited(&self, scope: PeerScope) -> bool {
+        let is_in_scope = scope == PeerScope::AllSites || !self.is_remote;
+        is_in_scope && self.lost.is_none() && !self.is_skipped
+    }
+
+    /// Returns the time at which the wait for an indirect peer ends. `None` for a linked peer,
+    /// which the failure detector judges.
+    pub(super) fn deadline(&self, probe_timeout: Duration) -> Option<Instant> {
+        self.silent_since.filter(|_| self.is_indirect).map(|since| since + probe_timeout)
+    }
+}

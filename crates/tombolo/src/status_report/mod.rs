@@ -1,0 +1,544 @@
+//! Assembles the [`Status`] of a node.
+
+pub(crate) mod readiness;
+pub(crate) mod risks;
+mod summary;
+
+use crate::callback::policy::describe_missing_function;
+use crate::clock::{moment, steady, steady_moment};
+use crate::engine::Engine;
+use crate::membership::upgrade;
+use crate::memory::warnings::remark;
+use crate::persistence::snapshot::Keeper;
+use crate::registry::Host;
+use crate::table::conflict::ledger_status;
+use crate::transport::link::Link;
+use crate::transport::security;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+use tombolo_core::{
+    Budget, HeldView, Incarnation, JoinState, Known, LinkView, MemberLiveness, Millis, Node,
+    NodeId, NodeState, Store, Table, TableView,
+};
+use tombolo_status::{
+    ClockOffset, ClockStatus, ClusterState, DiscoveredStatus, DiscoveryStatus, LinkStatus,
+    MissingMemory, NodeStatus, PathStatus, PeerTables, PendingMerge, PreviewStatus, ProgressStatus,
+    Reach, SiteStatus, Status, StrictStatus, TableStatus,
+};
+
+/// Names of incarnations.
+struct Names(BTreeMap<Incarnation, String>);
+
+impl Names {
+    fn of(members: &[ListedMember]) -> Names {
+        let ids = members.iter().map(|(known, _)| &known.member.id);
+        Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
+    }
+
+    fn name(&self, incarnation: Incarnation) -> String {
+        // Only the newest process of a name is a member; older ones are known only by their id in
+        // `seen`.
+        let known = self.0.get(&incarnation);
+        known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
+    }
+}
+
+/// Gathers the status. `missing` and `minority` are the reasons why the node is not ready, and
+/// lacks a majority. `snapshots` is given if the node keeps any.
+pub(crate) fn of(
+    engine: &Engine,
+    strict: Option<StrictStatus>,
+    (missing, minority): (Vec<String>, Option<String>),
+    snapshots: Option<&Keeper>,
+) -> Status {
+    // Read under one hold of the lock, so that members, links and tables are consistent.
+    let (known, link_views, table_views, unfilled, leader, rehearsing, joined) = {
+        let node = engine.driver().lock();
+        let all = listed_members(engine, &node);
+        let leader = node.leader_name().to_owned();
+        let joined = node.join_state() == JoinState::Joined;
+        let views = table_views(engine, &node);
+        (all, node.link_views(), views, unfilled(&node), leader, node.is_rehearsing(), joined)
+    };
+    let names = Names::of(&known);
+    let members: Vec<_> = known.iter().map(|listed| member(engine, listed, &names)).collect();
+    let (tables, lags) = tables_and_lags(engine, &table_views, &names);
+    let clocks = clocks(engine);
+    // Before it has joined, a node cannot judge a cluster that it may not be part of.
+    let judged = joined.then(|| summary::of(&members, &tables, &unfilled, steady_moment()));
+    let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
+    let memory = engine.tables().memory_status();
+    let line = line + &wrong_clocks(&clocks, &engine.me().name);
+    let line = line + &remark(&memory, engine.tables().has_caches());
+    let line = line + &summary::of_functions(&tables);
+    let summary = summarize_members(engine, &members, &tables);
+    Status {
+        name: engine.me().name.clone(),
+        cluster: engine.admission().local().cluster().to_owned(),
+        cluster_names: engine.admission().local().clusters.clone(),
+        secrets: engine.admission().local().secrets.len(),
+        version: upgrade::RELEASE.to_owned(),
+        protocol_version: engine.upgrade().level(),
+        started: started(engine.me()),
+        address: engine.admission().local().address.clone(),
+        now: steady_moment(),
+        cluster_state: verdict,
+        summary: line + summary::of_strict(strict.as_ref()),
+        ready: missing.is_empty(),
+        not_serving: missing.first().cloned().or(minority),
+        failover_scope: engine.admission().local().profile.failover_scope,
+        missing,
+        links: links(engine, &link_views, &lags),
+        discovery: discovery_status(engine, &members),
+        nodes: members,
+        sites: site_statuses(engine),
+        tables,
+        refusals: engine.admission().refusals(),
+        cuts: engine.admission().gate().cuts(),
+        rehearsing,
+        leader,
+        clocks,
+        available: summary.available,
+        unavailable: summary.unavailable,
+        joined: summary.joined,
+        peer_tables: summary.peer_tables,
+        freshness: freshness(engine),
+        paths: path_statuses(engine),
+        downs: engine.membership().downs().history(),
+        long_tasks: engine.callbacks().tasks().long(),
+        faults: engine.callbacks().tasks().faults(),
+        strict,
+        snapshots: snapshots.map(Keeper::status),
+        memory,
+        certificates: security::certificates(engine.admission().local()),
+        risks: Vec::new(),
+    }
+}
+
+/// Returns the statuses of the tables, sorted by name, and the lag of each link in all tables.
+fn tables_and_lags(
+    engine: &Engine,
+    views: &[TableView],
+    names: &Names,
+) -> (Vec<TableStatus>, BTreeMap<Incarnation, u64>) {
+    let mut lags = BTreeMap::new();
+    let status_of = |view| table(engine, view, names, &mut lags);
+    let mut tables: Vec<_> = views.iter().filter_map(status_of).collect();
+    tables.sort_by(|one, other| one.name.cmp(&other.name));
+    (tables, lags)
+}
+
+/// A member that the status lists, with its state.
+type ListedMember = (Known, MemberLiveness);
+
+fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
+    let with_state = |known: Known| {
+        let liveness = node.liveness().report(&known.member);
+        (known, liveness)
+    };
+    engine.upgrade().listed(node.members()).into_iter().map(with_state).collect()
+}
+
+/// Returns the views of the node machine's tables, and those of the log.
+fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
+    let mut logged = engine.tables().all_named();
+    logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
+    node.table_views()
+        .into_iter()
+        .chain(logged.iter().map(|it| engine.view_of_logged(it)))
+        .collect()
+}
+
+/// Returns the names of the linked nodes that are being filled.
+fn unfilled(node: &Node<Host>) -> Vec<String> {
+    let peers = node.link_views().into_iter().map(|link| link.peer);
+    peers.filter(|peer| node.is_being_filled(peer.incarnation())).map(|peer| peer.name).collect()
+}
+
+fn freshness(engine: &Engine) -> tombolo_status::Freshness {
+    engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
+}
+
+/// Returns the verdict of a node on which a call hangs.
+fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
+    let hanging = engine.procedures().oldest_hanging()?;
+    let table = &hanging.table;
+    let seconds = crate::clock::steady().since(hanging.since) / 1_000;
+    let me = &engine.me().name;
+    let line = format!(
+        "stuck: a call on table {table} has made no progress for {seconds} s, and was cancelled; \
+         restart {me} if this state lasts"
+    );
+    Some((ClusterState::Stuck, line))
+}
+
+/// Returns the start time of a process, in whole milliseconds like every time of the status.
+fn started(process: &NodeId) -> SystemTime {
+    moment(Millis(process.started / 1_000))
+}
+
+fn joining(engine: &Engine) -> (ClusterState, String) {
+    let name = &engine.me().name;
+    (ClusterState::Joining, format!("joining: {name} has not joined a cluster yet"))
+}
+
+/// The clocks of this node and the linked ones, this node's first.
+fn clocks(engine: &Engine) -> Vec<ClockStatus> {
+    let node = engine.driver().lock();
+    let errors = node.clock_errors().into_iter();
+    let clocks = errors.map(|(id, ahead)| ClockStatus {
+        node: id.name,
+        offset: ClockOffset::from_millis(ahead),
+        wrong: node.clock().is_wrong(ahead),
+    });
+    clocks.collect()
+}
+
+/// Returns advice about wrong clocks, as a suffix for the verdict line.
+fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
+    let wrong = clocks.iter().filter(|clock| clock.wrong);
+    let texts = wrong.map(|clock| {
+        let whose = if clock.node == me { "this machine" } else { &clock.node };
+        let ahead = clock.offset.as_secs_f64();
+        let side = if ahead > 0.0 { "ahead of" } else { "behind" };
+        let seconds = ahead.abs();
+        format!(
+            "; the clock of {whose} is {seconds:.1} s {side} the others: correct it, for example \
+             with NTP"
+        )
+    });
+    texts.collect()
+}
+
+/// Builds the status of each link from the core's view, its lag in ops, and its connections.
+fn links(
+    engine: &Engine,
+    views: &[LinkView],
+    lags: &BTreeMap<Incarnation, u64>,
+) -> Vec<LinkStatus> {
+    let links = engine.mesh().links();
+    let links = links.iter().map(|link| {
+        // The core may not know of a connection yet that came up a moment ago.
+        let since = views.iter().find(|view| view.peer == link.peer).map(|view| view.since);
+        let lag_ops = lags.get(&link.incarnation).copied();
+        link_status(link, since.unwrap_or_else(steady), lag_ops.unwrap_or(0))
+    });
+    links.collect()
+}
+
+fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
+    let ops = link.data.tally();
+    let memory = *link.counters.memory.lock();
+    LinkStatus {
+        peer: link.peer.name.clone(),
+        since: moment(since),
+        old_secret: link.outdated.secret,
+        old_cluster_name: link.outdated.cluster_name,
+        encrypted: link.encrypted,
+        lag_ops,
+        lag_bytes: link.data.waiting() + link.control.waiting(),
+        last_seen: moment(link.activity.received()),
+        round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
+        bytes_in: link.counters.bytes_in.load(Relaxed),
+        bytes_out: link.bytes_out(),
+        ops_in: link.counters.ops_in.load(Relaxed),
+        ops_out: ops.queued,
+        overflows: ops.overflows,
+        memory_used: memory.map(|(used, _)| used),
+        memory_limit: memory.and_then(|(_, limit)| limit),
+    }
+}
+
+fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> NodeStatus {
+    let release = engine.upgrade().release_of(known.member.id.incarnation());
+    NodeStatus {
+        name: known.member.id.name.clone(),
+        address: known.member.address.clone(),
+        started: started(&known.member.id),
+        state: liveness.state,
+        since: moment(liveness.since),
+        evidence: liveness.evidence,
+        linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
+        is_self: known.member.id == *engine.me(),
+        protocol_min: release.as_ref().map(|release| release.lowest),
+        protocol_max: release.as_ref().map(|release| release.highest),
+        release: release.map(|release| release.name),
+    }
+}
+
+fn table(
+    engine: &Engine,
+    view: &TableView,
+    names: &Names,
+    lags: &mut BTreeMap<Incarnation, u64>,
+) -> Option<TableStatus> {
+    let shared = engine.table(view.id)?;
+    let conflict = view.mismatches.first().map(|(peer, theirs)| {
+        format!("configured as {} here and {theirs} on {}", view.declaration, names.name(*peer))
+    });
+    let syncs = engine.tables().syncs(view.id);
+    let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
+    let held = view.held.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
+    // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
+    // for the node's lock, which comes before all table locks.
+    let paused = shared.access().turnstile().status();
+    // The alarm of a table that was just altered to need no function lasts until the next check.
+    let missing_function = (shared.judging().is_function_missing() && shared.judge().calls_program)
+        .then(|| describe_missing_function(shared.name(), &view.declaration.policy));
+    Some(shared.with(|table| {
+        let written = table.last_written();
+        for (peer, contact) in table.contacts() {
+            *lags.entry(peer).or_default() += written - contact.acked().min(written);
+        }
+        TableStatus {
+            name: shared.name().to_owned(),
+            database: None,
+            config: view.declaration.clone(),
+            records: table.len(),
+            bytes: table.store().bytes(),
+            tombstones: table.tombstones(),
+            expired: table.expired(),
+            fingerprint: table.fingerprint(),
+            seen: table
+                .seen()
+                .iter()
+                .filter_map(|(origin, seq)| Some((names.0.get(&origin)?.clone(), seq)))
+                .collect(),
+            writable: view.writable,
+            complete: view.writable && missing.is_empty(),
+            catching_up: table.is_catching_up(),
+            missing: missing.iter().map(|peer| names.name(**peer)).collect(),
+            unacknowledged: written - table.acked_by_all().min(written),
+            writes: written,
+            config_mismatch: conflict,
+            missing_function,
+            config_version: view.epoch,
+            hidden: table.hidden(),
+            siblings: table.sibling_keys(),
+            budget_exceeded: given_up(table),
+            conflict_log: ledger_status(table),
+            progress: progress(table, |peer| names.name(peer)),
+            syncs,
+            pending_merges: held,
+            other_nodes: view.carried_by.iter().map(|peer| names.name(*peer)).collect(),
+            conflicts_with: view.mismatches.iter().map(|(peer, _)| names.name(*peer)).collect(),
+            paused,
+        }
+    }))
+}
+
+fn given_up<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
+    let overruns = table.overruns();
+    let exceeded = Budget::ALL.into_iter().filter(|budget| overruns.of(*budget) > 0);
+    exceeded.map(|budget| (budget.name().to_owned(), overruns.of(budget))).collect()
+}
+
+/// Combines the progress of a table's syncs. `None` if no sync is bringing records.
+pub(crate) fn progress<S: Store>(
+    table: &Table<S>,
+    name: impl Fn(Incarnation) -> String,
+) -> Option<ProgressStatus> {
+    let open: Vec<_> = table.progress().filter(|(_, progress)| progress.expected > 0).collect();
+    let since = open.iter().map(|(_, progress)| progress.since).min()?;
+    // Writers go on during a sync, so more records may come than were announced.
+    let expected: u64 = open.iter().map(|(_, progress)| progress.expected).sum();
+    let received: u64 =
+        open.iter().map(|(_, progress)| progress.received.min(progress.expected)).sum();
+    let took = steady().since(since);
+    let remaining = (received > 0)
+        .then(|| (took as u128 * u128::from(expected - received) / u128::from(received)) as u64)
+        .map(Duration::from_millis);
+    let from = open.iter().map(|(peer, _)| name(*peer)).collect();
+    Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
+}
+
+fn held_status(held: &HeldView, names: &Names, me: &str) -> PendingMerge {
+    let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
+    PendingMerge {
+        peer: names.name(held.peer),
+        since: moment(held.since),
+        blocked: held.apart,
+        missing_memory: held.shortage.map(|shortage| MissingMemory {
+            node: if shortage.is_here { me.to_owned() } else { names.name(held.peer) },
+            bytes: shortage.bytes,
+        }),
+        preview: held.preview.as_ref().map(|(preview, looked)| PreviewStatus {
+            looked: moment(*looked),
+            adds: preview.adds,
+            updates: preview.updates,
+            deletes: preview.deletes,
+            conflicts: preview.conflicts,
+            keys: [texts(&preview.added), texts(&preview.deleted), texts(&preview.conflicting)],
+        }),
+    }
+}
+
+// MERGED: Status of discovery: the addresses that were found, and the result of dialling each.
+
+pub(crate) fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
+    let found = engine.discovery().discovered();
+    let backends = engine.discovery().backends();
+    let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();
+    let reach = |address: &String| {
+        let there = members.iter().find(|member| member.address == *address);
+        let reach = match (there, engine.discovery().reach(address)) {
+            // The member may have dialled this node, which then never dials the address itself.
+            (Some(member), _) if is_linked(&member.name) => Reach::Node(member.name.clone()),
+            // This node has not dialled the address, but peers know the member that advertises it.
+            (Some(member), Reach::Unknown) => Reach::Node(member.name.clone()),
+            (_, reach) => reach,
+        };
+        match reach {
+            Reach::Node(name) if is_linked(&name) => Reach::Linked(name),
+            reach => reach,
+        }
+    };
+    let nodes = found.addresses.iter().flat_map(|address| {
+        let resolved = engine.discovery().addresses_of(address);
+        // An IP address, and a name that was not found, have one row without a resolved address.
+        let itself = resolved.is_empty().then_some(None);
+        let rows = resolved.into_iter().map(Some).chain(itself);
+        rows.map(|resolved| {
+            let reach = reach(resolved.as_ref().unwrap_or(address));
+            DiscoveredStatus { address: address.clone(), resolved, reach }
+        })
+    });
+    DiscoveryStatus {
+        works: found.error.is_none(),
+        nodes: nodes.collect(),
+        addresses: found.addresses,
+        expected: engine.membership().expected().named,
+        error: found.error,
+        backends,
+    }
+}
+
+// MERGED: Membership summary: members by reachability, and differences between their tables.
+
+/// Membership summary, with the categories that the Erlang library CETS uses. The names are sorted,
+/// and exclude this node.
+#[derive(Default)]
+pub(crate) struct Summary {
+    pub(crate) available: Vec<String>,
+    pub(crate) unavailable: Vec<String>,
+    pub(crate) joined: Vec<String>,
+    pub(crate) peer_tables: Vec<PeerTables>,
+}
+
+pub(crate) fn summarize_members(
+    engine: &Engine,
+    members: &[NodeStatus],
+    tables: &[TableStatus],
+) -> Summary {
+    let links = engine.mesh().links();
+    let linked: BTreeSet<&str> = links.iter().map(|link| link.peer.name.as_str()).collect();
+    let refused = engine.links().refused_tables();
+    let mut summary = Summary::default();
+    for member in members.iter().filter(|member| !member.is_self) {
+        let name = &member.name;
+        if !linked.contains(name.as_str()) {
+            if member.state != NodeState::Left {
+                summary.unavailable.push(name.clone());
+            }
+            continue;
+        }
+        let named = |of: &dyn Fn(&TableStatus) -> bool| -> Vec<String> {
+            tables.iter().filter(|table| of(table)).map(|table| table.name.clone()).collect()
+        };
+        let conflicts = named(&|table| table.conflicts_with.contains(name));
+        let lacking = |table: &TableStatus| {
+            !table.other_nodes.contains(name) && !table.conflicts_with.contains(name)
+        };
+        let missing = named(&lacking);
+        let unknown: Vec<String> = refused.get(name).into_iter().flatten().cloned().collect();
+        if missing.is_empty() && conflicts.is_empty() {
+            summary.available.push(name.clone());
+            // A table that is held apart from the peer's has not joined, even if no sync is
+            // missing.
+            let synced = |table: &TableStatus| {
+                !table.missing.contains(name)
+                    && table.pending_merges.iter().all(|held| held.peer != *name)
+            };
+            if tables.iter().all(synced) {
+                summary.joined.push(name.clone());
+            }
+        }
+        if !missing.is_empty() || !unknown.is_empty() || !conflicts.is_empty() {
+            let node = name.clone();
+            summary.peer_tables.push(PeerTables { node, missing, unknown, mismatched: conflicts });
+        }
+    }
+    summary
+}
+
+// MERGED: Peers that are slow to answer, or whose links keep breaking.
+
+/// Response time in milliseconds at which a peer counts as slow.
+const SLOW: u64 = 1_000;
+
+/// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
+pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
+    let doubted = engine.driver().lock().liveness().flapping_members();
+    let broken = doubted.into_iter().map(|(peer, breaks)| {
+        let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
+        let problem = format!(
+            "the link broke {breaks} times, most recently because: {cause}. Writes do not wait \
+             for {peer} until it has caught up"
+        );
+        PathStatus { peer, problem }
+    });
+    let mut paths: Vec<PathStatus> = broken.collect();
+    for link in engine.mesh().links().iter() {
+        let problem = slowness(link);
+        paths.extend(problem.map(|problem| PathStatus { peer: link.peer.name.clone(), problem }));
+    }
+    paths
+}
+
+/// Describes the slowness of a peer. `None` if it answers in time.
+fn slowness(link: &Link) -> Option<String> {
+    // A peer that hangs sends no answer to measure. So the time without one counts as well.
+    let took = link.slowest.took().max(link.unanswered_millis());
+    (took >= SLOW).then(|| {
+        format!(
+            "replies took up to {}.{} s in the last minute, and writes wait for these replies \
+             (except writes to zonal tables in other sites); check the CPU of {} and the network",
+            took / 1_000,
+            took % 1_000 / 100,
+            link.peer.name,
+        )
+    })
+}
+
+// MERGED: The sites, and how far each lags behind this node.
+
+fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
+    let site_of = engine.membership().sites();
+    let me = &engine.me().name;
+    let Some(own) = site_of.get(me).filter(|own| !own.is_empty()) else { return Vec::new() };
+    // For each site: its members, and the least lag among them.
+    let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
+    let node = engine.driver().lock();
+    for known in node.members().others().filter(|known| !known.member.left) {
+        let id = &known.member.id;
+        let Some(site) = site_of.get(&id.name) else { continue };
+        let (members, least) = sites.entry(site).or_default();
+        members.push(id.name.clone());
+        let lag = (site != own).then(|| node.lag_of(id.incarnation(), steady()));
+        *least = least.iter().copied().chain(lag).min();
+    }
+    drop(node);
+    if sites.len() < 2 {
+        return Vec::new();
+    }
+    let statuses = sites.into_iter().map(|(name, (mut members, least))| {
+        members.sort();
+        SiteStatus {
+            name: name.clone(),
+            nodes: members,
+            lag: Duration::from_millis(least.unwrap_or(0)),
+        }
+    });
+    statuses.collect()
+}

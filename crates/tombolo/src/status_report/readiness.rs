@@ -1,0 +1,204 @@
+//! Readable reasons why a node is not ready.
+
+use crate::engine::Engine;
+use crate::memory::warnings::{cannot_merge, mebibytes};
+use crate::status_report;
+use std::time::Duration;
+use tombolo_core::{TableId, TableView, Unready};
+use tombolo_platform::{current, timer};
+use tombolo_status::{ProgressStatus, Reach};
+
+/// Number of reasons that are listed. A node that joins may lack thousands of tables.
+const LISTED: usize = 20;
+
+/// Time for which a refusal must last that no retry can end. Another address may still admit the
+/// node.
+const REFUSED: Duration = Duration::from_secs(2);
+
+/// Time for which any other failure must last, if the node never begins a cluster by itself.
+const FAILING: Duration = Duration::from_secs(30);
+
+/// Interval at which [`shut_out`] looks at the obstacles.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// Resolves with the reasons once the node can neither join a cluster nor begin one, and waiting
+/// has not helped.
+pub(crate) async fn shut_out(engine: &Engine) -> String {
+    let discovery = engine.discovery();
+    let failing = discovery.bootstrap_timeout().unwrap_or(FAILING).max(REFUSED);
+    let limit = |obstacle: &Unready| match obstacle {
+        Unready::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
+        Unready::Address { met: true, .. } => Some(failing),
+        Unready::Discovery => discovery.discovered().error.map(|_| failing),
+        _ => None,
+    };
+    let mut since = current().steady();
+    loop {
+        timer::sleep(LOOK).await;
+        let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
+        // Waiting does help a node that will restart its site.
+        let will_restart = obstacles.iter().any(|it| matches!(it, Unready::SiteRestart { .. }));
+        match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
+            None => since = current().steady(),
+            Some(limit) if current().steady() - since >= limit => {
+                return missing(engine, false).join("; ");
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// Lists the reasons why the node does not serve clients. Empty if it is ready. `is_led` is true
+/// if it serves strict tables.
+pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
+    let mut unready = engine.driver().lock().unready(crate::clock::steady());
+    // Only tables that merge need the other nodes.
+    if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
+        unready.clear();
+    }
+    let mut texts: Vec<String> = unready.iter().take(LISTED).map(|one| text(engine, one)).collect();
+    if unready.len() > LISTED {
+        texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
+    }
+    if engine.mesh().pauses().is_behind(crate::clock::steady()) {
+        texts.push("the process was paused, and is catching up with its peers".to_owned());
+    }
+    if texts.is_empty() { required_tables(engine) } else { texts }
+}
+
+/// Lists the required tables that have not opened. The node machine does not count a table that is
+/// declared after the join, and the first nodes of a cluster join without any.
+fn required_tables(engine: &Engine) -> Vec<String> {
+    engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()
+}
+
+fn text(engine: &Engine, unready: &Unready) -> String {
+    let table = |id: &TableId| engine.tables().name_of(*id);
+    match unready {
+        Unready::NameTaken => {
+            format!(
+                "another running process has the name {}; give each node a unique name",
+                engine.me().name
+            )
+        }
+        Unready::Discovery => match engine.discovery().discovered().error {
+            Some(error) => format!("discovery has not found the other nodes yet: {error}"),
+            None => "discovery has not found the other nodes yet".to_owned(),
+        },
+        Unready::Address { address, met } => {
+            let cause = match engine.discovery().reach(address) {
+                Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
+                _ => "still connecting".to_owned(),
+            };
+            let who = if *met { "the process at " } else { "" };
+            format!("{who}{address} is not linked: {cause}")
+        }
+        Unready::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
+        Unready::Expected { here, expected } => format!(
+            "waiting for more nodes: {here} of {expected} expected nodes are linked, counting this \
+             one; this node continues automatically once the others are running and reachable"
+        ),
+        Unready::SiteRestart { timeout } => format!(
+            "no running node of the cluster is reachable; if that lasts for {:?} \
+             (bootstrap-timeout), this site starts serving from its snapshots automatically",
+            Duration::from_millis(*timeout)
+        ),
+        Unready::Filling(id) => match progress(engine, *id) {
+            Some(progress) => {
+                let short = lack_of_memory(engine, &progress);
+                format!("table {} is syncing: {}{short}", table(id), how_far(&progress))
+            }
+            None => shortage(engine, *id)
+                .unwrap_or_else(|| format!("table {} is waiting for its initial sync", table(id))),
+        },
+        Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
+        Unready::Mismatch(id) => {
+            let declared = view_of(engine, *id).and_then(|view| {
+                let (peer, theirs) = view.mismatches.first()?;
+                let peer = engine.links().name_of(*peer);
+                Some(format!("{} here and {theirs} on {peer}", view.declaration))
+            });
+            let declared = declared.unwrap_or_default();
+            format!("table {} has a configuration mismatch: {declared}", table(id))
+        }
+    }
+}
+
+fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
+    engine.view_of(&engine.table(id)?)
+}
+
+/// Describes the lack of memory that keeps a table from its peers, if there is one.
+fn shortage(engine: &Engine, id: TableId) -> Option<String> {
+    let mut held = view_of(engine, id)?.held.into_iter();
+    let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortage?)))?;
+    let peer = engine.links().name_of(peer);
+    let node = if shortage.is_here { &engine.me().name } else { &peer };
+    Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortage.bytes))
+}
+
+/// The progress of filling a table.
+fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
+    engine.table(id)?.with(|table| status_report::progress(table, |_| String::new()))
+}
+
+/// Warns if the records that are still to come will not fit into the memory.
+fn lack_of_memory(engine: &Engine, progress: &ProgressStatus) -> String {
+    match (engine.tables().expected_memory(progress), engine.tables().memory().limit()) {
+        (Some(needed), Some(limit)) if needed > limit => format!(
+            "; it needs about {}, and max-memory is {}: give this node more memory",
+            mebibytes(needed),
+            mebibytes(limit)
+        ),
+        _ => String::new(),
+    }
+}
+
+fn how_far(progress: &ProgressStatus) -> String {
+    let received = grouped(progress.received);
+    let expected = grouped(progress.expected);
+    let rest = match progress.remaining {
+        None => String::new(),
+        Some(rest) => {
+            let seconds = rest.as_millis().div_ceil(1_000) as u64;
+            format!(", about {} s to go", grouped(seconds))
+        }
+    };
+    format!("{received} of {expected} records{rest}")
+}
+
+/// Formats a number with a comma between groups of three digits.
+fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let first = digits.len() % 3;
+    let mut text = digits[..first].to_owned();
+    for three in digits.as_bytes()[first..].chunks(3) {
+        if !text.is_empty() {
+            text.push(',');
+        }
+        text.extend(three.iter().copied().map(char::from));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn progress_is_readable() {
+        let numbers = [0, 12, 123, 1_234, 41_200, 100_000, 1_002_003].map(grouped);
+        assert_eq!(numbers, ["0", "12", "123", "1,234", "41,200", "100,000", "1,002,003"]);
+        let progress = ProgressStatus {
+            expected: 100_000,
+            received: 41_200,
+            since: std::time::UNIX_EPOCH,
+            remaining: Some(Duration::from_millis(2_500)),
+            from: vec![],
+        };
+        assert_eq!(how_far(&progress), "41,200 of 100,000 records, about 3 s to go");
+        let progress = ProgressStatus { remaining: None, ..progress };
+        assert_eq!(how_far(&progress), "41,200 of 100,000 records");
+    }
+}

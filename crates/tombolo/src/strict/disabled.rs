@@ -1,0 +1,147 @@
+//! The stand-in for strict tables in a build without their feature.
+
+use crate::engine::Engine;
+use crate::error::{StartError, Unchanged, WriteError};
+use crate::links::StrictEnd;
+use crate::table::RawTable;
+use crate::transport::link::Link;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo_core::{Epochs, Reply, TableConfig};
+use tombolo_status::StrictStatus;
+
+const ABSENT: &str = "this application was built without strict tables; enable the Cargo feature \
+                      `strict` of `tombolo`";
+
+pub(crate) struct Strict;
+
+/// Refuses a data directory that has a log, which this build cannot read.
+pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
+    let file = dir.join("strict").join("identity");
+    if tombolo_platform::disk::exists(&file) {
+        return Err(StartError::Unreadable { file, reason: ABSENT.to_owned() });
+    }
+    Ok(())
+}
+
+pub(crate) fn start(
+    engine: &Arc<Engine>,
+    _: Option<(PathBuf, impl Sized)>,
+    _: BTreeSet<String>,
+) -> Arc<Strict> {
+    engine.links().set_strict(Box::new(Strict));
+    Arc::new(Strict)
+}
+
+fn absent<T>() -> Result<T, Unchanged> {
+    Err(Unchanged::Refused(ABSENT.to_owned()))
+}
+
+impl StrictEnd for Strict {
+    fn greet(&self, _: &Link) {}
+
+    fn receive(&self, link: &Link, message: &[u8]) -> bool {
+        // The answer tells the peer not to wait for this node.
+        if !message.is_empty() {
+            link.send_strict(true, &[]);
+        }
+        true
+    }
+}
+
+impl Strict {
+    pub(crate) async fn request(
+        &self,
+        _: &RawTable,
+        _: Option<Arc<[u8]>>,
+        _: Duration,
+    ) -> Result<Reply, WriteError> {
+        Err(WriteError::NoMajority(ABSENT.to_owned()))
+    }
+
+    pub(crate) fn want_upkeep(&self, _: &RawTable) {}
+
+    pub(crate) async fn refusal(&self) -> Option<String> {
+        Some(ABSENT.to_owned())
+    }
+
+    pub(crate) async fn recover(&self) -> Result<String, String> {
+        Err(ABSENT.to_owned())
+    }
+
+    pub(crate) fn status(&self) -> Option<StrictStatus> {
+        None
+    }
+
+    pub(crate) fn has_tables(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn serving_nodes(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    pub(crate) fn outage(&self) -> Option<String> {
+        Some(ABSENT.to_owned())
+    }
+
+    pub(crate) async fn next_outage(&self) -> String {
+        ABSENT.to_owned()
+    }
+
+    pub(crate) async fn loaded(&self) {}
+
+    pub(crate) fn may_lack(&self, _: Option<&str>) -> Option<String> {
+        None
+    }
+
+    pub(crate) async fn look_up(&self, _: &str, _: Duration) -> Result<(), Unchanged> {
+        Ok(())
+    }
+
+    pub(crate) async fn create(
+        &self,
+        _: &str,
+        _: &TableConfig,
+        _: Option<()>,
+        _: Duration,
+    ) -> Result<(), Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn alter(
+        &self,
+        _: &RawTable,
+        _: TableConfig,
+        _: Epochs,
+        _: Duration,
+    ) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn drop_table(&self, _: &RawTable, _: Duration) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn retire(&self, _: &str) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) fn send_away(&self, _: &Link) -> Result<(), Unchanged> {
+        absent()
+    }
+
+    pub(crate) fn dismiss(&self, _: &str) -> bool {
+        false
+    }
+
+    pub(crate) async fn removed(&self) {
+        std::future::pending().await
+    }
+
+    pub(crate) async fn hand_over(&self) {}
+
+    pub(crate) async fn ended(&self) {}
+}

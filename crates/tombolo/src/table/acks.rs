@@ -1,0 +1,402 @@
+//! The writes of this node to one table, their acknowledgements, and those who wait for them.
+
+use super::work_lists::Entrance;
+use crate::receipt::Receipt;
+use crate::transport::delegation::Delegation;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::task::Waker;
+use tokio::time::Instant;
+use tombolo_core::{Incarnation, RequestId};
+
+/// The progress of this node's writes. The numbers change only under the table's lock.
+pub(crate) struct Acks {
+    /// Sequence number of this node's last write.
+    written: AtomicU64,
+    /// Sequence number up to which every peer that writers wait for has acknowledged.
+    acked: AtomicU64,
+    /// Writers that wait until every peer has a write of this node.
+    for_all: Waiters,
+    /// Writers that wait for anything else, such as a number of copies. They check again after
+    /// every acknowledgement.
+    for_some: Waiters,
+    /// A sequence number, and the sorted names of all peers at a moment when each had that write.
+    /// The writers of one acknowledgement all return these names, and need no lock for them.
+    ///
+    /// Invariant: `confirmed` changes under the table's lock, and is reset when the peers change.
+    confirmed: ArcSwap<(u64, Arc<[String]>)>,
+    unanswered: Unanswered,
+    /// Handle for the list of tables with waiting writers.
+    awaited: Entrance,
+}
+
+impl Acks {
+    pub(crate) fn new(awaited: Entrance) -> Acks {
+        Acks {
+            written: 0.into(),
+            acked: 0.into(),
+            for_all: Waiters::default(),
+            for_some: Waiters::default(),
+            confirmed: ArcSwap::default(),
+            unanswered: Unanswered::default(),
+            awaited,
+        }
+    }
+
+    /// Returns the sequence number of this node's last write.
+    #[inline]
+    pub(crate) fn written(&self) -> u64 {
+        self.written.load(Acquire)
+    }
+
+    /// Returns the sequence number up to which every peer that writers wait for has acknowledged.
+    #[inline]
+    pub(crate) fn acked(&self) -> u64 {
+        self.acked.load(Acquire)
+    }
+
+    /// Returns the requests that this node executed for others and has not answered.
+    pub(crate) fn unanswered(&self) -> &Unanswered {
+        &self.unanswered
+    }
+
+    /// Notes a write. `is_acked` is true if it waits for no peer.
+    #[inline]
+    pub(crate) fn wrote(&self, seq: u64, is_acked: bool) {
+        debug_assert!(seq > self.written(), "sequence numbers grow");
+        self.written.store(seq, Release);
+        if is_acked {
+            self.acked.store(seq, Release);
+        }
+    }
+
+    /// Notes how far all peers have acknowledged. Returns true if that has changed.
+    pub(crate) fn note_acked(&self, acked: u64) -> bool {
+        debug_assert!(acked <= self.written(), "only a write can be acknowledged");
+        self.acked.swap(acked, AcqRel) != acked
+    }
+
+    /// Notes that all linked peers, which have these `names`, have the writes up to `seq`.
+    pub(crate) fn confirm(&self, seq: u64, names: Arc<[String]>) {
+        self.confirmed.store(Arc::new((seq, names)));
+    }
+
+    /// Undoes [`Acks::confirm`], because a peer was attached or detached.
+    pub(crate) fn forget_confirmed(&self) {
+        self.confirmed.store(Arc::default());
+    }
+
+    /// Returns the names of the last [`Acks::confirm`], if that has covered the write `seq`.
+    #[inline]
+    pub(crate) fn confirmed_by(&self, seq: u64) -> Option<Arc<[String]>> {
+        let (confirmed, names) = &**self.confirmed.load();
+        (seq <= *confirmed).then(|| Arc::clone(names))
+    }
+
+    /// Wakes the writers whose wait a step may have ended. The caller holds no lock.
+    pub(crate) fn release(&self, has_moved: bool, delegation: &Delegation) {
+        if has_moved {
+            self.for_all.release(self.acked(), delegation);
+        }
+        // Any step may have recorded one more copy of a write.
+        self.for_some.release_all();
+    }
+
+    /// Wakes all waiting writers after the end of the node.
+    pub(crate) fn release_all(&self) {
+        self.for_all.release_all();
+        self.for_some.release_all();
+    }
+
+    /// Returns true if the writer of `seq` is alone: no earlier op is in flight, and no other
+    /// writer was released with it.
+    #[inline]
+    pub(crate) fn is_alone(&self, seq: u64) -> bool {
+        self.acked() + 1 >= seq && !self.for_all.is_crowd()
+    }
+
+    /// Registers the writer of `seq`, and returns the number of writers that wait like it.
+    /// `is_for_all` is true if [`Acks::acked`] alone ends its wait, and `is_timed` if it has set a
+    /// timer.
+    #[inline]
+    pub(crate) fn register(
+        &self,
+        seq: u64,
+        is_for_all: bool,
+        waker: &Waker,
+        is_timed: bool,
+    ) -> usize {
+        let waiters = if is_for_all { &self.for_all } else { &self.for_some };
+        let crowd = waiters.register(seq, waker, is_timed);
+        self.awaited.enter();
+        crowd
+    }
+
+    /// Wakes writers that have waited for long, so that they set a timer for their timeout.
+    pub(crate) fn nudge(&self) {
+        let for_all = self.for_all.nudge();
+        let for_some = self.for_some.nudge();
+        if for_all || for_some {
+            // Newer writers are still waiting, so list the table for the next nudge.
+            self.awaited.enter();
+        }
+    }
+}
+
+// MERGED: Writers that wait for acknowledgements of one table.
+
+/// Wakers in the order of the writes that they wait for. One acknowledgement releases many, and a
+/// write needs no allocation.
+#[derive(Default)]
+pub(crate) struct Waiters {
+    line: Mutex<Line>,
+    /// Number of wakers that the last release woke.
+    woken: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Line {
+    waiting: VecDeque<Waiting>,
+    /// Highest waiting sequence number at the last call of [`Waiters::nudge`].
+    mark: u64,
+}
+
+struct Waiting {
+    seq: u64,
+    waker: Waker,
+    /// True if the writer has set a timer, and needs no nudge.
+    timed: bool,
+}
+
+impl Waiters {
+    /// Registers `waker`, to be woken once [`Waiters::release`] is called with `seq` or more. If
+    /// its writer gives up, the waker may stay: it is woken once, without effect. Returns the
+    /// number of wakers that wait now.
+    pub(crate) fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
+        let waiting = &mut self.line.lock().waiting;
+        // Threads may register their writes out of order. The line must be sorted, because a
+        // release stops at the first write that is not acknowledged yet.
+        let mut at = waiting.len();
+        while at > 0 && waiting[at - 1].seq > seq {
+            at -= 1;
+        }
+        waiting.insert(at, Waiting { seq, waker: waker.clone(), timed });
+        waiting.len()
+    }
+
+    /// Wakes the waiters of all writes up to `seq`, through `delegation`.
+    pub(crate) fn release(&self, seq: u64, delegation: &Delegation) {
+        let mut woken = 0;
+        // Wake without the lock, because a waker may run its task at once. The wakers are moved to
+        // the stack in groups, which needs no allocation.
+        loop {
+            let mut due: [Option<Waker>; 64] = [const { None }; 64];
+            let mut line = self.line.lock();
+            let waiting = &mut line.waiting;
+            let mut count = 0;
+            while count < due.len() && waiting.front().is_some_and(|first| first.seq <= seq) {
+                due[count] = waiting.pop_front().map(|first| first.waker);
+                count += 1;
+            }
+            // A burst of writers must not hold its memory for ever.
+            if waiting.is_empty() && waiting.capacity() > 4_096 {
+                *waiting = VecDeque::new();
+            }
+            drop(line);
+            woken += count;
+            if count < due.len() {
+                // Store the count before waking the last group, because those writers read it at
+                // their next write.
+                self.woken.store(woken, Relaxed);
+            }
+            delegation.wake(due[..count].iter_mut().map(|due| due.take().expect("it was filled")));
+            if count < due.len() {
+                return;
+            }
+        }
+    }
+
+    /// Returns true if the last release woke so many writers that they will share the next flush.
+    pub(crate) fn is_crowd(&self) -> bool {
+        self.woken.load(Relaxed) > 2
+    }
+
+    /// Wakes all waiters, so that they check their conditions again.
+    pub(crate) fn release_all(&self) {
+        // Take the whole line first: a woken writer may register again before the last one is
+        // woken.
+        let all = std::mem::take(&mut self.line.lock().waiting);
+        all.into_iter().for_each(|waiting| waiting.waker.wake());
+    }
+
+    /// Wakes the writers without a timer that have waited since before the last nudge, so that they
+    /// set one. Nearly all writes are acknowledged earlier, and never need a timer. Returns true if
+    /// some are left that may need a later nudge.
+    pub(crate) fn nudge(&self) -> bool {
+        let mut due = Vec::new();
+        let are_left = {
+            let Line { waiting, mark } = &mut *self.line.lock();
+            let last = waiting.back().map_or(0, |last| last.seq);
+            // All writers up to the mark were already waiting at the last call.
+            let reached = std::mem::replace(mark, last);
+            waiting.retain_mut(|one| {
+                let waits = one.timed || one.seq > reached;
+                if !waits {
+                    due.push(one.waker.clone());
+                }
+                waits
+            });
+            waiting.iter().any(|one| !one.timed)
+        };
+        // Wakers are called outside of the lock, because they may run any code.
+        due.into_iter().for_each(Waker::wake);
+        are_left
+    }
+}
+
+// MERGED: Atomic operations that this node executed for others and has not answered (rule 12).
+
+/// A request that was executed, and is answered once its write is acknowledged.
+pub(crate) struct Carried {
+    pub(crate) asker: Incarnation,
+    pub(crate) id: RequestId,
+    pub(crate) attempt: u32,
+    pub(crate) receipt: Receipt,
+    pub(crate) told: Option<Arc<[u8]>>,
+    pub(crate) lost: bool,
+    pub(crate) until: Instant,
+}
+
+/// The requests to one table whose writes every linked node must acknowledge, in the order of their
+/// deadlines. One task waits for all of them, because one acknowledgement covers many.
+#[derive(Default)]
+pub(crate) struct Unanswered(Mutex<VecDeque<Carried>>);
+
+impl Unanswered {
+    /// Adds a request, and returns the number of requests. If it is the only one, the caller must
+    /// start the task that waits. A request whose deadline is before that of the last one is
+    /// returned as the error.
+    pub(crate) fn push(&self, carried: Carried) -> Result<usize, Carried> {
+        let mut all = self.0.lock();
+        // The deadlines must stay in order, because the task that waits watches only the first.
+        if all.back().is_some_and(|last| last.until > carried.until) {
+            return Err(carried);
+        }
+        all.push_back(carried);
+        Ok(all.len())
+    }
+
+    pub(crate) fn first(&self) -> Option<(Receipt, Instant)> {
+        self.0.lock().front().map(|first| (first.receipt, first.until))
+    }
+
+    /// Takes the first request, and those behind it whose writes have a sequence number up to
+    /// `acked`. The flag is true if none is left: then the task that waits ends.
+    pub(crate) fn take(&self, acked: u64) -> (Vec<Carried>, bool) {
+        let mut all = self.0.lock();
+        // The first request is due in any case: its write is acknowledged, or its deadline has
+        // passed.
+        let others = all.iter().skip(1).take_while(|carried| carried.receipt.seq <= acked).count();
+        let count = all.len().min(1 + others);
+        (all.drain(..count).collect(), all.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
+    use std::task::Wake;
+    use std::time::Duration;
+
+    struct Count(AtomicUsize);
+
+    impl Wake for Count {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, SeqCst);
+        }
+    }
+
+    #[test]
+    fn one_release_wakes_all_that_are_due_however_they_came() {
+        let waiters = Waiters::default();
+        let count = Arc::new(Count(AtomicUsize::new(0)));
+        let waker = Waker::from(Arc::clone(&count));
+        for seq in [5, 3, 200, 4].into_iter().chain(6..160) {
+            waiters.register(seq, &waker, false);
+        }
+        waiters.release(2, &Delegation::default());
+        assert_eq!(count.0.load(SeqCst), 0);
+        waiters.release(159, &Delegation::default());
+        assert_eq!(count.0.load(SeqCst), 157);
+        assert!(waiters.is_crowd());
+        waiters.release_all();
+        assert_eq!(count.0.load(SeqCst), 158);
+    }
+
+    #[test]
+    fn a_waker_runs_without_the_lock() {
+        struct Inline(Waiters);
+
+        impl Wake for Inline {
+            fn wake(self: Arc<Self>) {
+                assert!(!self.0.line.is_locked());
+            }
+        }
+
+        let inline = Arc::new(Inline(Waiters::default()));
+        inline.0.register(1, &Waker::from(Arc::clone(&inline)), false);
+        inline.0.release(1, &Delegation::default());
+    }
+
+    #[test]
+    fn a_nudge_wakes_a_writer_without_a_timer_that_waited_at_the_last_nudge() {
+        let waiters = Waiters::default();
+        let count = Arc::new(Count(AtomicUsize::new(0)));
+        let waker = Waker::from(Arc::clone(&count));
+        waiters.register(1, &waker, false);
+        waiters.register(2, &waker, true);
+        assert!(waiters.nudge(), "the first has just come");
+        waiters.register(3, &waker, false);
+        assert_eq!(count.0.load(SeqCst), 0);
+        assert!(waiters.nudge());
+        assert_eq!(count.0.load(SeqCst), 1, "the first has waited long");
+        waiters.release(3, &Delegation::default());
+        assert_eq!(count.0.load(SeqCst), 3, "the others are still there");
+        assert!(!waiters.nudge());
+    }
+
+    fn carried(seq: u64, until: Instant) -> Carried {
+        let origin = Incarnation(1);
+        let id = RequestId { origin, number: seq };
+        let receipt = Receipt { origin, seq };
+        Carried { asker: origin, id, attempt: 1, receipt, told: None, lost: false, until }
+    }
+
+    fn numbers(served: &[Carried]) -> Vec<u64> {
+        served.iter().map(|carried| carried.receipt.seq).collect()
+    }
+
+    #[test]
+    fn one_waits_for_all_whose_time_is_not_over_before_his() {
+        let all = Unanswered::default();
+        let now = Instant::now();
+        let later = now + Duration::from_secs(1);
+        assert!(matches!(all.push(carried(1, later)), Ok(1)), "somebody must wait");
+        assert!(matches!(all.push(carried(2, later)), Ok(2)));
+        assert!(all.push(carried(3, now)).is_err(), "its time is over before");
+        assert!(matches!(all.push(carried(4, later)), Ok(3)));
+        let (served, were_all) = all.take(2);
+        assert_eq!((numbers(&served), were_all), (vec![1, 2], false));
+        assert_eq!(all.first().map(|(receipt, _)| receipt.seq), Some(4));
+        let (served, were_all) = all.take(0);
+        assert_eq!((numbers(&served), were_all), (vec![4], true), "the first goes in any case");
+        assert!(matches!(all.push(carried(5, now)), Ok(1)), "somebody else must wait");
+    }
+}

@@ -1,0 +1,208 @@
+//! The requests to a table's leader that concurrent calls are still filling.
+//!
+//! This file has the state that the calls and their sender share. `engine/shared_requests.rs`
+//! explains why calls share a request, and drives that state:
+//!
+//! ```text
+//! UnsentRequests::add* ─► pop ─► seal ─► set_id ─► set_reply        cancel_part at any time
+//! ```
+//!
+//! A call that cannot share a request takes its place in the same queue, as a [`SingleRequest`],
+//! if it has to wait for its turn at the node machine.
+//!
+//! Lock order: the node machine, the queue, the call of a request.
+
+use crate::receipt::Ack;
+use crate::transport::delegation::Delegation;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tombolo_core::{Incarnation, Reply, RequestId};
+use tombolo_data::{AtomicOp, Call, Pressure, SharedCall};
+
+/// The unsent requests of one table, oldest first. Only the newest takes further calls.
+#[derive(Default)]
+pub(crate) struct UnsentRequests(Mutex<VecDeque<UnsentRequest>>);
+
+/// An entry of [`UnsentRequests`].
+pub(crate) enum UnsentRequest {
+    Shared(Arc<SharedRequest>),
+    Single(Arc<Mutex<SingleRequest>>),
+}
+
+/// The request of one call. Whichever task first has the turn at the node machine sends it.
+#[derive(Default)]
+pub(crate) enum SingleRequest {
+    Unsent {
+        call: Arc<[u8]>,
+        ack: Ack,
+        timeout: Duration,
+    },
+    Sent(Caller<Option<Incarnation>>),
+    /// The call has taken the request back, or the node has ended.
+    #[default]
+    Gone,
+}
+
+/// One request, for calls that wait for the same acknowledgements and equally long.
+pub(crate) struct SharedRequest {
+    pub(crate) ack: Ack,
+    pub(crate) timeout: Duration,
+    content: Mutex<Content>,
+    /// Set once the node machine has the request.
+    id: OnceLock<RequestId>,
+    /// The reply, with the name of the leader if the reply is [`Reply::Uncertain`].
+    reply: OnceLock<(Reply, Option<String>)>,
+    abandoned: Notify,
+}
+
+#[derive(Default)]
+struct Content {
+    call: SharedCall,
+    /// True once the call was encoded, so that a change of `call` no longer reaches the leader.
+    is_sealed: bool,
+    /// The wakers of the calls that wait for the reply, each with the index of its part.
+    wakers: Vec<(usize, Waker)>,
+}
+
+impl UnsentRequests {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    /// Adds the operations of a call. Returns their request, and their index in it. After index 0
+    /// the request is new, and the caller must start a sender.
+    pub(crate) fn add(
+        &self,
+        operations: &[AtomicOp],
+        ack: Ack,
+        timeout: Duration,
+    ) -> (Arc<SharedRequest>, usize) {
+        let mut queue = self.0.lock();
+        // A request carries its timeout in whole milliseconds.
+        let is_alike = |request: &SharedRequest| {
+            request.ack == ack && request.timeout.as_millis() == timeout.as_millis()
+        };
+        if let Some(UnsentRequest::Shared(newest)) = queue.back()
+            && is_alike(newest)
+        {
+            let call = &mut newest.content.lock().call;
+            if !call.is_full() {
+                return (Arc::clone(newest), call.add(operations));
+            }
+        }
+        let mut content = Content::default();
+        let index = content.call.add(operations);
+        let request = Arc::new(SharedRequest {
+            ack,
+            timeout,
+            content: Mutex::new(content),
+            id: OnceLock::new(),
+            reply: OnceLock::new(),
+            abandoned: Notify::new(),
+        });
+        queue.push_back(UnsentRequest::Shared(Arc::clone(&request)));
+        (request, index)
+    }
+
+    /// Adds the request of one call, so that no later call overtakes it.
+    pub(crate) fn add_single(&self, request: Arc<Mutex<SingleRequest>>) {
+        self.0.lock().push_back(UnsentRequest::Single(request));
+    }
+
+    /// Removes the request of a call that has gone away.
+    pub(crate) fn remove_single(&self, request: &Arc<Mutex<SingleRequest>>) {
+        let is_meant = |it: &_| matches!(it, UnsentRequest::Single(it) if Arc::ptr_eq(it, request));
+        let mut queue = self.0.lock();
+        if let Some(index) = queue.iter().position(is_meant) {
+            queue.remove(index);
+        }
+    }
+
+    /// Takes the oldest request, so that no further call is added to it.
+    pub(crate) fn pop(&self) -> Option<UnsentRequest> {
+        self.0.lock().pop_front()
+    }
+}
+
+impl SharedRequest {
+    /// Encodes the call. `None` if all its parts were cancelled.
+    pub(crate) fn seal(&self, pressure: Pressure) -> Option<Arc<[u8]>> {
+        let Content { call, is_sealed, .. } = &mut *self.content.lock();
+        *is_sealed = true;
+        let mut argument = Vec::new();
+        let has_parts = !call.is_empty();
+        has_parts.then(|| Call { pressure, ..Call::of_shared(call, &mut argument) }.encode())
+    }
+
+    pub(crate) fn id(&self) -> Option<RequestId> {
+        self.id.get().copied()
+    }
+
+    pub(crate) fn set_id(&self, id: RequestId) {
+        self.id.set(id).expect("a request is sent once");
+    }
+
+    /// Wakes all calls with the reply. Only the first reply counts.
+    pub(crate) fn set_reply(&self, reply: (Reply, Option<String>), delegation: &Delegation) {
+        if self.reply.set(reply).is_ok() {
+            let wakers = std::mem::take(&mut self.content.lock().wakers);
+            delegation.wake(wakers.into_iter().map(|(_, waker)| waker));
+        }
+    }
+
+    /// Returns the reply, or else has the call with the part `index` woken when the reply comes.
+    pub(crate) fn poll_reply(
+        &self,
+        index: usize,
+        context: &Context<'_>,
+    ) -> Poll<&(Reply, Option<String>)> {
+        if self.reply.get().is_none() {
+            let wakers = &mut self.content.lock().wakers;
+            match wakers.iter_mut().find(|(part, _)| *part == index) {
+                Some((_, waker)) => waker.clone_from(context.waker()),
+                None => wakers.push((index, context.waker().clone())),
+            }
+        }
+        // The reply may have come between the first check and the lock.
+        self.reply.get().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Cancels the part of a call that has gone away, unless the reply has come. Returns true if
+    /// the request was sealed before, so that the caller has to cancel the part in its copies too.
+    pub(crate) fn cancel_part(&self, index: usize) -> bool {
+        if self.reply.get().is_some() {
+            return false;
+        }
+        let mut content = self.content.lock();
+        content.call.cancel_part(index);
+        content.wakers.retain(|(part, _)| *part != index);
+        let Content { ref call, is_sealed, .. } = *content;
+        let is_abandoned = is_sealed && call.is_empty();
+        drop(content);
+        if is_abandoned {
+            self.abandoned.notify_one();
+        }
+        is_sealed
+    }
+
+    /// Resolves once all calls of the sealed request have gone away.
+    pub(crate) async fn abandoned(&self) {
+        self.abandoned.notified().await;
+    }
+}
+
+// MERGED: A call of this node that waits for the reply to its request. `sequencer/callers.rs` has
+// the list of all such calls, and hands out their replies.
+
+/// A caller that has joined the list. It must go on to `Callers::wait`, or call `Callers::leave`.
+pub(crate) struct Caller<N> {
+    pub(crate) id: RequestId,
+    /// Gets the reply, and a note `N` of the sequencer's back end.
+    pub(crate) answer: oneshot::Receiver<(Reply, N)>,
+    /// Number of the callers that waited when this one joined, itself included.
+    pub(crate) crowd: usize,
+}

@@ -1,0 +1,98 @@
+//! Lists and revokes the client leases of a table, whichever user has taken them.
+//!
+//! The server offers this to operators, and uses it to end the leases of a deleted user. Listings
+//! come from the table's lease index, so a page costs time in proportion to its length. They hold
+//! the table's lock meanwhile: ask for about a thousand leases at a time.
+
+use super::RawTable;
+use super::write::WriteRequest;
+use crate::error::WriteError;
+use crate::receipt::{Ack, Acked};
+use std::time::Duration;
+use tombolo_core::{LeaseId, LeaseInfo, Millis};
+use tombolo_data::{Order, Transaction};
+
+/// A lease that was granted, and has been neither revoked nor removed after its timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct GrantedLease {
+    /// The id that the grant has returned.
+    pub id: LeaseId,
+    /// The number of the user that has taken the lease. It is 0 for Rust programs.
+    pub user: u64,
+    /// The time for which the lease lasts after each renewal.
+    pub term: Duration,
+    /// The time until the lease times out. Zero if it has.
+    pub time_left: Duration,
+    /// The number of values that this node stores for the lease, including expired ones.
+    pub records: usize,
+}
+
+impl GrantedLease {
+    fn of(lease: &LeaseInfo, now: Millis) -> Option<GrantedLease> {
+        let grant = lease.granted?;
+        let time_left = if grant.is_live(now) { grant.until.0 - now.0 } else { 0 };
+        Some(GrantedLease {
+            id: lease.id,
+            user: grant.user,
+            term: Duration::from_millis(grant.span),
+            time_left: Duration::from_millis(time_left),
+            records: lease.records,
+        })
+    }
+}
+
+impl RawTable {
+    /// Examines at most `most` leases whose ids follow `after`, in the order of their ids. With
+    /// `user`, examines only the leases of that user.
+    ///
+    /// Returns the granted leases among them, and the `after` of the next page unless this page is
+    /// the last. A page can be empty without being the last, because the index also has revoked
+    /// leases whose records are still being freed.
+    pub fn leases(
+        &self,
+        user: Option<u64>,
+        after: Option<LeaseId>,
+        most: usize,
+    ) -> (Vec<GrantedLease>, Option<LeaseId>) {
+        let mut examined = self.peek(|machine| match user {
+            Some(user) => machine.leases_of(user, after, most + 1),
+            None => machine.leases(after, most + 1),
+        });
+        let has_more = examined.len() > most;
+        examined.truncate(most);
+        let next = examined.last().map(|lease| lease.id).filter(|_| has_more);
+        let now = self.now();
+        (examined.iter().filter_map(|lease| GrantedLease::of(lease, now)).collect(), next)
+    }
+
+    /// Returns the numbers of at most `most` users that have a lease, ascending from `after`.
+    pub fn lease_users(&self, after: Option<u64>, most: usize) -> Vec<u64> {
+        self.peek(|machine| machine.lease_users(after, most))
+    }
+
+    /// Ends leases for good, in one transaction. Returns the number of `ids` that named a lease.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`], which says whether the write was made.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call revokes all of the leases, or none.
+    pub async fn revoke_leases(
+        &self,
+        ids: &[LeaseId],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<(Acked, usize), WriteError> {
+        let revoke = |transaction: &mut Transaction<'_>| {
+            let mut revoked = 0;
+            for id in ids {
+                revoked += usize::from(transaction.revoke_any_lease(*id)?);
+            }
+            Ok::<usize, WriteError>(revoked)
+        };
+        let request = WriteRequest::closure(Order::Table, revoke);
+        self.submit(request, ack, timeout).await?.acknowledged()
+    }
+}

@@ -1,0 +1,252 @@
+//! Distribution of a table's changes to its watchers.
+//!
+//! A writer adds its change to the table's feed and notifies the hub. That costs the same for any
+//! number of watchers. One task for each table looks up the watchers of each change, and puts the
+//! change into their inboxes. A watcher whose inbox is full gets no more changes there, and reads
+//! the feed itself until it has caught up.
+//!
+//! The same task frees the feed of an idle table. Otherwise 16 databases that were once watched
+//! would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is behind still needs the
+//! feed, so the task waits until every watcher has taken all of its changes.
+
+use super::filter::{Index, Span};
+use crate::table::RawTable;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+use tombolo_core::KeyChange;
+use tombolo_platform::task::Runtime;
+use tombolo_platform::timer;
+
+/// Largest number of changes in an inbox, and of bytes of their keys and values.
+const BOX_CHANGES: usize = 1_024;
+const BOX_BYTES: usize = 1 << 20;
+
+/// Largest number of changes that are read from the feed under one hold of the table's lock.
+pub(crate) const BATCH: usize = 256;
+
+/// Time without a change after which the feed is trimmed.
+const TRIM_AFTER: Duration = Duration::from_secs(3);
+
+/// Watchers of a table, with their inboxes.
+///
+/// Lock order: the hub, then an inbox. The table's lock is taken while neither is held.
+#[derive(Default)]
+pub(crate) struct Hub {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    index: Index<Arc<Inbox>>,
+    /// Number of the last change that was handed out.
+    dispatched: u64,
+    running: bool,
+}
+
+/// Changes that wait for one watcher.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    state: Mutex<Waiting>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    changes: VecDeque<Arc<KeyChange>>,
+    bytes: usize,
+    /// Number of the last change that the watcher has read from the feed. Changes up to it are not
+    /// put into the inbox.
+    after: u64,
+    /// True while the watcher reads the feed itself.
+    behind: bool,
+    waker: Option<Waker>,
+}
+
+/// Result of checking an inbox.
+pub(crate) enum Found {
+    Changes(VecDeque<Arc<KeyChange>>),
+    /// The inbox is empty, and the watcher must read the feed.
+    Behind,
+    /// The inbox is empty, and the watcher will be woken.
+    Nothing,
+}
+
+impl Hub {
+    /// Creates an inbox for the changes in `span`. The watcher must read the feed first, and then
+    /// call [`Hub::join`].
+    pub(crate) fn register(&self, table: &RawTable, span: &Span, runtime: &Runtime) -> Arc<Inbox> {
+        let head = table.start_feed();
+        let inbox = Arc::new(Inbox::default());
+        // Start as behind. Otherwise the inbox would deliver new changes before older ones in the
+        // feed.
+        inbox.fall_behind();
+        let mut state = self.state.lock();
+        state.index.insert(span.clone(), Arc::clone(&inbox));
+        if !state.running {
+            // The first watcher starts the task. Tables without watchers have none.
+            state.running = true;
+            state.dispatched = head;
+            // The caller may be on a thread without a runtime.
+            runtime.spawn(dispatch(table.without_node()));
+        }
+        inbox
+    }
+
+    pub(crate) fn remove(&self, span: &Span, inbox: &Arc<Inbox>) {
+        self.state.lock().index.remove(span, |other| Arc::ptr_eq(other, inbox));
+    }
+
+    /// Notes that a watcher has read the feed up to the change `read`. Its inbox is filled from
+    /// there on, unless later changes have been handed out already.
+    pub(crate) fn join(&self, inbox: &Inbox, read: u64) {
+        let state = self.state.lock();
+        // If later changes were already dispatched, this inbox has missed them. The watcher then
+        // stays behind, and reads the feed once more.
+        if read >= state.dispatched {
+            let mut waiting = inbox.state.lock();
+            waiting.behind = false;
+            waiting.after = read;
+        }
+    }
+
+    /// Returns the number of the change up to which a watcher has everything. `read` is the last
+    /// change that it took from its inbox. If the inbox is empty, all later ones that were handed
+    /// out are not in its span.
+    pub(crate) fn reach(&self, inbox: &Inbox, read: u64) -> u64 {
+        let state = self.state.lock();
+        if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
+    }
+
+    /// Returns the number of the last dispatched change, if no watcher still has changes to take.
+    fn delivered(&self) -> Option<u64> {
+        let state = self.state.lock();
+        let is_caught_up = state.index.all().all(|inbox| inbox.is_caught_up());
+        is_caught_up.then_some(state.dispatched)
+    }
+
+    /// Frees the feed of a dropped table that has no watcher left. A connection that has selected
+    /// the table may keep it alive for a long time.
+    pub(crate) fn free_unused_feed(&self, table: &RawTable) {
+        let has_watchers = || self.state.lock().index.all().next().is_some();
+        if table.access().running().is_cancelled() && !has_watchers() {
+            table.trim_changes(u64::MAX);
+        }
+    }
+
+    /// Hands out some changes. Returns false if there are no more.
+    fn dispatch_some(&self, table: &RawTable) -> bool {
+        let from = self.state.lock().dispatched;
+        // Reading the feed takes the table's lock, so the hub's lock must not be held here.
+        let changes = table.changes_since(from, BATCH);
+        let mut wakers: Vec<Waker> = Vec::new();
+        let more = match changes {
+            Ok(changes) => {
+                let mut state = self.state.lock();
+                for change in &changes {
+                    state.index.find(&change.key, &mut |inbox| wakers.extend(inbox.offer(change)));
+                }
+                state.dispatched = changes.last().map_or(from, |change| change.number);
+                !changes.is_empty()
+            }
+            Err(_) => {
+                // The writers were faster: the feed has dropped changes that were not handed out
+                // yet. So every watcher must read the feed itself, and learns there that changes
+                // are missing.
+                let head = table.start_feed();
+                let mut state = self.state.lock();
+                wakers.extend(state.index.all().filter_map(|inbox| inbox.fall_behind()));
+                state.dispatched = head;
+                true
+            }
+        };
+        // Wake without holding a lock: a waker may run user code, which may take any of the locks.
+        wakers.into_iter().for_each(Waker::wake);
+        more
+    }
+}
+
+/// Hands out changes until the node ends or the table is dropped.
+async fn dispatch(table: RawTable) {
+    let mut is_trimmed = true;
+    loop {
+        tokio::select! {
+            () = table.changed() => is_trimmed = false,
+            () = timer::sleep(TRIM_AFTER), if !is_trimmed => {
+                if let Some(delivered) = table.hub().delivered() {
+                    table.trim_changes(delivered);
+                    is_trimmed = true;
+                }
+            }
+            () = table.access().running().cancelled() => break,
+        }
+        while table.hub().dispatch_some(&table) {
+            tokio::task::yield_now().await;
+        }
+    }
+    table.hub().free_unused_feed(&table);
+}
+
+impl Inbox {
+    /// Puts a change into the inbox, unless the watcher has it already or reads the feed itself. If
+    /// there is no room, the watcher falls behind. Returns its waker, which must be woken while no
+    /// lock is held.
+    fn offer(&self, change: &Arc<KeyChange>) -> Option<Waker> {
+        let mut waiting = self.state.lock();
+        if waiting.behind || change.number <= waiting.after {
+            return None;
+        }
+        let size = change.key.len() + change.value.len();
+        let full = waiting.changes.len() >= BOX_CHANGES || waiting.bytes + size > BOX_BYTES;
+        // An empty inbox takes a change of any size: its watcher has caught up and needs that
+        // change next.
+        if full && !waiting.changes.is_empty() {
+            waiting.behind = true;
+        } else {
+            waiting.changes.push_back(Arc::clone(change));
+            waiting.bytes += size;
+        }
+        waiting.waker.take()
+    }
+
+    /// Returns true if the watcher has taken every change that was dispatched so far.
+    fn is_caught_up(&self) -> bool {
+        let waiting = self.state.lock();
+        waiting.changes.is_empty() && !waiting.behind
+    }
+
+    /// Returns the bytes of the keys and values that wait.
+    pub(crate) fn held(&self) -> usize {
+        self.state.lock().bytes
+    }
+
+    /// Makes the watcher read the feed itself from now on. Returns its waker.
+    pub(crate) fn fall_behind(&self) -> Option<Waker> {
+        let mut waiting = self.state.lock();
+        waiting.behind = true;
+        waiting.waker.take()
+    }
+
+    /// Discards the contents of the inbox, and makes the watcher read the feed itself.
+    pub(crate) fn give_up(&self) {
+        let mut waiting = self.state.lock();
+        waiting.changes.clear();
+        waiting.bytes = 0;
+        waiting.behind = true;
+    }
+
+    pub(crate) fn take(&self, context: &Context<'_>) -> Found {
+        let mut waiting = self.state.lock();
+        if !waiting.changes.is_empty() {
+            waiting.bytes = 0;
+            return Found::Changes(std::mem::take(&mut waiting.changes));
+        }
+        if waiting.behind {
+            return Found::Behind;
+        }
+        // The inbox is still locked, so no change can come between the check and storing the waker.
+        waiting.waker = Some(context.waker().clone());
+        Found::Nothing
+    }
+}

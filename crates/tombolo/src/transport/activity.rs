@@ -1,0 +1,384 @@
+//! Timestamps of the traffic on one link: the raw material of failure detection.
+//!
+//! The tasks that read a link record here when bytes arrive, and the senders of pings record when
+//! they asked. None of them takes a lock. Nothing here judges the peer: the engine turns the
+//! timestamps into a [`LinkSample`], and [`Liveness`](tombolo_core::Liveness) decides.
+
+use crate::clock::{millis, steady};
+use parking_lot::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::{LinkSample, LivenessTimeouts, Millis, TICK};
+use tombolo_platform::timer::sleep_until;
+
+/// The timestamps of one link, in milliseconds of the steady clock.
+///
+/// Any byte from the peer answers all earlier pings. So a ping is outstanding exactly while its
+/// timestamp is later than `received`.
+pub(crate) struct LinkActivity {
+    /// The time at which bytes last arrived on any lane.
+    received: AtomicU64,
+    /// The time at which bytes last arrived on the data lane.
+    data_received: AtomicU64,
+    /// The time of the first heartbeat after `received`, or an earlier time if there is none.
+    heartbeat_sent: AtomicU64,
+    /// The time of the latest probe.
+    probe_sent: AtomicU64,
+    /// The shortest round trip in microseconds. The latest one may include a pause of either node.
+    shortest_round_trip: AtomicU64,
+}
+
+impl LinkActivity {
+    /// A new link counts as just heard from, or the silence timeout would close it at once.
+    pub(super) fn new(now: Millis) -> LinkActivity {
+        LinkActivity {
+            received: now.0.into(),
+            data_received: now.0.into(),
+            heartbeat_sent: 0.into(),
+            probe_sent: 0.into(),
+            shortest_round_trip: u64::MAX.into(),
+        }
+    }
+
+    /// Returns the time at which bytes last arrived on any lane.
+    pub(crate) fn received(&self) -> Millis {
+        Millis(self.received.load(Relaxed))
+    }
+
+    pub(super) fn last_received(&self) -> LastReceived {
+        LastReceived {
+            on_any_connection: self.received(),
+            on_data_connection: Millis(self.data_received.load(Relaxed)),
+        }
+    }
+
+    pub(crate) fn note_received(&self, now: Millis) {
+        self.received.store(now.0, Relaxed);
+    }
+
+    pub(crate) fn note_data_received(&self, now: Millis) {
+        self.data_received.store(now.0, Relaxed);
+    }
+
+    pub(super) fn note_heartbeat(&self, now: Millis) {
+        if self.outstanding(&self.heartbeat_sent).is_none() {
+            self.heartbeat_sent.store(now.0, Relaxed);
+        }
+    }
+
+    pub(super) fn note_round_trip(&self, micros: u64) {
+        self.shortest_round_trip.fetch_min(micros, Relaxed);
+    }
+
+    /// Records a probe and returns true, unless the peer was just heard or has a probe to answer.
+    pub(super) fn begin_probe(&self, now: Millis) -> bool {
+        let is_due = now.since(self.received()) >= millis(TICK)
+            && self.outstanding(&self.probe_sent).is_none();
+        if is_due {
+            self.probe_sent.store(now.0, Relaxed);
+        }
+        is_due
+    }
+
+    /// Returns true if no byte has arrived since the latest probe.
+    pub(crate) fn has_unanswered_probe(&self) -> bool {
+        self.outstanding(&self.probe_sent).is_some()
+    }
+
+    /// Takes `paused` milliseconds, in which this process read nothing, out of the peer's silence.
+    pub(crate) fn discount_pause(&self, paused: u64, now: Millis) {
+        // `received` must not pass the present, or it would hide a silence that begins now.
+        self.received.fetch_add(paused.min(now.since(self.received())), Relaxed);
+        self.heartbeat_sent.store(0, Relaxed);
+        self.note_data_received(now);
+    }
+
+    /// Returns the milliseconds since bytes last arrived on the data lane.
+    pub(crate) fn data_silent_for(&self, now: Millis) -> u64 {
+        now.since(Millis(self.data_received.load(Relaxed)))
+    }
+
+    /// Returns the age of the outstanding heartbeat in milliseconds, or 0 if there is none.
+    pub(crate) fn heartbeat_age(&self, now: Millis) -> u64 {
+        self.outstanding(&self.heartbeat_sent).map_or(0, |sent| now.since(sent))
+    }
+
+    /// Fills in the fields of `sample` that describe the outstanding probe, as of `read_until`.
+    pub(crate) fn sample_probe(&self, sample: &mut LinkSample, read_until: Millis) {
+        let round_trip = Some(self.shortest_round_trip.load(Relaxed)).filter(|it| *it < u64::MAX);
+        sample.round_trip_allowance = 2 * round_trip.unwrap_or(0) / 1_000;
+        sample.probe_age =
+            self.outstanding(&self.probe_sent).map_or(0, |sent| read_until.since(sent));
+    }
+
+    fn outstanding(&self, sent: &AtomicU64) -> Option<Millis> {
+        Some(Millis(sent.load(Relaxed))).filter(|sent| *sent > self.received())
+    }
+}
+
+// MERGED: Measures whether the data connection of a link still works while the control connection
+// does.
+//
+// Suppose that a firewall drops the state of the data connection between nodes A and B, or that
+// the path loses large packets. B still answers A's probes on the control connection, but gets no
+// ops. A's writers would wait for B until a timeout of 5 to 13 s closes the link.
+//
+// So A sends a *data probe* while a writer waits, or while a ping on the data connection is late.
+// The probe is one ping on each of the two connections. A then expects a sign for each direction:
+//
+// - **From B to A:** any byte on the data connection.
+// - **From A to B:** a *receipt*. The pong on the data connection is one, but it may wait behind
+//   B's ops for seconds. So B also adds a `Taken` frame to a pong on the control connection, if it
+//   has read any byte of the data connection since the previous pong.
+//
+// The measured *stall* is the time for which a sign has been missing. It grows from one probe to
+// the next, unless B has been silent on all connections for the probe timeout. Such a silence
+// makes B unresponsive anyway. Every shorter silence must count: if the control connection has
+// failed too, a published message every half second answers each of A's ordinary probes in time.
+//
+// Invariant: a pause of B adds about one probe timeout to the stall at most, and a pause of A two
+// probe intervals. So neither alone makes the data probes overdue, and nor does a slow connection.
+
+/// The data probes of one link.
+#[derive(Default)]
+pub(super) struct DataProbes {
+    /// The time at which the latest receipt arrived, in milliseconds of the steady clock.
+    receipt: AtomicU64,
+    history: Mutex<ProbeHistory>,
+}
+
+#[derive(Default)]
+struct ProbeHistory {
+    /// The time of the latest probe.
+    sent: Millis,
+    /// Milliseconds before `sent` for which probes have had no receipt.
+    outbound_stall: u64,
+    /// Milliseconds before `sent` for which no byte has followed the probes.
+    inbound_stall: u64,
+}
+
+/// The times at which bytes last arrived from the peer.
+#[derive(Clone, Copy)]
+pub(super) struct LastReceived {
+    pub(super) on_any_connection: Millis,
+    pub(super) on_data_connection: Millis,
+}
+
+impl DataProbes {
+    /// Notes that the peer has read bytes of the data connection.
+    pub(super) fn note_receipt(&self, now: Millis) {
+        self.receipt.store(now.0, Relaxed);
+    }
+
+    /// Records a probe and returns true, unless the latest one is too recent.
+    pub(super) fn begin(
+        &self,
+        now: Millis,
+        timeouts: &LivenessTimeouts,
+        received: LastReceived,
+    ) -> bool {
+        let interval = millis(timeouts.data_probe_interval());
+        let mut history = self.history.lock();
+        let elapsed = now.since(history.sent);
+        if elapsed < interval {
+            return false;
+        }
+        let is_silent = now.since(received.on_any_connection) >= millis(timeouts.probe_timeout());
+        // After a longer gap this process was paused, and may not have read the answers yet.
+        let failed_for = if is_silent { 0 } else { elapsed.min(2 * interval) };
+        let [outbound, inbound] = self.stalls(&history, received);
+        *history = ProbeHistory {
+            sent: now,
+            outbound_stall: outbound.map_or(0, |stall| stall + failed_for),
+            inbound_stall: inbound.map_or(0, |stall| stall + failed_for),
+        };
+        true
+    }
+
+    /// Forgets the failed probes, because one of the two nodes is busy.
+    pub(super) fn reset(&self) {
+        *self.history.lock() = ProbeHistory::default();
+    }
+
+    /// Returns the milliseconds for which the probes have failed, in the worse direction.
+    pub(super) fn stalled_for(&self, received: LastReceived) -> u64 {
+        self.stalls(&self.history.lock(), received).into_iter().flatten().max().unwrap_or(0)
+    }
+
+    /// Returns the outbound and the inbound stall, or `None` where the latest probe has succeeded.
+    fn stalls(&self, history: &ProbeHistory, received: LastReceived) -> [Option<u64>; 2] {
+        let receipt = Millis(self.receipt.load(Relaxed));
+        [
+            (receipt < history.sent).then_some(history.outbound_stall),
+            (received.on_data_connection < history.sent).then_some(history.inbound_stall),
+        ]
+    }
+}
+
+// MERGED: Record of a peer's slowest answer.
+
+/// Milliseconds for which a slow answer is remembered.
+const TOLD: u64 = 60_000;
+
+/// The slowest recent answer of a peer.
+#[derive(Default)]
+pub(crate) struct Slowest(Mutex<Answer>);
+
+#[derive(Clone, Copy, Default)]
+struct Answer {
+    took: u64,
+    came: u64,
+}
+
+impl Slowest {
+    /// Notes an answer that took `took` milliseconds.
+    pub(crate) fn note(&self, took: u64) {
+        let came = steady().0;
+        let mut slowest = self.0.lock();
+        if took >= slowest.took || came.saturating_sub(slowest.came) >= TOLD {
+            *slowest = Answer { took, came };
+        }
+    }
+
+    /// Returns the time that the slowest answer took, in milliseconds, or 0 if there was none
+    /// recently.
+    pub(crate) fn took(&self) -> u64 {
+        let slowest = *self.0.lock();
+        if steady().0.saturating_sub(slowest.came) < TOLD { slowest.took } else { 0 }
+    }
+}
+
+// MERGED: Time in which late answers are expected, because a node is busy.
+
+/// Longest time for which a node counts as busy with one step, and by which a timeout is extended.
+/// A node that needs longer may hang, and is treated as frozen.
+pub(crate) const LONGEST: Duration = Duration::from_secs(120);
+
+/// The end of the time in which lateness is excused, by the steady clock.
+#[derive(Default)]
+pub(crate) struct Excuse(AtomicU64);
+
+impl Excuse {
+    /// Makes the excuse hold for at least `span` from now.
+    pub(crate) fn extend(&self, span: Duration) {
+        self.0.fetch_max(steady().plus(millis(span)).0, Relaxed);
+    }
+
+    pub(crate) fn holds(&self) -> bool {
+        !self.left().is_zero()
+    }
+
+    fn left(&self) -> Duration {
+        Duration::from_millis(self.0.load(Relaxed).saturating_sub(steady().0))
+    }
+
+    /// Waits until `deadline`, and then while the excuse holds, for at most [`LONGEST`].
+    pub(crate) async fn outlast(&self, deadline: Instant) {
+        sleep_until(deadline).await;
+        while self.holds() && deadline.elapsed() < LONGEST {
+            sleep_until((Instant::now() + self.left()).min(deadline + LONGEST)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sampled(activity: &LinkActivity, read_until: u64) -> LinkSample {
+        let mut sample = LinkSample::default();
+        activity.sample_probe(&mut sample, Millis(read_until));
+        sample
+    }
+
+    #[test]
+    fn a_probe_ages_until_any_byte_arrives() {
+        let activity = LinkActivity::new(Millis(0));
+        assert!(activity.begin_probe(Millis(1_000)) && !activity.begin_probe(Millis(1_500)));
+        assert_eq!(sampled(&activity, 1_700).probe_age, 700);
+        activity.note_received(Millis(1_800));
+        assert_eq!(sampled(&activity, 1_900).probe_age, 0);
+    }
+
+    #[test]
+    fn one_slow_answer_does_not_raise_the_allowance_for_round_trips() {
+        let activity = LinkActivity::new(Millis(0));
+        assert_eq!(sampled(&activity, 0).round_trip_allowance, 0);
+        activity.note_round_trip(300_000);
+        activity.note_round_trip(2_000_000);
+        assert_eq!(sampled(&activity, 0).round_trip_allowance, 600);
+    }
+
+    /// The time between two probes: the default interval, rounded up to a tick.
+    const INTERVAL: u64 = 200;
+
+    /// Returns the stall after six probes, each of which gets the given kinds of answers.
+    fn stall_after_probes(has_pong: bool, has_data: bool, has_receipt: bool) -> u64 {
+        let timeouts = LivenessTimeouts::default();
+        let probes = DataProbes::default();
+        let mut last = LastReceived { on_any_connection: Millis(0), on_data_connection: Millis(0) };
+        for now in (1..=6).map(|count| Millis(count * INTERVAL)) {
+            assert!(probes.begin(now, &timeouts, last));
+            assert!(!probes.begin(now.plus(INTERVAL - 50), &timeouts, last));
+            let answered = now.plus(10);
+            if has_pong {
+                last.on_any_connection = answered;
+            }
+            if has_data {
+                last.on_data_connection = answered;
+            }
+            if has_receipt {
+                probes.note_receipt(answered);
+            }
+        }
+        probes.stalled_for(last)
+    }
+
+    #[test]
+    fn a_stall_in_either_direction_counts() {
+        assert_eq!(stall_after_probes(true, true, true), 0);
+        assert_eq!(stall_after_probes(true, true, false), 5 * INTERVAL);
+        assert_eq!(stall_after_probes(true, false, true), 5 * INTERVAL);
+    }
+
+    /// Returns the stall after probes from 200 ms to `until`, none of which is answered. Other
+    /// bytes arrive from the peer at 0 ms, and then every `heard_every` ms.
+    fn stall_while_heard_rarely(heard_every: u64, until: u64) -> u64 {
+        let probes = DataProbes::default();
+        let received = |now: u64| LastReceived {
+            on_any_connection: Millis(now - now % heard_every),
+            on_data_connection: Millis(0),
+        };
+        for now in (1..=until / INTERVAL).map(|count| count * INTERVAL) {
+            assert!(probes.begin(Millis(now), &LivenessTimeouts::default(), received(now)));
+        }
+        probes.stalled_for(received(until))
+    }
+
+    #[test]
+    fn rare_bytes_on_another_connection_do_not_hide_a_stall() {
+        // An ordinary probe follows the last byte by up to two ticks, and is overdue 630 ms later.
+        for heard_every in (10..=780).step_by(10) {
+            let stall = stall_while_heard_rarely(heard_every, 1_600);
+            assert!(stall >= 5 * INTERVAL, "{stall} ms, if heard every {heard_every} ms");
+        }
+    }
+
+    #[test]
+    fn a_long_pause_of_the_peer_adds_little_to_a_stall() {
+        assert_eq!(stall_while_heard_rarely(9_000, 8_800), 2 * INTERVAL);
+        assert_eq!(stall_while_heard_rarely(9_000, 9_000), 3 * INTERVAL, "the peer has woken");
+    }
+
+    #[test]
+    fn a_pause_of_this_process_adds_little_to_a_stall() {
+        let probes = DataProbes::default();
+        let last = LastReceived { on_any_connection: Millis(9_000), on_data_connection: Millis(0) };
+        let timeouts = LivenessTimeouts::default();
+        assert!(probes.begin(Millis(1_000), &timeouts, last));
+        assert!(probes.begin(Millis(9_000), &timeouts, last));
+        assert_eq!(probes.stalled_for(last), 2 * millis(timeouts.data_probe_interval()));
+    }
+}

@@ -1,0 +1,618 @@
+//! Handshake over a connection. It finds out which process is at the other end, and whether it
+//! belongs to this cluster.
+//!
+//! [`tombolo_wire::hello`] decides about messages and refusals. This module adds the socket: it
+//! reads no byte beyond the handshake, limits time and size, and compares the clocks fairly. It
+//! also makes sure that refusals arrive, so that the logs of both sides say what to do.
+//!
+//! Everything after the hello and the welcome is encrypted, even if the link itself will not be.
+//!
+//! A connection that does not belong to a node costs one task for [`TIME_LIMIT`] and the bytes that
+//! it sent. It learns nothing about the cluster.
+
+use super::noise::{self, Cipher, Exchange, Forged};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+use tombolo_core::{Member, Millis, NodeId};
+use tombolo_status::FailoverScope;
+use tombolo_wire::hello::{
+    self, Handshake, Hello, Identity, Lane, Proof, Refusal, Role, Secret, Welcome,
+};
+use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME};
+
+/// Time limit of a handshake.
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// Time for which the other side may read a refusal before the connection is closed.
+const LINGER: Duration = Duration::from_millis(500);
+
+/// Maximum number of bytes that are read and discarded while waiting to close after a refusal.
+const LINGER_BYTES: u64 = 256 << 10;
+
+/// Size of the checksum after each frame, in bytes. The checksum covers the frame, and for the
+/// first frame also the magic bytes.
+const CHECKSUM_BYTES: usize = 4;
+
+/// Size to which the proofs on the data lane are padded. It fills any usual packet, even a jumbo
+/// frame.
+const FULL_PACKET: usize = 9_000;
+
+/// Room for what encryption adds to the largest frame with members.
+const SEALED_BYTES: usize = 1024;
+
+/// A connection that a handshake takes place on.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Settings and identity of this node for handshakes.
+#[derive(Clone, Debug)]
+pub(crate) struct Local {
+    /// Identity of this process.
+    pub(crate) id: NodeId,
+    /// The version of the protocol that this node writes.
+    pub(crate) level: Arc<AtomicU16>,
+    /// The versions of the protocol that this node reads. They include `level`.
+    pub(crate) speaks: RangeInclusive<u16>,
+    pub(crate) profile: Profile,
+    /// The cluster names that this node accepts, the preferred one first. There is at least one.
+    pub(crate) clusters: Vec<String>,
+    /// The address at which this node can be dialled.
+    pub(crate) address: String,
+    /// The secrets that this node accepts, the preferred one first. A node without a secret has the
+    /// empty one. There is none if only certificates count.
+    pub(crate) secrets: Vec<Secret>,
+    /// Certificate of this node for other nodes.
+    #[cfg(feature = "tls")]
+    pub(crate) certificate: Option<tombolo_tls::MutualTls>,
+    /// True if this node wants its links encrypted. A link is encrypted if either side wants it.
+    pub(crate) encrypts: bool,
+    /// Largest difference to a peer's clock, in milliseconds.
+    pub(crate) max_drift: u64,
+    /// The wall clock.
+    pub(crate) clock: fn() -> Millis,
+}
+
+/// Flags for the settings in which a link uses an accepted value instead of the preferred one. That
+/// happens while a new secret or cluster name is rolled out.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Outdated {
+    pub(crate) secret: bool,
+    pub(crate) cluster_name: bool,
+}
+
+/// Process at the other end of a connection whose handshake has succeeded. The connection is a lane
+/// of a link from then on.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    /// Identity of the peer's process.
+    pub(crate) id: NodeId,
+    /// The address at which the peer says that it can be dialled.
+    pub(crate) address: String,
+    /// The version of the protocol that the peer writes.
+    pub(crate) level: u16,
+    pub(crate) profile: Profile,
+    /// The lane that this connection carries.
+    pub(crate) lane: Lane,
+    /// The dialer's number of the link, the same for all lanes.
+    pub(crate) link: u64,
+    /// The members that the peer knows.
+    pub(crate) members: Vec<Member>,
+    /// Flags for an old secret or cluster name that the link had to fall back to.
+    pub(crate) outdated: Outdated,
+    /// Encryption of the lane, if one of the nodes wants it.
+    pub(crate) cipher: Option<Cipher>,
+}
+
+/// Reasons why a handshake made no link. The connection is of no further use.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    /// The other side refused the link.
+    #[error("{} refuses the link: {refusal}", who(.peer))]
+    RefusedByPeer {
+        /// Reason that the other side gave.
+        refusal: Refusal,
+        /// The peer, if it had introduced itself before the refusal.
+        peer: Option<NodeId>,
+        /// True if the peer had proved that it knows the secret.
+        proved: bool,
+    },
+    /// This node refused the link, and has told the other side.
+    #[error("this node refused the link{}: {refusal}", with_whom(.peer))]
+    Refused {
+        /// Reason for the refusal.
+        refusal: Refusal,
+        /// The peer, if it had introduced itself.
+        peer: Option<NodeId>,
+    },
+    /// The connection broke, or was closed by the other side.
+    #[error("the connection broke during the handshake: {0}")]
+    Io(io::Error),
+    /// A certificate was refused, or only one side uses certificates.
+    #[error("{0}")]
+    Tls(String),
+    /// There is no connection, and it is not known whether a process listens at the address.
+    #[error("cannot connect: {0}")]
+    Unreachable(String),
+    /// The machine answers that no process listens at that port.
+    #[error("nothing is listening at the address: {0}")]
+    Closed(io::Error),
+    /// The other side answered the hello, but not the larger message after it.
+    #[error(
+        "small packets arrive, but large packets do not: check the MTU of the network path. If \
+         the MTU is correct, the process at the other end hangs"
+    )]
+    LargePackets,
+    /// The other side was silent, or too slow.
+    #[error("the handshake timed out after {} s", TIME_LIMIT.as_secs())]
+    Timeout,
+}
+
+impl HandshakeError {
+    /// Returns the refusal, by either side, if there was one.
+    pub(crate) fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            HandshakeError::RefusedByPeer { refusal, .. }
+            | HandshakeError::Refused { refusal, .. } => Some(refusal),
+            _ => None,
+        }
+    }
+}
+
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> HandshakeError {
+        #[cfg(feature = "tls")]
+        if let Some(why) = tombolo_tls::describe(&error) {
+            return HandshakeError::Tls(why);
+        }
+        HandshakeError::Io(error)
+    }
+}
+
+impl From<Refusal> for HandshakeError {
+    fn from(refusal: Refusal) -> HandshakeError {
+        HandshakeError::Refused { refusal, peer: None }
+    }
+}
+
+impl From<Forged> for HandshakeError {
+    fn from(_: Forged) -> HandshakeError {
+        Refusal::Damaged.into()
+    }
+}
+
+/// Names the peer, if it has introduced itself. The log and the status add its address anyway.
+fn with_whom(peer: &Option<NodeId>) -> String {
+    peer.as_ref().map(|peer| format!(" with node {:?}", peer.name)).unwrap_or_default()
+}
+
+fn who(peer: &Option<NodeId>) -> String {
+    peer.as_ref().map_or("the other node".to_owned(), |peer| format!("node {:?}", peer.name))
+}
+
+/// Performs the dialer's handshake for one lane of the link with the number `link`, within
+/// the time `limit`.
+///
+/// `confirm` is called once the acceptor has proved that it knows the secret, and agrees. It
+/// returns the members to tell the acceptor, this node first, or the reason for a refusal.
+pub(crate) async fn dial(
+    limit: Duration,
+    stream: &mut dyn Stream,
+    local: &Local,
+    lane: Lane,
+    link: u64,
+    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+) -> Result<Peer, HandshakeError> {
+    let mut talk = Talk::on(stream, local.speaks.clone());
+    let dialling = dialling(&mut talk, local, lane, link, confirm);
+    let result = timeout(limit, dialling).await;
+    let has_answered = talk.cipher.is_some();
+    let late = if has_answered { HandshakeError::LargePackets } else { HandshakeError::Timeout };
+    talk.end(result.unwrap_or(Err(late))).await
+}
+
+/// Performs the acceptor's handshake on an incoming connection, within the time `limit`.
+///
+/// `admit` is called once the dialer has proved that it knows the secret. It returns the members to
+/// tell the dialer, this node first, or the reason for a refusal. Its consent does not mean that
+/// there will be a link: the connection can still break.
+pub(crate) async fn accept(
+    limit: Duration,
+    stream: &mut dyn Stream,
+    local: &Local,
+    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+) -> Result<Peer, HandshakeError> {
+    let mut talk = Talk::on(stream, local.speaks.clone());
+    let result = timeout(limit, accepting(&mut talk, local, admit)).await;
+    talk.end(result.unwrap_or(Err(HandshakeError::Timeout))).await
+}
+
+async fn dialling(
+    talk: &mut Talk<'_>,
+    local: &Local,
+    lane: Lane,
+    link: u64,
+    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+) -> Result<Peer, HandshakeError> {
+    let mine = local.identity();
+    let began = Instant::now();
+    let sent = (local.clock)();
+    let (exchange, key) = Exchange::begin();
+    let hello = mine.hello(lane, link, key, sent);
+    talk.say(&Handshake::Hello(hello.clone())).await?;
+
+    let welcome = match talk.hear(MAX_HELLO_FRAME).await? {
+        Handshake::Welcome(welcome) => welcome,
+        other => return Err(out_of_turn(&other, "a welcome")),
+    };
+    talk.peer = Some(welcome.id.clone());
+    talk.cipher = Some(exchange.end(&welcome.key)?);
+    // Clock readings are rounded down, so the clocks may show one millisecond more than has passed.
+    let round_trip = u64::try_from(began.elapsed().as_millis() + 1).unwrap_or(u64::MAX);
+    let then = our_clock_at(&welcome, sent, round_trip);
+    hello::check_welcome(&mine, &welcome)?;
+    let proofs = hello::prove(&local.secrets, Role::Dialer, &hello, &welcome);
+    talk.say_proofs(proofs, lane).await?;
+    let proofs = match talk.hear(MAX_HELLO_FRAME).await? {
+        Handshake::Prove { proofs } => proofs,
+        other => return Err(out_of_turn(&other, "a proof")),
+    };
+    let secret = hello::recognise(&local.secrets, Role::Acceptor, &hello, &welcome, &proofs)?;
+    talk.proved = true;
+    hello::check_node(&mine, &welcome.id, welcome.clock, then, local.max_drift)?;
+    let theirs = match talk.hear(MAX_MEMBERS_FRAME).await? {
+        Handshake::Accepted { members } => members,
+        other => return Err(out_of_turn(&other, "the acceptance")),
+    };
+    talk.say_members(confirm()?, |members| Handshake::Confirm { members }).await?;
+
+    Ok(Peer {
+        outdated: local.outdated(secret, &hello, &welcome),
+        cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        level: welcome.protocol,
+        profile: Profile::decode(&welcome.more),
+        id: welcome.id,
+        address: welcome.address,
+        lane,
+        link,
+        members: theirs,
+    })
+}
+
+async fn accepting(
+    talk: &mut Talk<'_>,
+    local: &Local,
+    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+) -> Result<Peer, HandshakeError> {
+    let hello = match talk.hear(MAX_HELLO_FRAME).await? {
+        Handshake::Hello(hello) => hello,
+        other => return Err(out_of_turn(&other, "a hello")),
+    };
+    talk.peer = Some(hello.id.clone());
+    let mine = local.identity();
+    let now = (local.clock)();
+    hello::check_hello(&mine, &hello)?;
+    // This node accepts only certificates, and this connection does not use TLS.
+    if local.secrets.is_empty() {
+        return Err(Refusal::Certificate.into());
+    }
+    let (cipher, key) = noise::answer(&hello.key)?;
+    let welcome = mine.welcome(key, now);
+    talk.say(&Handshake::Welcome(welcome.clone())).await?;
+    talk.cipher = Some(cipher);
+
+    let proofs = match talk.hear(MAX_HELLO_FRAME).await? {
+        Handshake::Prove { proofs } => proofs,
+        other => return Err(out_of_turn(&other, "a proof")),
+    };
+    let secret = hello::recognise(&local.secrets, Role::Dialer, &hello, &welcome, &proofs)?;
+    talk.proved = true;
+    // Send the proof before any refusal, so that the dialer can tell that the refusal is authentic.
+    let proof = hello::proof(&local.secrets[secret], Role::Acceptor, &hello, &welcome);
+    talk.say_proofs(vec![proof], hello.lane).await?;
+    // The hello may have been delayed by any time. So it can prove that the dialer's clock is
+    // ahead, and never that it is behind. The dialer detects the latter from the welcome.
+    hello::check_node(&mine, &hello.id, hello.clock, now.min(hello.clock), local.max_drift)?;
+    let told = admit(&hello)?;
+    talk.say_members(told, |members| Handshake::Accepted { members }).await?;
+    let members = match talk.hear(MAX_MEMBERS_FRAME).await? {
+        Handshake::Confirm { members } => members,
+        other => return Err(out_of_turn(&other, "a confirmation")),
+    };
+
+    Ok(Peer {
+        outdated: local.outdated(secret, &hello, &welcome),
+        cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        level: hello.protocol,
+        profile: Profile::decode(&hello.more),
+        id: hello.id,
+        address: hello.address,
+        lane: hello.lane,
+        link: hello.link,
+        members,
+    })
+}
+
+impl Local {
+    /// The cluster name that the node prefers.
+    pub(crate) fn cluster(&self) -> &str {
+        self.clusters.first().map_or("", String::as_str)
+    }
+
+    fn identity(&self) -> Identity {
+        Identity {
+            level: self.level.load(Ordering::Acquire),
+            speaks: self.speaks.clone(),
+            clusters: self.clusters.clone(),
+            id: self.id.clone(),
+            address: self.address.clone(),
+            encrypts: self.encrypts,
+            more: self.profile.encode(),
+        }
+    }
+
+    /// Determines if a link uses an old secret or cluster name. `secret` is the index of its
+    /// secret.
+    fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> Outdated {
+        let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
+        Outdated { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
+    }
+}
+
+/// Estimates this node's clock at the moment when the peer made the welcome, which lies between our
+/// hello and now. The estimate is as close to the peer's clock as possible, so that a delay causes
+/// no refusal.
+fn our_clock_at(welcome: &Welcome, sent: Millis, round_trip: u64) -> Millis {
+    welcome.clock.clamp(sent, Millis(sent.0.saturating_add(round_trip)))
+}
+
+fn out_of_turn(heard: &Handshake, expected: &str) -> HandshakeError {
+    let heard = match heard {
+        Handshake::Hello(_) => "a hello",
+        Handshake::Welcome(_) => "a welcome",
+        Handshake::Prove { .. } => "a proof",
+        Handshake::Accepted { .. } => "the acceptance",
+        Handshake::Confirm { .. } => "a confirmation",
+        Handshake::Refuse(_) => "a refusal",
+        Handshake::Sealed { .. } => "an encrypted message",
+    };
+    Refusal::Garbled { what: format!("received {heard} instead of {expected}") }.into()
+}
+
+/// One side of a handshake, with the state of its connection.
+struct Talk<'a> {
+    stream: &'a mut dyn Stream,
+    /// The versions of the protocol that this side reads.
+    speaks: RangeInclusive<u16>,
+    /// True if this side has sent its first message, which begins with the magic bytes.
+    spoke: bool,
+    /// True if the first message of the other side has arrived.
+    heard: bool,
+    /// The process that the other side claims to be.
+    peer: Option<NodeId>,
+    /// True if the other side has proved that it knows a secret.
+    proved: bool,
+    /// Encryption, once both sides have a key.
+    cipher: Option<Cipher>,
+}
+
+impl<'a> Talk<'a> {
+    fn on(stream: &'a mut dyn Stream, speaks: RangeInclusive<u16>) -> Talk<'a> {
+        Talk { stream, speaks, spoke: false, heard: false, peer: None, proved: false, cipher: None }
+    }
+
+    async fn say(&mut self, message: &Handshake) -> io::Result<()> {
+        self.say_padded(message, 0).await
+    }
+
+    /// Sends proofs, padded to a full packet on the data lane. A path may pass small packets and
+    /// drop large ones. Without this test the link would come up, and stall at the first large
+    /// record.
+    async fn say_proofs(&mut self, proofs: Vec<Proof>, lane: Lane) -> io::Result<()> {
+        let least = if lane == Lane::Data { FULL_PACKET } else { 0 };
+        self.say_padded(&Handshake::Prove { proofs }, least).await
+    }
+
+    async fn say_padded(&mut self, message: &Handshake, least: usize) -> io::Result<()> {
+        let bytes = self.encoded(message, least);
+        self.spoke = true;
+        self.stream.write_all(&bytes).await?;
+        // TLS may hold back what the socket did not take at once.
+        self.stream.flush().await
+    }
+
+    /// Sends a message with as many of the members as fit into its frame, the first ones first. The
+    /// rest follows on the link.
+    async fn say_members(
+        &mut self,
+        mut members: Vec<Member>,
+        message: impl Fn(Vec<Member>) -> Handshake,
+    ) -> io::Result<()> {
+        let length = |message: &Handshake| {
+            let mut frame = Vec::new();
+            hello::encode_handshake(&mut frame, message);
+            frame.len()
+        };
+        // Halving takes few steps. The first member is this node itself, and is always sent.
+        while length(&message(members.clone())) > MAX_MEMBERS_FRAME - SEALED_BYTES
+            && members.len() > 1
+        {
+            members.truncate(members.len() / 2);
+        }
+        self.say(&message(members)).await
+    }
+
+    /// Encodes the next message, encrypted if both sides have a key. An encrypted message is padded
+    /// to `least` bytes.
+    fn encoded(&mut self, message: &Handshake, least: usize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        if let Some(cipher) = &mut self.cipher {
+            let mut frame = Vec::new();
+            hello::encode_handshake(&mut frame, message);
+            // Padded, so that the length does not tell what the message contains.
+            frame.resize(frame.len().max(least), 0);
+            let mut records = Vec::new();
+            cipher.sealer.seal(&frame, &mut records);
+            hello::encode_handshake(&mut bytes, &Handshake::Sealed { records });
+        } else if self.spoke {
+            hello::encode_handshake(&mut bytes, message);
+        } else {
+            // The very first message begins with the magic bytes.
+            hello::encode_opening(&mut bytes, message);
+        }
+        let sum = tombolo_wire::checksum(&bytes);
+        bytes.extend_from_slice(&sum.to_le_bytes());
+        bytes
+    }
+
+    /// Waits for the next message of the other side. A refusal is returned as an error.
+    async fn hear(&mut self, limit: usize) -> Result<Handshake, HandshakeError> {
+        let prefix = if self.heard { 0 } else { hello::MAGIC.len() };
+        let mut buffer = Vec::new();
+        let message = loop {
+            let frame = if self.heard {
+                tombolo_wire::split(&buffer, limit).map_err(Refusal::from)?
+            } else {
+                hello::split_opening(&buffer)?
+            };
+            if let Some((frame, length)) = frame {
+                let message = hello::decode_handshake(frame, &self.speaks);
+                // A node of another version may send no checksum, so do not wait for one before
+                // refusing the node.
+                if let Err(Refusal::Protocol { .. })
+                | Ok(Handshake::Refuse(Refusal::Protocol { .. })) = message
+                {
+                    break message?;
+                }
+                if buffer.len() == length + CHECKSUM_BYTES {
+                    let sum = tombolo_wire::checksum(&buffer[..length]);
+                    if buffer[length..] != sum.to_le_bytes() {
+                        return Err(Refusal::Damaged.into());
+                    }
+                    break message?;
+                }
+            }
+            // Ask for no byte beyond the handshake: later bytes belong to the lane's reader.
+            let missing = missing(&buffer, prefix) as u64;
+            if (&mut *self.stream).take(missing).read_buf(&mut buffer).await? == 0 {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            }
+        };
+        self.heard = true;
+        match self.opened(message)? {
+            Handshake::Refuse(refusal) => {
+                let peer = self.peer.clone();
+                Err(HandshakeError::RefusedByPeer { refusal, peer, proved: self.proved })
+            }
+            message => Ok(message),
+        }
+    }
+
+    /// Decrypts a message. Once both sides have a key, only a refusal is accepted unencrypted,
+    /// because the dialer may refuse the welcome that carries the key.
+    fn opened(&mut self, message: Handshake) -> Result<Handshake, HandshakeError> {
+        match (message, &mut self.cipher) {
+            (Handshake::Sealed { records }, Some(cipher)) => {
+                let clear = cipher.opener.open_all(&records)?;
+                // Padding may follow the frame.
+                let frame =
+                    tombolo_wire::split(&clear, MAX_MEMBERS_FRAME).map_err(Refusal::from)?;
+                Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame), &self.speaks)?)
+            }
+            // An attacker could have forged this unencrypted message, so its sender no longer
+            // counts as authenticated.
+            (message @ Handshake::Refuse(_), _) => {
+                self.proved = false;
+                Ok(message)
+            }
+            (message, None) => Ok(message),
+            (message, Some(_)) => Err(out_of_turn(&message, "an encrypted message")),
+        }
+    }
+
+    /// Ends the handshake. If this side refuses the link, it tells the other side first.
+    async fn end(mut self, result: Result<Peer, HandshakeError>) -> Result<Peer, HandshakeError> {
+        let Err(HandshakeError::Refused { refusal, .. }) = result else {
+            return result;
+        };
+        // The refusal stands, even if the other side does not read it.
+        _ = timeout(LINGER, self.refuse(&refusal)).await;
+        Err(HandshakeError::Refused { refusal, peer: self.peer })
+    }
+
+    async fn refuse(&mut self, refusal: &Refusal) -> io::Result<()> {
+        self.say(&Handshake::Refuse(refusal.clone())).await?;
+        self.stream.shutdown().await?;
+        // Closing a connection with unread bytes resets it, and the reset overtakes the refusal. So
+        // wait until the other side has read the refusal and closed.
+        let rest = &mut (&mut *self.stream).take(LINGER_BYTES);
+        tokio::io::copy(rest, &mut tokio::io::sink()).await?;
+        Ok(())
+    }
+}
+
+/// Returns the number of bytes to read next for the frame at offset `prefix`: the rest of its
+/// length prefix, or of its content and checksum.
+fn missing(buffer: &[u8], prefix: usize) -> usize {
+    let length = buffer.get(prefix..).and_then(|frame| frame.first_chunk::<LENGTH_BYTES>());
+    let rest = length.map_or(0, |length| u32::from_le_bytes(*length) as usize + CHECKSUM_BYTES);
+    (prefix + LENGTH_BYTES + rest).saturating_sub(buffer.len())
+}
+
+// MERGED: The settings that a node tells its peers in the handshake.
+
+/// The content of the field `more` of a hello or a welcome.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Profile {
+    /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
+    pub(crate) zone: Option<String>,
+    /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
+    pub(crate) strict_numbers: Vec<u8>,
+    /// True if the node has a data directory, and was built with strict tables.
+    pub(crate) can_keep_log: bool,
+    /// Hashes of the names of the resolvers that the node has for all tables.
+    pub(crate) functions: Vec<u32>,
+    /// True if the node has a data directory.
+    pub(crate) has_data_dir: bool,
+    /// True if the node has a discovery back-end, and may begin a cluster without
+    /// [`expect`](crate::NodeBuilder::expect).
+    pub(crate) lacks_expect: bool,
+    /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
+    pub(crate) failover_scope: FailoverScope,
+}
+
+impl Profile {
+    /// Returns true if the node counts its majority among the voters of the strict tables. Its
+    /// settings make database 0 strict, so it is of no use on a side that lacks those voters.
+    pub(crate) fn fails_over_with_voters(&self) -> bool {
+        self.failover_scope == FailoverScope::Cluster && self.strict_numbers.contains(&0)
+    }
+
+    /// Returns the first part of the zone. All nodes without a zone have the empty one.
+    pub(crate) fn site(&self) -> &str {
+        self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()
+    }
+
+    /// Returns the number for the name of a function.
+    pub(crate) fn number_of(function: &str) -> u32 {
+        tombolo_core::TableId::of(function).0 as u32
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("a vector takes any size")
+    }
+
+    /// Skips the fields that a later release has added.
+    pub(crate) fn decode(bytes: &[u8]) -> Profile {
+        postcard::from_bytes(bytes).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+//! Pauses of this process, after which the node is *behind* (rule 13).
+//!
+//! A running node gives signs of life: its tasks make their rounds, or it says that it is busy.
+//! After a long gap between two signs, the writers of its peers may have stopped waiting for it.
+
+use crate::clock::millis;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tombolo_core::{Incarnation, Millis};
+
+/// Milliseconds that a server needs after a pause to look at all its connections.
+const AFTERMATH: u64 = 250;
+
+/// The pauses of this process. All times are those of the steady clock.
+pub(crate) struct Pauses {
+    /// Time after which the node is behind. Each sign of life moves it on. It is 0 from the first
+    /// sign after a pause until the node has caught up.
+    current_until: AtomicU64,
+    /// Time before which input may date from a pause that is over.
+    old_before: AtomicU64,
+    /// The longest pause in milliseconds that does not make the node fall behind.
+    longest_unnoticed: AtomicU64,
+    state: Mutex<State>,
+    woken: Notify,
+    caught_up: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// Time by which the next sign of life is due. `None` before the first one.
+    due: Option<Millis>,
+    /// End of the latest pause, until the node has caught up.
+    woken: Option<Millis>,
+    /// Peers whose links have ended since the node was last known to be current.
+    lost: BTreeSet<Incarnation>,
+    has_ended: bool,
+}
+
+impl Default for Pauses {
+    fn default() -> Pauses {
+        Pauses {
+            current_until: AtomicU64::new(u64::MAX),
+            old_before: AtomicU64::new(0),
+            longest_unnoticed: AtomicU64::new(0),
+            state: Mutex::default(),
+            woken: Notify::new(),
+            caught_up: Notify::new(),
+        }
+    }
+}
+
+impl Pauses {
+    /// Returns true if the process has paused, and the node has not caught up since.
+    #[inline]
+    pub(crate) fn is_behind(&self, now: Millis) -> bool {
+        now.0 > self.current_until.load(Acquire)
+    }
+
+    /// Returns true if input that was found at `found` may have waited through a pause.
+    #[inline]
+    pub(crate) fn may_have_delayed(&self, found: Millis, now: Millis) -> bool {
+        self.is_behind(now) || found.0 < self.old_before.load(Acquire)
+    }
+
+    /// Returns the longest pause in milliseconds that does not make the node fall behind.
+    #[inline]
+    pub(crate) fn longest_unnoticed(&self) -> u64 {
+        self.longest_unnoticed.load(Acquire)
+    }
+
+    /// Notes a sign of life. The next one is due within `longest`.
+    pub(super) fn note_sign(&self, now: Millis, longest: Duration) {
+        let mut state = self.state.lock();
+        if state.has_ended {
+            return;
+        }
+        if state.due.is_some_and(|due| now > due) {
+            state.woken = Some(now);
+            self.woken.notify_one();
+        }
+        self.longest_unnoticed.store(millis(longest), Release);
+        state.due = state.due.max(Some(now.plus(millis(longest))));
+        self.publish(&mut state);
+    }
+
+    fn publish(&self, state: &mut State) {
+        let until = state.due.filter(|_| state.woken.is_none());
+        self.current_until.store(until.map_or(0, |until| until.0), Release);
+        if until.is_some() {
+            state.lost.clear();
+        }
+    }
+
+    /// Notes that the link to `peer` has ended. A pause may be the cause.
+    pub(super) fn note_lost(&self, peer: Incarnation) {
+        self.state.lock().lost.insert(peer);
+    }
+
+    /// Returns the peers whose links have ended since just before the pause.
+    pub(crate) fn lost(&self) -> BTreeSet<Incarnation> {
+        self.state.lock().lost.clone()
+    }
+
+    /// Waits until the node has to catch up, and returns the end of the latest pause. Only one task
+    /// may wait.
+    pub(crate) async fn woken(&self) -> Millis {
+        loop {
+            if let Some(woken) = self.state.lock().woken {
+                return woken;
+            }
+            self.woken.notified().await;
+        }
+    }
+
+    /// Notes that the node has caught up with the pause that ended at `woken`. After a later pause
+    /// it stays behind.
+    pub(crate) fn note_caught_up(&self, woken: Millis, now: Millis) {
+        let mut state = self.state.lock();
+        // A missed sign of life is a further pause, which the next sign will report.
+        if state.woken != Some(woken) || state.due.is_none_or(|due| now > due) {
+            return;
+        }
+        state.woken = None;
+        // In this order, so that no reader finds old input to be new.
+        self.old_before.store(now.plus(AFTERMATH).0, Release);
+        self.publish(&mut state);
+        drop(state);
+        self.caught_up.notify_waiters();
+    }
+
+    /// Returns a future that resolves when the node has caught up, from this call on.
+    pub(crate) fn caught_up(&self) -> impl Future<Output = ()> {
+        self.caught_up.notified()
+    }
+
+    /// Ends all waits. A node that has stopped gives no signs of life, and never catches up.
+    pub(super) fn end(&self) {
+        *self.state.lock() = State { has_ended: true, ..State::default() };
+        self.current_until.store(u64::MAX, Release);
+        self.caught_up.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONGEST: Duration = Duration::from_millis(600);
+
+    /// Returns the state after signs of life at these times.
+    fn after(signs: &[u64]) -> Pauses {
+        let pauses = Pauses::default();
+        signs.iter().for_each(|at| pauses.note_sign(Millis(*at), LONGEST));
+        pauses
+    }
+
+    #[test]
+    fn a_node_is_behind_even_before_its_first_sign_after_a_pause() {
+        let pauses = after(&[1_000, 1_600]);
+        assert!(!pauses.is_behind(Millis(2_200)));
+        assert!(pauses.is_behind(Millis(2_201)));
+        pauses.end();
+        assert!(!pauses.is_behind(Millis(9_000)));
+    }
+
+    #[test]
+    fn a_pause_during_the_catching_up_needs_its_own() {
+        let pauses = after(&[1_000, 2_000, 3_000]);
+        pauses.note_caught_up(Millis(2_000), Millis(3_001));
+        assert!(pauses.is_behind(Millis(3_001)));
+        pauses.note_caught_up(Millis(3_000), Millis(3_002));
+        assert!(!pauses.is_behind(Millis(3_002)));
+    }
+
+    #[test]
+    fn only_input_from_before_the_aftermath_of_a_pause_is_old() {
+        let pauses = after(&[1_000, 2_000]);
+        pauses.note_caught_up(Millis(2_000), Millis(2_000));
+        let now = Millis(2_000 + AFTERMATH);
+        assert!(pauses.may_have_delayed(Millis(900), now));
+        assert!(pauses.may_have_delayed(Millis(2_001), now));
+        assert!(!pauses.may_have_delayed(now, now));
+    }
+}

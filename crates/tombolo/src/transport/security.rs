@@ -1,0 +1,157 @@
+//! Security of a link: by the shared secret, or by certificates. All that differs between the two
+//! is here.
+//!
+//! A node with certificates does the [handshake](crate::transport::handshake) inside of TLS, as if
+//! the nodes had no secret. Without certificates, the handshake proves the secret and exchanges the
+//! keys of a [Noise](crate::transport::noise) cipher.
+//!
+//! A node that has both accepts either and dials with the secret. So a running cluster gets its
+//! certificates node by node, and then gives up the secret in the same way.
+
+use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
+use super::noise::{self, Cipher, Forged};
+use tokio::time::timeout;
+use tombolo_core::Member;
+use tombolo_platform::net::Stream;
+use tombolo_status::CertificateStatus;
+use tombolo_wire::hello::{Hello, Lane, Refusal};
+
+/// First byte that a TLS client sends. A node without the feature `tls` checks for it too, to
+/// explain the refusal.
+const FIRST_BYTE_OF_TLS: u8 = 0x16;
+
+/// A connection after its handshake, with both directions of its encryption if it has one.
+pub(crate) type Connection = (Stream, Option<(Sealer, Opener)>);
+
+/// The encrypting direction of a connection.
+pub(crate) enum Sealer {
+    Noise(noise::Sealer),
+    #[cfg(feature = "tls")]
+    Tls(tombolo_tls::Sealer),
+}
+
+/// The decrypting direction of a connection.
+pub(crate) enum Opener {
+    Noise(noise::Opener),
+    #[cfg(feature = "tls")]
+    Tls(tombolo_tls::Opener),
+}
+
+impl Sealer {
+    /// Encrypts `clear`, and appends the resulting records to `sealed`.
+    pub(crate) fn seal(&mut self, clear: &[u8], sealed: &mut Vec<u8>) {
+        match self {
+            Sealer::Noise(sealer) => sealer.seal(clear, sealed),
+            #[cfg(feature = "tls")]
+            Sealer::Tls(sealer) => sealer.seal(clear, sealed),
+        }
+    }
+}
+
+impl Opener {
+    /// Decrypts the complete records at the front of `sealed`. Appends their content to the first
+    /// `end` bytes of `clear`, which grows if it has to. Returns the number of bytes to remove from
+    /// `sealed`.
+    pub(crate) fn open(
+        &mut self,
+        sealed: &[u8],
+        clear: &mut Vec<u8>,
+        end: &mut usize,
+    ) -> Result<usize, Forged> {
+        match self {
+            Opener::Noise(opener) => {
+                let mut opened = 0;
+                while let Some(length) = opener.open(&sealed[opened..], clear, end)? {
+                    opened += length;
+                }
+                Ok(opened)
+            }
+            // rustls keeps an incomplete record itself.
+            #[cfg(feature = "tls")]
+            Opener::Tls(opener) => {
+                opener.open(sealed, clear, end).map(|()| sealed.len()).map_err(|_| Forged)
+            }
+        }
+    }
+}
+
+/// Makes a lane of a connection that this node opened; see [`crate::transport::handshake::dial`].
+pub(crate) async fn dial(
+    mut stream: Stream,
+    local: &Local,
+    lane: Lane,
+    link: u64,
+    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+) -> Result<(Connection, Peer), HandshakeError> {
+    // A node that has a secret dials with it, even while the cluster changes to certificates.
+    #[cfg(feature = "tls")]
+    if let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) {
+        let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;
+        let mut stream = connecting.map_err(|_| HandshakeError::Timeout)??;
+        let peer =
+            handshake::dial(TIME_LIMIT, &mut stream, &within_tls(local), lane, link, confirm)
+                .await?;
+        return Ok(by_certificate(stream, peer));
+    }
+    let peer = handshake::dial(TIME_LIMIT, &mut stream, local, lane, link, confirm).await?;
+    Ok(by_secret(stream, peer))
+}
+
+/// Makes a lane of a connection that another node opened; see
+/// [`crate::transport::handshake::accept`].
+pub(crate) async fn accept(
+    mut stream: Stream,
+    local: &Local,
+    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+) -> Result<(Connection, Peer), HandshakeError> {
+    // The first byte tells which handshake it is. Peeking leaves it for that handshake to read.
+    let first = timeout(TIME_LIMIT, stream.peek()).await.map_err(|_| HandshakeError::Timeout)??;
+    let is_tls = first == Some(FIRST_BYTE_OF_TLS);
+    #[cfg(feature = "tls")]
+    if let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) {
+        let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
+        let mut stream = accepting.map_err(|_| HandshakeError::Timeout)??;
+        let peer = handshake::accept(TIME_LIMIT, &mut stream, &within_tls(local), admit).await?;
+        return Ok(by_certificate(stream, peer));
+    }
+    let accepted = handshake::accept(TIME_LIMIT, &mut stream, local, admit).await;
+    // If the other side uses TLS and this node does not, the refusal has already told it so.
+    let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
+    Ok(by_secret(stream, peer))
+}
+
+/// Describes the certificate that this node shows to other nodes, and their authority.
+#[cfg(feature = "tls")]
+pub(crate) fn certificates(local: &Local) -> Vec<CertificateStatus> {
+    let ends = local.certificate.iter().flat_map(|it| it.ends());
+    tombolo_tls::statuses("nodes", ends.collect())
+}
+
+#[cfg(not(feature = "tls"))]
+pub(crate) fn certificates(_: &Local) -> Vec<CertificateStatus> {
+    Vec::new()
+}
+
+/// Settings for a handshake inside of TLS: certificates have proved already what a secret would.
+#[cfg(feature = "tls")]
+fn within_tls(local: &Local) -> Local {
+    Local { secrets: vec![tombolo_wire::hello::Secret::none()], encrypts: false, ..local.clone() }
+}
+
+fn no_certificate() -> HandshakeError {
+    let why = "the other node uses certificates, and this node has none: set --link-cert";
+    HandshakeError::Tls(why.to_owned())
+}
+
+fn by_secret(stream: Stream, mut peer: Peer) -> (Connection, Peer) {
+    let cipher = peer.cipher.take();
+    let both =
+        cipher.map(|Cipher { sealer, opener }| (Sealer::Noise(sealer), Opener::Noise(opener)));
+    ((stream, both), peer)
+}
+
+#[cfg(feature = "tls")]
+fn by_certificate(stream: tokio_rustls::TlsStream<Stream>, peer: Peer) -> (Connection, Peer) {
+    let (stream, sealer, opener) = tombolo_tls::split(stream);
+    ((stream, Some((Sealer::Tls(sealer), Opener::Tls(opener)))), peer)
+}

@@ -1,0 +1,858 @@
+//! The packets that wait for one connection, and the order in which they leave.
+//!
+//! All tables and the Raft group share the data connection of a link. Suppose that a job writes
+//! 50 MB into the table `cache`, and that the link carries 20 Mbit/s. In a single queue, the
+//! renewal of a lease in the table `rooms` would wait behind the cache for seconds.
+//!
+//! So the queue is split into *flows* ([`FlowId`]), each of them first-in first-out. The flows take
+//! turns, with about the same number of bytes in each turn. A packet that exceeds a turn is cut
+//! into [`Fragment`]s, so a large value delays only its own flow. As in FQ-CoDel (RFC 8290), a flow
+//! that was idle need not wait for a complete round, and an overflow hits the longest flow.
+//!
+//! *Messages* belong to no flow. They are the small frames that steer replication: table
+//! configurations, drops, attachments, acknowledgements, routes, pings and the start of a sync.
+//!
+//! # Invariants
+//!
+//! The protocol relies on these orders, and on no others:
+//!
+//! 1. Messages keep their order. For example, `Join` follows the `Declare` of every table.
+//! 2. Nothing overtakes a message. So ops follow the `Declare` and the `Attach` of their table, and
+//!    the chunks of a sync follow its `Begin`.
+//! 3. A flow keeps its order. The ops, requests and replies of a table are one flow, so a request
+//!    follows the earlier writes of its sender, and a reply follows the write that it names.
+//! 4. A piece of a sync follows the earlier ops of its table. The piece may contain their results,
+//!    but only an op says what its write replaced, which the peer's conflict log needs.
+//! 5. A pong follows the earlier ops of all tables. If ops were dropped instead, no pong is sent
+//!    until their table has told the peer about the gap.
+//!
+//! Ops and messages may overtake the pieces of a sync of their own table. For the peer that is the
+//! same as a sync from a third node, which runs beside this node's ops all the time.
+
+use bytes::Bytes;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use tombolo_core::TableId;
+use tombolo_wire::{Fragment, LARGE_PACKET, packet_size};
+
+/// Bytes of ops that may wait for a peer in all tables together, besides
+/// [`SendQueue::allowance`]. Beyond it, the ops of the table with the longest backlog are dropped,
+/// and a sync makes up for them (the rule "slow peers").
+pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
+
+/// Bytes that may wait for a peer and cannot be dropped. A healthy peer stays far below this limit.
+pub(super) const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
+
+/// Bytes that a flow may always send in one turn. A packet up to this size is never fragmented.
+pub(crate) const MIN_TURN: usize = 16 * 1024;
+
+/// Largest fragment in bytes. It fits into the receiver's usual input buffer.
+const MAX_FRAGMENT: usize = 32 * 1024;
+
+/// Number of pongs that may wait for ops. A further pong replaces the newest, which it implies.
+const MAX_WAITING_PONGS: usize = 16;
+
+/// Number of empty buffers that are kept for new flows, and how many of them may be large.
+const MAX_SPARE_BUFFERS: usize = 32;
+const MAX_LARGE_SPARE_BUFFERS: usize = 2;
+
+/// A sequence of packets that keep their order, and share a connection fairly with other flows.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum FlowId {
+    /// The ops, requests and replies of a table. Only these flows are dropped in an overflow.
+    Ops(TableId),
+    /// The chunks and the end of a sync response.
+    Sync(TableId),
+    /// Entries and snapshots of the Raft log.
+    #[cfg(feature = "strict")]
+    RaftLog,
+    /// The requests to the leader of a strict table.
+    #[cfg(feature = "strict")]
+    StrictRequests(TableId),
+    /// The replies of the Raft leader, which need no order. Large ones must not delay small ones.
+    #[cfg(feature = "strict")]
+    StrictReplies { are_large: bool },
+    /// The parts of a table that an operator reads from another node.
+    Dump,
+}
+
+/// Statistics of the ops that were queued.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Tally {
+    /// Number of records that were queued, including dropped ones.
+    pub(crate) queued: u64,
+    /// Number of overflows.
+    pub(crate) overflows: u64,
+}
+
+/// The waiting packets of one flow.
+#[derive(Default)]
+struct Flow {
+    /// The rest of the packet that is being fragmented. It is never dropped, because the peer has
+    /// the beginning.
+    rest: Bytes,
+    /// The number by which the peer knows the packet of `rest`.
+    rest_number: u64,
+    /// The complete packets behind `rest`.
+    packets: Packets,
+    /// The position after the last byte. Each queued byte advances it by one.
+    ///
+    /// Invariant: a new flow begins at or after the `end` of every earlier flow. So a position
+    /// that was passed stays passed, although an empty flow is removed and created anew.
+    end: u64,
+    /// For the flow of a sync: the position that the ops of its table must have passed.
+    after_ops: u64,
+    /// True from an overflow until the flow has had its last turn. New packets are dropped.
+    has_overflowed: bool,
+}
+
+impl Flow {
+    fn len(&self) -> usize {
+        self.rest.len() + self.packets.len()
+    }
+
+    /// Moves up to `share` bytes to `out`. `fragmented` counts the packets that had to be cut.
+    fn take_turn(&mut self, share: usize, fragmented: &mut u64, out: &mut Packets) {
+        if self.rest.is_empty() {
+            if self.packets.len() <= share {
+                return out.append(&mut self.packets);
+            }
+            let front = self.packets.split_front(share);
+            if front.len() <= share {
+                return out.push_bytes(front);
+            }
+            *fragmented += 1;
+            self.rest_number = *fragmented;
+            self.rest = front;
+        }
+        let turn = self.rest.split_to(share.min(self.rest.len()));
+        for bytes in turn.chunks(MAX_FRAGMENT) {
+            out.encode(|frame| Fragment { packet: self.rest_number, bytes }.encode(frame));
+        }
+    }
+}
+
+/// The reply to a ping, which waits for the ops that were queued before it.
+struct WaitingPong {
+    sent: u64,
+    /// The tables whose ops have yet to pass these positions.
+    after_ops: Vec<(TableId, u64)>,
+}
+
+/// The order in which flows are served. Flows that have not had a turn yet alternate with the
+/// others, so that neither group can starve the other.
+#[derive(Default)]
+struct Turns {
+    new: VecDeque<FlowId>,
+    backlogged: VecDeque<FlowId>,
+    was_new: bool,
+}
+
+impl Turns {
+    fn next(&mut self) -> Option<FlowId> {
+        self.was_new = !self.new.is_empty() && (!self.was_new || self.backlogged.is_empty());
+        if self.was_new { self.new.pop_front() } else { self.backlogged.pop_front() }
+    }
+}
+
+/// Everything that waits for one connection.
+#[derive(Default)]
+pub(super) struct SendQueue {
+    messages: Packets,
+    /// Invariant: each flow has bytes or has overflowed, and is listed exactly once in `turns`.
+    flows: BTreeMap<FlowId, Flow>,
+    turns: Turns,
+    /// Buffers of removed flows, so that a new flow needs no allocation.
+    spare_buffers: Vec<Packets>,
+    pongs: VecDeque<WaitingPong>,
+    /// Bytes that were ever queued in flows.
+    pushed: u64,
+    /// Bytes that wait in all flows.
+    flow_bytes: usize,
+    /// The part of `flow_bytes` that an overflow can drop.
+    droppable_bytes: usize,
+    /// Size of the largest packet of a flow since the queue had nothing to send.
+    largest_packet: usize,
+    /// Number of packets that were ever fragmented.
+    fragmented: u64,
+    /// The tables that take ops again after an overflow, until [`SendQueue::take_resumed`].
+    resumed: Vec<TableId>,
+    /// Number of overflows for which [`SendQueue::note_announced`] has not been called.
+    unannounced_gaps: usize,
+    tally: Tally,
+}
+
+/// Queueing.
+impl SendQueue {
+    /// Queues a packet that cannot be dropped, in a `flow` or else as a message. Returns the length
+    /// of its frame, or `None` if too many bytes wait already.
+    pub(super) fn push(
+        &mut self,
+        flow: Option<FlowId>,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<usize> {
+        debug_assert!(!matches!(flow, Some(FlowId::Ops(_))), "ops go through `push_ops`");
+        if self.exceeds_undroppable(UNDROPPABLE_LIMIT + self.allowance()) {
+            return None;
+        }
+        let Some(id) = flow else { return Some(self.messages.encode(encode)) };
+        let after_ops = match id {
+            FlowId::Sync(table) => self.flows.get(&FlowId::Ops(table)).map_or(0, |ops| ops.end),
+            _ => 0,
+        };
+        let flow = self.open_flow(id);
+        let frame_length = flow.packets.encode(encode);
+        let length = tombolo_wire::PACKET_HEAD + frame_length;
+        flow.end += length as u64;
+        flow.after_ops = after_ops;
+        self.pushed += length as u64;
+        self.flow_bytes += length;
+        self.largest_packet = self.largest_packet.max(length);
+        Some(frame_length)
+    }
+
+    /// Queues a packet with the ops of `count` records of a table, or with a request or a reply.
+    pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
+        self.tally.queued += count;
+        let flow = self.open_flow(FlowId::Ops(table));
+        // The peer has to sync after the overflow, which also brings these ops.
+        if flow.has_overflowed {
+            return;
+        }
+        let length = packet.len();
+        flow.packets.push(packet);
+        flow.end += length as u64;
+        self.pushed += length as u64;
+        self.flow_bytes += length;
+        self.droppable_bytes += length;
+        self.largest_packet = self.largest_packet.max(length);
+        while self.droppable_bytes > OPS_LIMIT + self.allowance() {
+            self.drop_longest_ops();
+        }
+    }
+
+    /// Queues the reply to the ping that was `sent` at that time, behind all ops that wait.
+    pub(super) fn push_pong(&mut self, sent: u64) {
+        if self.unannounced_gaps > 0 {
+            return;
+        }
+        let ends = self.flows.iter().filter_map(|(id, flow)| match id {
+            FlowId::Ops(table) => Some((*table, flow.end)),
+            _ => None,
+        });
+        let after_ops: Vec<(TableId, u64)> = ends.collect();
+        if after_ops.is_empty() {
+            // If too many messages wait, the next message ends the link.
+            let _ = self.push(None, |out| tombolo_wire::encode_pong(out, sent));
+            return;
+        }
+        self.pongs.truncate(MAX_WAITING_PONGS - 1);
+        self.pongs.push_back(WaitingPong { sent, after_ops });
+    }
+
+    fn open_flow(&mut self, id: FlowId) -> &mut Flow {
+        self.flows.entry(id).or_insert_with(|| {
+            self.turns.new.push_back(id);
+            let packets = self.spare_buffers.pop().unwrap_or_default();
+            Flow { packets, end: self.pushed, ..Flow::default() }
+        })
+    }
+
+    /// Returns the bytes by which the limits are raised. A large packet needs room for itself, and
+    /// for the ops that pile up while the peer receives and applies it.
+    fn allowance(&self) -> usize {
+        2 * self.largest_packet
+    }
+
+    /// Drops all waiting ops of one table. If one op is missing, a sync is needed anyway.
+    #[cold]
+    fn drop_longest_ops(&mut self) {
+        let of_ops = self.flows.iter_mut().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
+        let longest = of_ops.map(|(_, flow)| flow).max_by_key(|flow| flow.packets.len());
+        let flow = longest.expect("droppable bytes are in a flow of ops");
+        let dropped = mem::take(&mut flow.packets).len();
+        flow.has_overflowed = true;
+        self.flow_bytes -= dropped;
+        self.droppable_bytes -= dropped;
+        self.pongs.clear();
+        self.unannounced_gaps += 1;
+        self.tally.overflows += 1;
+    }
+}
+
+/// Sending.
+impl SendQueue {
+    /// Moves all messages and about `budget` bytes of the flows to `out`. Moves nothing only if the
+    /// queue [is empty](SendQueue::is_empty) afterwards.
+    pub(super) fn fill(&mut self, out: &mut Packets, budget: usize) {
+        out.append(&mut self.messages);
+        let mut left = budget;
+        while left > 0
+            && let Some(id) = self.turns.next()
+        {
+            // On a fast link everything fits, and no packet is looked at.
+            let share = if self.flow_bytes <= left { left } else { budget / self.flows.len() };
+            left = left.saturating_sub(self.serve(id, share.min(left).max(MIN_TURN), out));
+        }
+        self.release_pongs(out);
+        if out.is_empty() {
+            debug_assert!(self.is_empty() && self.flow_bytes + self.droppable_bytes == 0);
+            self.largest_packet = 0;
+        }
+    }
+
+    /// Gives a flow its turn, and returns the number of bytes that have left the flow.
+    fn serve(&mut self, id: FlowId, share: usize, out: &mut Packets) -> usize {
+        if let FlowId::Sync(table) = id
+            && !self.have_ops_passed(table, self.flows[&id].after_ops)
+        {
+            self.turns.backlogged.push_back(id);
+            return 0;
+        }
+        let flow = self.flows.get_mut(&id).expect("a flow with a turn exists");
+        let length_before = flow.len();
+        let complete_before = flow.packets.len();
+        flow.take_turn(share, &mut self.fragmented, out);
+        let taken = length_before - flow.len();
+        self.flow_bytes -= taken;
+        if let FlowId::Ops(_) = id {
+            self.droppable_bytes -= complete_before - flow.packets.len();
+        }
+        if flow.len() > 0 {
+            self.turns.backlogged.push_back(id);
+        } else {
+            self.close_flow(id);
+        }
+        taken
+    }
+
+    fn close_flow(&mut self, id: FlowId) {
+        let mut flow = self.flows.remove(&id).expect("a flow is closed once");
+        if let FlowId::Ops(table) = id
+            && flow.has_overflowed
+        {
+            self.resumed.push(table);
+        }
+        if self.spare_buffers.len() >= MAX_LARGE_SPARE_BUFFERS {
+            flow.packets.shrink();
+        }
+        if self.spare_buffers.len() < MAX_SPARE_BUFFERS {
+            self.spare_buffers.push(flow.packets);
+        }
+    }
+
+    /// Returns true if the ops of `table` before `position` have left the queue, or were dropped.
+    fn have_ops_passed(&self, table: TableId, position: u64) -> bool {
+        let ops = self.flows.get(&FlowId::Ops(table));
+        // After an overflow, the dropped bytes lie behind an unfinished packet, not before it.
+        let is_unfinished = |ops: &Flow| ops.has_overflowed && !ops.rest.is_empty();
+        ops.is_none_or(|ops| !is_unfinished(ops) && ops.end - ops.len() as u64 >= position)
+    }
+
+    fn release_pongs(&mut self, out: &mut Packets) {
+        while let Some(mut pong) = self.pongs.pop_front() {
+            while let Some((table, end)) = pong.after_ops.last()
+                && self.have_ops_passed(*table, *end)
+            {
+                pong.after_ops.pop();
+            }
+            if !pong.after_ops.is_empty() {
+                return self.pongs.push_front(pong);
+            }
+            out.encode(|frame| tombolo_wire::encode_pong(frame, pong.sent));
+        }
+    }
+
+    /// Returns true if [`SendQueue::take_resumed`] would return a table.
+    pub(super) fn has_resumed(&self) -> bool {
+        !self.resumed.is_empty()
+    }
+
+    /// Returns the tables that take ops again after an overflow. The caller must tell the peer of
+    /// each gap, and then call [`SendQueue::note_announced`].
+    pub(super) fn take_resumed(&mut self) -> Vec<TableId> {
+        mem::take(&mut self.resumed)
+    }
+
+    /// Notes that messages are queued which tell the peer of this number of `gaps`.
+    pub(super) fn note_announced(&mut self, gaps: usize) {
+        self.unannounced_gaps -= gaps;
+    }
+
+    /// Frees the large buffers of an empty queue.
+    pub(super) fn shrink(&mut self) {
+        debug_assert!(self.is_empty());
+        self.messages.shrink();
+        self.spare_buffers.truncate(MAX_LARGE_SPARE_BUFFERS);
+        self.spare_buffers.iter_mut().for_each(Packets::shrink);
+        self.turns = Turns::default();
+    }
+}
+
+/// Measures.
+impl SendQueue {
+    /// Returns the number of bytes that wait.
+    pub(super) fn len(&self) -> usize {
+        self.messages.len() + self.flow_bytes
+    }
+
+    /// Returns true if [`SendQueue::fill`] has nothing to do.
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.flows.is_empty()
+    }
+
+    /// Returns true if more than `limit` bytes wait that are not ops. The unfinished packets of ops
+    /// cannot be dropped either, but each table has at most one.
+    pub(super) fn exceeds_undroppable(&self, limit: usize) -> bool {
+        let bytes = self.len() - self.droppable_bytes;
+        let of_ops = || self.flows.iter().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
+        bytes > limit && bytes - of_ops().map(|(_, flow)| flow.rest.len()).sum::<usize>() > limit
+    }
+
+    /// Returns the number of bytes that wait in one flow.
+    pub(super) fn backlog(&self, id: FlowId) -> usize {
+        self.flows.get(&id).map_or(0, Flow::len)
+    }
+
+    /// Returns each flow with the number of bytes that wait in it.
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (FlowId, usize)> {
+        self.flows.iter().map(|(id, flow)| (*id, flow.len()))
+    }
+
+    /// Returns true if at least an average share of the waiting ops belongs to `table`.
+    pub(super) fn is_heavy_user(&self, table: TableId) -> bool {
+        self.backlog(FlowId::Ops(table)) * self.flows.len() >= self.droppable_bytes.max(1)
+    }
+
+    pub(super) fn tally(&self) -> Tally {
+        self.tally
+    }
+}
+
+// MERGED: Packets that wait for a socket. Small ones are copied into one buffer, large ones are
+// shared.
+
+/// Capacity beyond which a buffer is freed once it is empty.
+const KEPT_CAPACITY: usize = 1024 * 1024;
+
+/// Capacity that a buffer keeps however little of it is used.
+const SMALL_CAPACITY: usize = 16 * 1024;
+
+/// Number of times in a row that a larger buffer may be filled to less than an eighth.
+const UNDERUSED: u8 = 64;
+
+/// Number of bytes from which a system call of their own costs less than copying them.
+const WORTH_A_WRITE: usize = 64 * 1024;
+
+/// A packet that can be queued for several peers.
+pub(crate) enum Packet<'a> {
+    /// Each queue makes a copy.
+    Copied(Cow<'a, [u8]>),
+    /// All queues hold the same bytes.
+    Shared(Bytes),
+}
+
+impl<'a> From<Cow<'a, [u8]>> for Packet<'a> {
+    fn from(bytes: Cow<'a, [u8]>) -> Packet<'a> {
+        match bytes {
+            Cow::Owned(bytes) if bytes.len() > LARGE_PACKET => Packet::Shared(bytes.into()),
+            bytes => Packet::Copied(bytes),
+        }
+    }
+}
+
+impl Packet<'_> {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Packet::Copied(bytes) => bytes.len(),
+            Packet::Shared(bytes) => bytes.len(),
+        }
+    }
+}
+
+/// A queue of bytes: those of `parts`, followed by those of `tail`.
+#[derive(Default)]
+pub(super) struct Packets {
+    parts: VecDeque<Bytes>,
+    /// Total length of `parts`.
+    in_parts: usize,
+    tail: Vec<u8>,
+    /// Number of bytes at the start of `tail` that were consumed.
+    consumed: usize,
+    /// Number of times in a row that `tail` was far too large.
+    underused: u8,
+}
+
+impl Packets {
+    pub(super) fn len(&self) -> usize {
+        self.in_parts + self.tail.len() - self.consumed
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(super) fn push(&mut self, packet: &Packet<'_>) {
+        match packet {
+            Packet::Copied(bytes) => self.tail.extend_from_slice(bytes),
+            Packet::Shared(bytes) => self.push_part(bytes.clone()),
+        }
+    }
+
+    /// Appends packets that [`Packets::split_front`] has returned.
+    pub(super) fn push_bytes(&mut self, bytes: Bytes) {
+        if bytes.len() < WORTH_A_WRITE {
+            self.tail.extend_from_slice(&bytes);
+        } else {
+            self.push_part(bytes);
+        }
+    }
+
+    /// Removes complete packets from the front, with at most `limit` bytes in all. If the first
+    /// packet is longer than that, removes only that packet.
+    ///
+    /// The queue must not be empty, and [`Packets::consume`] must not have been called on it.
+    pub(super) fn split_front(&mut self, limit: usize) -> Bytes {
+        if self.parts.is_empty() {
+            // The tail becomes a part. Otherwise it would grow for as long as it is never empty.
+            self.push_part(Bytes::new());
+        }
+        let part = self.parts.front_mut().expect("the queue is not empty");
+        let mut end = 0;
+        while let Some(size) = packet_size(&part[end..]).expect("a part has complete packets")
+            && (end == 0 || end + size <= limit)
+        {
+            end += size;
+        }
+        let front = part.split_to(end);
+        if part.is_empty() {
+            self.parts.pop_front();
+        }
+        self.in_parts -= end;
+        front
+    }
+
+    /// Appends a packet with the frames that `encode` writes. Returns their length.
+    pub(super) fn encode(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+        tombolo_wire::packet(&mut self.tail, encode)
+    }
+
+    /// Moves all bytes of `other`, none of which were consumed, to the end.
+    pub(super) fn append(&mut self, other: &mut Packets) {
+        if self.is_empty() && !other.is_empty() {
+            // Writers wait for the lock of a lane's queue, so the buffers are swapped, not copied.
+            return std::mem::swap(self, other);
+        }
+        other.parts.drain(..).for_each(|part| self.push_part(part));
+        other.in_parts = 0;
+        self.tail.extend_from_slice(&other.tail);
+        // Also if it was empty, or a queue that is no longer used would keep its room.
+        other.clear_tail();
+    }
+
+    fn push_part(&mut self, part: Bytes) {
+        let tail = Bytes::from(std::mem::take(&mut self.tail));
+        for part in [tail.slice(std::mem::take(&mut self.consumed)..), part] {
+            if !part.is_empty() {
+                self.in_parts += part.len();
+                self.parts.push_back(part);
+            }
+        }
+    }
+
+    /// Returns some of the first bytes; none only if the queue is empty.
+    pub(super) fn front(&self) -> &[u8] {
+        self.parts.front().map_or(&self.tail[self.consumed..], |part| part)
+    }
+
+    /// Removes `count` bytes of those that [`Packets::front`] returned.
+    pub(super) fn consume(&mut self, count: usize) {
+        if let Some(part) = self.parts.front_mut() {
+            self.in_parts -= count;
+            bytes::Buf::advance(part, count);
+            if part.is_empty() {
+                self.parts.pop_front();
+            }
+            return;
+        }
+        self.consumed += count;
+        if self.consumed == self.tail.len() {
+            self.clear_tail();
+        }
+    }
+
+    /// Frees the buffers of an empty queue, unless they are small.
+    pub(super) fn shrink(&mut self) {
+        let capacity = self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>();
+        if self.is_empty() && capacity > SMALL_CAPACITY {
+            *self = Packets::default();
+        }
+    }
+
+    fn clear_tail(&mut self) {
+        let is_underused = self.tail.capacity() > SMALL_CAPACITY.max(8 * self.tail.len());
+        self.underused = if is_underused { self.underused + 1 } else { 0 };
+        self.consumed = 0;
+        self.tail.clear();
+        if self.tail.capacity() > KEPT_CAPACITY || self.underused == UNDERUSED {
+            self.tail = Vec::new();
+            self.underused = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tombolo_wire::{PACKET_HEAD, packet, split_packet};
+
+    const CACHE: TableId = TableId(1);
+    const ROOMS: TableId = TableId(2);
+
+    /// The kind of a pong. The packets of the tests have letters in its place.
+    const PONG: u8 = 10;
+
+    /// Returns a function that writes a frame of the kind `label`, for a packet of `size` bytes.
+    fn frame(label: u8, size: usize) -> impl FnOnce(&mut Vec<u8>) {
+        move |out| {
+            let length = size - PACKET_HEAD - 4;
+            out.extend_from_slice(&(length as u32).to_le_bytes());
+            out.extend_from_slice(&vec![label; length]);
+        }
+    }
+
+    fn ops(label: u8, size: usize) -> Packet<'static> {
+        let mut bytes = Vec::new();
+        packet(&mut bytes, frame(label, size));
+        Packet::from(std::borrow::Cow::Owned(bytes))
+    }
+
+    /// A queue, and a peer that reads it over a thin link.
+    #[derive(Default)]
+    struct Wire {
+        queue: SendQueue,
+        incomplete: BTreeMap<u64, Vec<u8>>,
+        /// The labels of the complete packets, in the order of their arrival.
+        arrived: Vec<u8>,
+        bytes: usize,
+    }
+
+    impl Wire {
+        fn push_ops(&mut self, table: TableId, label: u8, count: usize, size: usize) {
+            let packet = ops(label, size);
+            (0..count).for_each(|_| self.queue.push_ops(table, &packet, 1));
+        }
+
+        fn step(&mut self) {
+            let mut out = Packets::default();
+            self.queue.fill(&mut out, MIN_TURN);
+            self.bytes += out.len();
+            while !out.is_empty() {
+                let (frames, size) = split_packet(out.front()).unwrap().unwrap();
+                self.receive(&frames[4..]);
+                out.consume(size);
+            }
+        }
+
+        fn receive(&mut self, frame: &[u8]) {
+            let Some(fragment) = Fragment::decode(frame).unwrap() else {
+                return self.arrived.push(frame[0]);
+            };
+            let bytes = self.incomplete.entry(fragment.packet).or_default();
+            bytes.extend_from_slice(fragment.bytes);
+            if let Some((frames, _)) = split_packet(bytes).unwrap() {
+                self.arrived.push(frames[4]);
+            }
+        }
+
+        /// Returns the number of bytes that pass until a packet with this label has arrived.
+        fn bytes_until(&mut self, label: u8) -> usize {
+            self.bytes = 0;
+            while !self.arrived.contains(&label) {
+                assert!(!self.queue.is_empty(), "{label} is lost");
+                self.step();
+            }
+            self.bytes
+        }
+
+        fn drain(&mut self) -> &[u8] {
+            while !self.queue.is_empty() {
+                self.step();
+            }
+            &self.arrived
+        }
+    }
+
+    #[test]
+    fn a_small_write_passes_many_ops_or_one_large_value_of_other_tables() {
+        for (tables, count, size) in [(1, 2_000, 1_000), (1, 1, 2_000_000), (40, 1, 100_000)] {
+            let mut wire = Wire::default();
+            (0..tables).for_each(|table| wire.push_ops(TableId(10 + table), b'c', count, size));
+            (0..2 * tables).for_each(|_| wire.step());
+            wire.push_ops(ROOMS, b'r', 1, 100);
+            assert!(wire.bytes_until(b'r') < 3 * MIN_TURN, "{tables} x {count} x {size}");
+            assert_eq!(wire.drain().len(), tables as usize * count + 1);
+        }
+    }
+
+    #[test]
+    fn one_packet_beyond_the_limit_leaves_room_for_messages() {
+        let mut queue = SendQueue::default();
+        let huge = frame(b's', UNDROPPABLE_LIMIT + MIN_TURN);
+        assert!(queue.push(Some(FlowId::Dump), huge).is_some());
+        assert!(queue.push(None, frame(b'm', 100)).is_some());
+    }
+
+    #[test]
+    fn two_backlogged_tables_get_equal_shares() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'c', 2_000, 1_000);
+        wire.push_ops(ROOMS, b'r', 1, 500_000);
+        assert!((950_000..1_050_000).contains(&wire.bytes_until(b'r')));
+    }
+
+    #[test]
+    fn a_flow_keeps_its_order_and_only_messages_overtake_it() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.push_ops(CACHE, b'b', 1, 100);
+        wire.step();
+        wire.queue.push(None, frame(b'M', 100_000));
+        wire.queue.push(None, frame(b'N', 100));
+        wire.push_ops(CACHE, b'c', 1, 20_000);
+        assert_eq!(wire.drain(), b"MNabc");
+    }
+
+    #[test]
+    fn a_piece_of_a_sync_follows_earlier_ops_and_does_not_delay_later_ones() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.queue.push(Some(FlowId::Sync(CACHE)), frame(b'P', 100));
+        wire.queue.push(Some(FlowId::Sync(CACHE)), frame(b'Q', 1_000_000));
+        wire.bytes_until(b'P');
+        wire.step();
+        wire.push_ops(CACHE, b'b', 1, 100);
+        assert_eq!(wire.drain(), b"aPbQ");
+    }
+
+    #[test]
+    fn a_pong_follows_the_earlier_ops_of_all_tables_but_no_later_ones() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 200_000);
+        wire.push_ops(ROOMS, b'r', 1, 100);
+        wire.queue.push_pong(1);
+        wire.bytes_until(b'r');
+        wire.push_ops(ROOMS, b's', 1, 1_000_000);
+        wire.push_ops(CACHE, b'b', 1, 200_000);
+        assert_eq!(wire.drain(), [b'r', b'a', PONG, b'b', b's']);
+    }
+
+    #[test]
+    fn an_overflow_drops_only_the_longest_table_and_holds_back_pongs() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.step();
+        wire.push_ops(CACHE, b'x', 82, 100_000);
+        wire.queue.push_pong(1);
+        // The table that crosses the limit is not the one that has filled the queue.
+        wire.push_ops(ROOMS, b'r', 4, 100_000);
+        assert_eq!(wire.queue.tally().overflows, 1);
+        wire.push_ops(CACHE, b'x', 1, 100);
+        assert_eq!(wire.drain(), b"arrrr");
+        assert_eq!(wire.queue.take_resumed(), [CACHE]);
+        wire.queue.push_pong(2);
+        assert!(wire.queue.is_empty(), "the peer does not know of the gap yet");
+        wire.queue.note_announced(1);
+        wire.push_ops(CACHE, b'b', 1, 100);
+        wire.queue.push_pong(3);
+        assert_eq!(wire.drain()[5..], [b'b', PONG]);
+    }
+
+    #[test]
+    fn a_large_packet_makes_room_for_the_ops_behind_it_but_not_without_bound() {
+        let mut wire = Wire::default();
+        let large = 2 * OPS_LIMIT;
+        let small = OPS_LIMIT / 16;
+        wire.push_ops(CACHE, b'a', 1, small);
+        wire.push_ops(CACHE, b'a', 1, large);
+        wire.push_ops(CACHE, b'a', 47, small);
+        assert_eq!(wire.queue.tally().overflows, 0);
+        assert_eq!(wire.queue.len(), OPS_LIMIT + 2 * large);
+        wire.push_ops(CACHE, b'a', 1, small);
+        assert_eq!((wire.queue.tally().overflows, wire.queue.len()), (1, 0));
+        assert!(wire.drain().is_empty() && wire.queue.has_resumed());
+        wire.push_ops(CACHE, b'a', 18, small);
+        assert_eq!(wire.queue.tally().overflows, 1);
+        wire.push_ops(CACHE, b'a', 1, small);
+        assert_eq!(wire.queue.tally().overflows, 2, "the room is gone with the large packet");
+    }
+
+    #[test]
+    fn a_buffer_keeps_its_room_only_while_that_is_used() {
+        let mut queue = Packets::default();
+        let mut pass = |length| {
+            for _ in 0..UNDERUSED {
+                queue.push(&Packet::Copied(vec![0; length].into()));
+                queue.consume(length);
+            }
+            queue.tail.capacity()
+        };
+        assert!(pass(100_000) >= 100_000);
+        assert!(pass(100) <= SMALL_CAPACITY);
+    }
+
+    #[test]
+    fn only_an_empty_queue_shrinks() {
+        let mut queue = Packets::default();
+        queue.push(&Packet::Copied(vec![0; 100_000].into()));
+        queue.shrink();
+        assert_eq!(queue.len(), 100_000);
+        queue.consume(100_000);
+        queue.shrink();
+        assert_eq!(queue.tail.capacity(), 0);
+    }
+
+    #[test]
+    fn a_queue_that_stays_empty_gives_up_its_room() {
+        let roomy = || Packets { tail: Vec::with_capacity(100_000), ..Packets::default() };
+        let [mut out, mut messages, mut ops] = std::array::from_fn(|_| roomy());
+        for _ in 0..2 * UNDERUSED {
+            messages.push(&Packet::Copied(vec![0; 100].into()));
+            // As in a flush, which ends when it finds both queues empty.
+            loop {
+                out.append(&mut messages);
+                out.append(&mut ops);
+                if out.is_empty() {
+                    break;
+                }
+                out.consume(out.len());
+            }
+        }
+        for queue in [out, messages, ops] {
+            assert!(queue.tail.capacity() <= SMALL_CAPACITY);
+        }
+    }
+
+    #[test]
+    fn bytes_leave_in_their_order_and_shared_ones_are_not_copied() {
+        let shared = Bytes::from_static(b"SHARED");
+        let mut queues = [Packets::default(), Packets::default()];
+        for queue in &mut queues {
+            queue.push(&Packet::Copied(b"<"[..].into()));
+            queue.push(&Packet::Shared(shared.clone()));
+            queue.push(&Packet::Copied(b">"[..].into()));
+        }
+        let [mut queue, mut other] = queues;
+        queue.append(&mut other);
+        assert_eq!((queue.len(), other.len()), (16, 0));
+        queue.consume(1);
+        assert_eq!(queue.front().as_ptr(), shared.as_ptr());
+        let mut rest = Vec::new();
+        while let Some(byte) = queue.front().first() {
+            rest.push(*byte);
+            queue.consume(1);
+        }
+        assert_eq!((&rest[..], queue.len()), (&b"SHARED><SHARED>"[..], 0));
+    }
+}
