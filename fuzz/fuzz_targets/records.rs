@@ -4,6 +4,6 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    tombolo::fuzzing::record(input);
-    tombolo::fuzzing::field(input);
+    tombolo_node::fuzzing::record(input);
+    tombolo_node::fuzzing::field(input);
 });

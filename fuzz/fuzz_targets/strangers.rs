@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|input: &[u8]| tombolo::fuzzing::handshake(input));
+fuzz_target!(|input: &[u8]| tombolo_node::fuzzing::handshake(input));

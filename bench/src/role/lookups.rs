@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tombolo::raw::RawTable;
 use tombolo::{Kind, Node, Table, TableConfig};
+use tombolo_node::RawTable;
 
 /// Number of records, and duration of each load.
 #[derive(Args, Debug)]
@@ -94,7 +94,7 @@ pub fn play(options: &Lookups) -> Result<()> {
     })?;
     let table = |name, kind| {
         let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        runtime.block_on(node.raw_table_with(name, declaration))
+        runtime.block_on(node.as_ref().raw_table_with(name, declaration))
     };
     let subjects: [Box<dyn Subject>; 4] = [
         Box::new(Papaya(HashMap::with_hasher(RandomState::default()))),

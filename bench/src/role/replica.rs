@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, NodeEvent, Receipt, TableConfig};
+use tombolo_node::RawTable;
 
 /// Largest time to wait for an acknowledgement. The measurement fails after it.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -65,7 +65,8 @@ pub fn run(options: Replica) -> Result<()> {
     };
     let builder = Node::builder().name(&options.name).listen("127.0.0.1:0".parse()?);
     let node = runtime.block_on(builder.join(options.join).on_event(hear).start())?;
-    let table = runtime.block_on(node.raw_table_with("t", TableConfig::last_writer_wins()))?;
+    let table =
+        runtime.block_on(node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()))?;
     say(&format!("READY {}", node.status().address));
     let mut running = Running { runtime, node, table, told, writer: None };
     // The node has a thread of its own, so waiting for commands does not stop it.

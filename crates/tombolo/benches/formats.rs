@@ -4,16 +4,12 @@
 //! Each round measures all formats, because the speed of a machine drifts. The output is the median
 //! of the rounds.
 
-// The module is private in the library. Two of its functions serve other modules there.
-#[allow(dead_code)]
-#[path = "../src/encoding/msgpack/mod.rs"]
-mod msgpack;
-
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::hint::black_box;
 use std::time::Instant;
 use tombolo::Table;
+use tombolo_node::encoding::msgpack;
 
 const ROUNDS: usize = 15;
 const REPEATS: u32 = 20_000;

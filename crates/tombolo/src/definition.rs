@@ -8,22 +8,21 @@
 //! `node.open::<Table<String, String>>("carts")` opens that table with `merge_only`, and stores
 //! text as Redis clients do. A definition that names another policy is refused.
 
-use crate::callback::functions::{Resolution, Sibling, Version};
 use crate::codec::{Codec, DecodeError, plain};
 use crate::database::Database;
-use crate::encoding::shape::Shape;
-use crate::node::{CreateError, Node};
-use crate::table::RawTable;
+use crate::node::Node;
 use crate::typed::{Bag, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
     Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig, Versioned,
 };
+use tombolo_node::conflict::{Resolution, Sibling, Version};
+use tombolo_node::encoding::shape::Shape;
+use tombolo_node::{CreateError, RawTable};
 use tracing::Instrument;
 
 /// Number of records by which the types of a table are checked.
@@ -290,21 +289,19 @@ impl<'a, H: Handle> Definition<'a, H> {
 
     /// Gives the node the function, for this table.
     fn register(&self, raw: &RawTable) {
-        let functions = &raw.engine().tables().functions;
-        let codec = raw.codec();
+        let codec = Codec::of(raw);
         match self.function {
-            None => return,
+            None => {}
             Some((name, Function::Version(version))) => {
                 let of = move |value: &[u8]| Some(version(&codec.decode_value(&[], value).ok()?));
-                functions.add_versioner(name, self.name, Arc::new(of));
+                raw.add_versioner(name, of);
             }
             Some((name, Function::Resolve(resolve))) => {
                 let of = move |key: &[u8], all: &[Sibling<'_>]| resolved(&codec, key, all, resolve);
-                functions.add_resolver(name, Some(self.name), Arc::new(of));
+                raw.add_resolver(name, of);
             }
         }
         // The table may have come from a snapshot or a peer, with conflicts that waited for this.
-        raw.with(|table| table.end_alarms());
     }
 }
 
@@ -396,7 +393,8 @@ where
     const USUAL: TableConfig = typed(Kind::Set);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
-        let table = Table::new(raw, node.ack.0, node.ack.1);
+        let (ack, timeout) = node.0.default_ack();
+        let table = Table::new(raw, ack, timeout);
         check(table.iter()).map(|()| table)
     }
 }
@@ -411,7 +409,8 @@ where
     const USUAL: TableConfig = typed(Kind::Bag);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
-        let bag = Bag::new(raw, node.ack.0, node.ack.1);
+        let (ack, timeout) = node.0.default_ack();
+        let bag = Bag::new(raw, ack, timeout);
         check(bag.iter()).map(|()| bag)
     }
 }
@@ -427,7 +426,8 @@ impl Opens for Database {
     };
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
-        Ok(Database::new(raw, node.ack.0, node.ack.1))
+        let (ack, timeout) = node.0.default_ack();
+        Ok(Database::new(raw, ack, timeout))
     }
 }
 
@@ -509,7 +509,7 @@ impl Node {
                 return Err(CreateError::Database(name.to_owned()));
             }
             let span = tracing::debug_span!("open", table = name);
-            let open = |wanted| self.raw_table_with(name, wanted).instrument(span.clone());
+            let open = |wanted| self.0.raw_table_with(name, wanted).instrument(span.clone());
             let mut refused = match open(declaration.clone()).await {
                 Err(CreateError::Mismatch(found)) if found.table == name => found,
                 opened => return opened,

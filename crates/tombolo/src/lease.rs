@@ -1,16 +1,12 @@
 //! Leases of Rust programs (rule 20).
 
-use crate::debug::debug_as;
-use crate::error::WriteError;
-use crate::receipt::Ack;
-use crate::table::RawTable;
-use crate::table::write::WriteRequest;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
 use tombolo_data::{Order, Transaction, TransactionError};
+use tombolo_node::{Ack, RawTable, WriteError, WriteRequest, debug_as};
 use tombolo_platform::timer::{sleep, timeout_at};
 
 /// The user to whom the leases of programs belong.
@@ -150,7 +146,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         if !self.is_revoked {
             // If that fails, the term ends by itself.
-            self.holder.table.engine().runtime().spawn(self.holder.clone().revoke());
+            self.holder.table.runtime().spawn(self.holder.clone().revoke());
         }
     }
 }
@@ -184,7 +180,7 @@ impl Term {
         F: Future<Output = Result<bool, WriteError>> + Send,
     {
         let (renewed, until) = watch::channel(asked + length);
-        let renewing = table.engine().runtime().spawn(async move {
+        let renewing = table.runtime().spawn(async move {
             loop {
                 let end = *renewed.borrow();
                 let next = timeout_at(end, async {

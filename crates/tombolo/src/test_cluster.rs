@@ -1,6 +1,6 @@
 //! A cluster in one process, for the tests of programs.
 
-use crate::{Node, NodeBuilder, StopReason};
+use crate::{Node, NodeBuilder};
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Index;
@@ -107,7 +107,7 @@ impl Cluster {
         }
         for (index, node) in self.running() {
             let far = self.running().filter(|(other, _)| self.sides[*other] != self.sides[index]);
-            far.for_each(|(_, other)| node.engine().cut(other.name()));
+            far.for_each(|(_, other)| node.0.simulate_partition(other.name()));
         }
         self.settle().await;
     }
@@ -131,7 +131,7 @@ impl Cluster {
     ///
     /// If the future is dropped, the node is still stopped.
     pub async fn crash(&mut self, index: usize) {
-        self[index].engine().stop(StopReason::Left);
+        self[index].0.simulate_crash();
         self.nodes[index] = None;
         self.settle().await;
     }
@@ -175,12 +175,12 @@ impl Cluster {
             if up.count() != count || status.links.len() + 1 != count {
                 return Some(format!("n{index} does not see exactly {count} nodes"));
             }
-            if !self[*index].has_joined() {
+            if !self[*index].0.has_joined() {
                 return Some(format!("n{index} has not joined"));
             }
-            for table in self[*index].raw_tables() {
+            for table in self[*index].0.raw_tables() {
                 let is_equal = |(other, _): &(usize, Status)| {
-                    let theirs = self[*other].raw_table(table.name());
+                    let theirs = self[*other].0.raw_table(table.name());
                     theirs.is_some_and(|it| it.fingerprint() == table.fingerprint())
                 };
                 if !side().all(is_equal) {

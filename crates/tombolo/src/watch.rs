@@ -2,10 +2,6 @@
 
 use crate::codec::{Codec, DecodeError, EncodeError};
 use crate::database::Database;
-use crate::debug::debug_as;
-use crate::error::ReadError;
-use crate::table::RawTable;
-use crate::table::watch::{Cursor, Filter, Watch, WatchEvent};
 use crate::typed::{Bag, BeginsWith, Table};
 use futures_core::Stream;
 use serde::Serialize;
@@ -14,6 +10,7 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use tombolo_node::{Cursor, Filter, RawTable, ReadError, Watch, WatchEvent, debug_as};
 
 /// Stream of the changes of a [`Table`]'s keys; from [`Table::watch`].
 ///
@@ -29,7 +26,7 @@ debug_as!(TableWatch<K, V>, watch, watch: watch.watch);
 
 impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     fn new(watch: Watch, raw: &RawTable) -> TableWatch<K, V> {
-        TableWatch { watch, codec: raw.codec(), types: PhantomData }
+        TableWatch { watch, codec: Codec::of(raw), types: PhantomData }
     }
 
     /// Makes the watch emit a delete at the moment a value expires, instead of seconds later. This
@@ -62,7 +59,8 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     }
 
     fn decode(&self, event: WatchEvent) -> Result<WatchEvent<K, V>, DecodeError> {
-        event.decoded(
+        tombolo_node::decode_event(
+            event,
             |key| self.codec.decode_key(key),
             |key, value| self.codec.decode_value(key, value),
         )
@@ -129,7 +127,7 @@ where
     ///
     /// [`EncodeError`] if the key cannot be encoded.
     pub fn watch_key(&self, key: &K) -> Result<TableWatch<K, V>, EncodeError> {
-        let key = self.raw().codec().lookup_key::<K, _>(key)?;
+        let key = Codec::of(self.raw()).lookup_key::<K, _>(key)?;
         Ok(TableWatch::new(self.raw().watch(Filter::Key(key)), self.raw()))
     }
 
@@ -165,37 +163,6 @@ where
     /// Watches the bag, like [`Table::watch`]. Each event has a key and one of its values.
     pub fn watch(&self) -> TableWatch<K, V> {
         self.table.watch()
-    }
-}
-
-impl WatchEvent {
-    fn decoded<K, V, E>(
-        self,
-        of_key: impl Fn(&[u8]) -> Result<K, E>,
-        of_value: impl Fn(&[u8], &[u8]) -> Result<V, E>,
-    ) -> Result<WatchEvent<K, V>, E> {
-        Ok(match self {
-            WatchEvent::Insert { key, value, expires } => {
-                WatchEvent::Insert { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
-            }
-            WatchEvent::Update { key, value, expires } => {
-                WatchEvent::Update { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
-            }
-            WatchEvent::Shown { key, value, expires } => {
-                WatchEvent::Shown { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
-            }
-            WatchEvent::Conflict { key, value, expires } => {
-                WatchEvent::Conflict { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
-            }
-            WatchEvent::Delete { key, value, expires } => {
-                WatchEvent::Delete { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
-            }
-            WatchEvent::Hidden { key, value } => {
-                WatchEvent::Hidden { key: of_key(&key)?, value: of_value(&key, &value)? }
-            }
-            WatchEvent::Reset => WatchEvent::Reset,
-            WatchEvent::Current => WatchEvent::Current,
-        })
     }
 }
 

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 21] = [
+const ARROWS: [(&str, &[&str]); 22] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
@@ -20,7 +20,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
     ("tombolo-raft", &["tombolo-platform", "tombolo-status"]),
     ("tombolo-tls", &["tombolo-platform", "tombolo-status"]),
     (
-        "tombolo",
+        "tombolo-node",
         &[
             "tombolo-core",
             "tombolo-wire",
@@ -33,14 +33,26 @@ const ARROWS: [(&str, &[&str]); 21] = [
             "tombolo-tls",
         ],
     ),
+    (
+        "tombolo",
+        &[
+            "tombolo-core",
+            "tombolo-data",
+            "tombolo-store",
+            "tombolo-status",
+            "tombolo-discovery",
+            "tombolo-platform",
+            "tombolo-node",
+        ],
+    ),
     ("tombolo-tower-sessions", &["tombolo"]),
     (
         "tombolo-server",
-        &["tombolo", "tombolo-data", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
+        &["tombolo-node", "tombolo-data", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
     ),
     (
         "tombolo-cli",
-        &["tombolo-server", "tombolo", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
+        &["tombolo-server", "tombolo-node", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
     ),
     (
         "tombolo-sim",
@@ -59,15 +71,28 @@ const ARROWS: [(&str, &[&str]); 21] = [
             "tombolo-wire",
             "tombolo-redis",
             "tombolo-discovery",
-            "tombolo",
+            "tombolo-node",
             "tombolo-server",
         ],
     ),
-    ("tombolo-bench", &["tombolo-core", "tombolo-wire", "tombolo-store", "tombolo", "tombolo-sim"]),
+    (
+        "tombolo-bench",
+        &[
+            "tombolo-core",
+            "tombolo-wire",
+            "tombolo-store",
+            "tombolo-node",
+            "tombolo",
+            "tombolo-sim",
+        ],
+    ),
 ];
 
 /// The packages that the tests of every other one may use in addition.
 const FOR_TESTS: [&str; 3] = ["tombolo-sim", "tombolo-store", "tombolo-world"];
+
+/// The packages whose tests may also use the typed API, which the packages themselves must not.
+const TESTED_WITH_TYPED_API: [&str; 2] = ["tombolo-server", "tombolo-cli"];
 
 /// Checks the manifests among `files`.
 pub fn check(files: &[File]) -> Result<Vec<Violation>> {
@@ -102,7 +127,9 @@ fn check_manifest(
     let mut violations = Vec::new();
     for (section, dependency) in dependencies(table) {
         let for_tests = section == "dev-dependencies"
-            && (name == dependency || FOR_TESTS.contains(&&*dependency));
+            && (name == dependency
+                || FOR_TESTS.contains(&&*dependency)
+                || dependency == "tombolo" && TESTED_WITH_TYPED_API.contains(&name));
         if !packages.contains(&*dependency) || allowed.contains(&&*dependency) || for_tests {
             continue;
         }

@@ -1,9 +1,23 @@
-//! The futures of the crate `tombolo`: a program may drop them, and may poll them without Tokio.
+//! The futures of `tombolo` and `tombolo-node`: a program may drop them, and may poll them without
+//! Tokio.
 
 use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
-const FOLDER: &str = "crates/tombolo/src/";
+const FOLDERS: [&str; 2] = ["crates/tombolo/src/", "crates/tombolo-node/src/"];
+
+/// The async methods of `tombolo-node` that only the typed API and the server call. They need no
+/// section on cancel safety and no test of their own.
+const INTERNAL: [&str; 8] = [
+    "all_acknowledged",
+    "drop_unwritten",
+    "first_result",
+    "in_turn",
+    "inherit",
+    "operate",
+    "submit",
+    "take",
+];
 
 /// The test that makes every call without Tokio, and drops it.
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
@@ -44,17 +58,21 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     let test = files.iter().find(|file| file.path == TEST).map_or("", |file| &file.text);
     let mut violations = Vec::new();
     for file in files.iter().filter(|file| file.path.ends_with(".rs")) {
-        let Some(path) = file.path.strip_prefix(FOLDER) else { continue };
+        let path = FOLDERS.iter().find_map(|folder| file.path.strip_prefix(folder));
+        let Some(path) = path else { continue };
         let code = code_of(&file.text);
         let mut report = |at, message: &str, remedy: &str| {
             violations.push(Violation::new(&file.path, line_at(&code, at), message, remedy));
         };
         for at in words(&code, "pub async fn") {
+            let name = code[at..].split([' ', '(', '<']).nth(3).unwrap_or_default();
+            if file.path.starts_with(FOLDERS[1]) && INTERNAL.contains(&name) {
+                continue;
+            }
             let docs = file.text[..at].rsplit("\n\n").next().unwrap_or_default();
             if !docs.contains("# Cancel safety") {
                 report(at, "the docs do not say what a drop leaves", "Add `# Cancel safety`");
             }
-            let name = code[at..].split([' ', '(', '<']).nth(3).unwrap_or_default();
             if [".", "::"].iter().all(|it| words(test, &format!("{it}{name}")).next().is_none()) {
                 report(at, "the method is not tried without Tokio", &format!("Call it in {TEST}"));
             }
@@ -78,7 +96,7 @@ mod tests {
     use super::*;
 
     fn count(name: &str, text: &str) -> usize {
-        let file = File { path: format!("{FOLDER}{name}"), text: text.to_owned() };
+        let file = File { path: format!("{}{name}", FOLDERS[1]), text: text.to_owned() };
         check(&[file, File { path: TEST.to_owned(), text: "list.pop()".to_owned() }]).len()
     }
 

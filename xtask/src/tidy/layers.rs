@@ -7,7 +7,7 @@
 //! Only the components of the engine have a list, [`COMPONENTS`]. It keeps them from using the
 //! engine, and fixes the order in which they may use each other.
 //!
-//! One file of the library is exempt for two imports: see [`TABLE_TO_NODE`].
+//! One file of `tombolo-node` is exempt for two imports: see [`TABLE_TO_NODE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +22,14 @@ const NOT_SHIPPED: [&str; 3] =
     ["crates/tombolo-sim/src/", "crates/tombolo-world/src/", "crates/tombolo-model/src/"];
 
 /// The crate of the engine.
-const LIBRARY: &str = "crates/tombolo/src/";
+const LIBRARY: &str = "crates/tombolo-node/src/";
 
 /// The modules whose state the engine owns, and the engine itself. Each may only use those before
 /// it.
 const COMPONENTS: [&str; 7] =
     ["lifecycle", "callback", "registry", "driver", "links", "membership", "engine"];
 
-/// The modules that `table/mod.rs` of the library may import although they lie above it. The engine
+/// The modules that `table/mod.rs` of that crate may import although they lie above it. The engine
 /// owns all tables, and the handle of a table refers back to the node to reach the leader.
 const TABLE_TO_NODE: [&str; 2] = ["engine", "handle"];
 

@@ -7,23 +7,23 @@ use crate::tidy::source::code_of;
 use crate::tidy::{File, Violation};
 
 /// The crates whose items the library exports.
-const CRATES: [&str; 6] = [
+const CRATES: [&str; 7] = [
     "tombolo",
     "tombolo-core",
     "tombolo-data",
     "tombolo-discovery",
+    "tombolo-node",
     "tombolo-status",
     "tombolo-store",
 ];
 
 /// The types of the variables and calls that the pages call methods on.
-const RECEIVERS: [(&str, &str); 9] = [
+const RECEIVERS: [(&str, &str); 8] = [
     ("node", "Node"),
     ("table", "Table"),
     ("records", "Records"),
     ("bag", "Bag"),
     ("database", "Database"),
-    ("raw()", "RawTable"),
     ("admin()", "Admin"),
     ("builder()", "NodeBuilder"),
     ("batch()", "Batch"),

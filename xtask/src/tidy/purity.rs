@@ -69,9 +69,9 @@ const BANS: [Ban; 7] = [
 /// Names of the storage encoding, which only the data crate and the store know.
 const ENCODING: [&str; 2] = ["PartKey", "RESERVED"];
 
-/// The test that the wire format and the storage encoding agree on the keys of records. Only the
-/// library may depend on both crates.
-const ENCODING_TEST: &str = "crates/tombolo/src/protocol_tests.rs";
+/// The test that the wire format and the storage encoding agree on the keys of records. Only
+/// `tombolo-node` may depend on both crates.
+const ENCODING_TEST: &str = "crates/tombolo-node/src/protocol_tests.rs";
 
 /// The one file of the core that may use a hash table. The order of a hash table must never reach
 /// an effect, because a seed must give the same run. This file computes its hashes itself, and only

@@ -36,10 +36,8 @@ pub fn check(files: &[File]) -> Vec<Violation> {
 fn names(path: &str, files: &[File]) -> usize {
     let Some(file) = files.iter().find(|file| file.path == path) else { return 0 };
     let code = code_of(&file.text);
-    // The module for the daemon comes last, and is not promised.
-    let code = code.split("pub mod raw").next().unwrap_or_default();
     let mut count = 0;
-    for item in words(code, "pub").filter_map(|at| code[at..].strip_prefix("pub ")) {
+    for item in words(&code, "pub").filter_map(|at| code[at..].strip_prefix("pub ")) {
         let statement = item.split(';').next().unwrap_or_default();
         count += match statement.split_once(' ') {
             // A glob could export any number of names.
@@ -47,12 +45,12 @@ fn names(path: &str, files: &[File]) -> usize {
             Some(("use", list)) => {
                 list.split(',').filter(|name| name.contains(char::is_alphabetic)).count()
             }
-            // This module exists only in the builds of the fuzzer.
-            Some(("mod", "fuzzing")) => 0,
             Some(("mod", name)) => {
                 let in_folder = names(&format!("{FOLDER}{name}/mod.rs"), files);
                 1 + in_folder + names(&format!("{FOLDER}{name}.rs"), files)
             }
+            // Methods and constants belong to a type that is counted already.
+            Some(("fn" | "async" | "const", _)) => 0,
             _ => 1,
         };
     }
@@ -69,7 +67,7 @@ mod tests {
 
     #[test]
     fn the_names_of_all_public_modules_count() {
-        let root = "pub mod a;\nmod b;\npub use b::{B, C,\n};\npub mod raw {\n    pub use b::D;\n}";
+        let root = "pub mod a;\nmod b;\npub use b::{B, C,\n};";
         let files = [
             file("lib.rs", root),
             file("a/mod.rs", "pub use x::E;\npub(crate) use x::F;\n// pub use x::G;"),

@@ -114,7 +114,7 @@ impl Process {
             }
             ["open"] => {
                 self.node.wait_for_ready(TIMEOUT).await?;
-                self.tables.typed.raw().writable().await?;
+                self.tables.typed.as_ref().writable().await?;
             }
             ["fill", count] => self.fill(count.parse()?).await?,
             ["load", way, writers, seed] => {

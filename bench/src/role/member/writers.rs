@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, Table, TableConfig};
+use tombolo_node::RawTable;
 
 /// Number of records that a call of `insert_many` writes.
 const MANY: usize = 100;
@@ -64,7 +64,7 @@ pub struct Tables {
 impl Tables {
     /// Opens both tables.
     pub async fn open(node: &Node) -> Result<Tables> {
-        let raw = node.raw_table_with("bytes", TableConfig::last_writer_wins());
+        let raw = node.as_ref().raw_table_with("bytes", TableConfig::last_writer_wins());
         let definition = tombolo::Definition::new("bench").policy(tombolo::Policy::LastWriterWins);
         let (typed, raw) = tokio::try_join!(node.open(definition), raw)?;
         Ok(Tables { typed, raw })

@@ -4,15 +4,10 @@ pub(crate) mod packed;
 pub(crate) mod plain;
 mod read_back;
 
-pub use crate::encoding::error::{DecodeError, EncodeError};
-pub(crate) use crate::encoding::msgpack::decode as decode_value;
-#[cfg(fuzzing)]
-pub(crate) use crate::encoding::msgpack::encode as encode_value;
 pub use read_back::{Compact, EncodesAs};
+pub use tombolo_node::encoding::error::{DecodeError, EncodeError};
+pub(crate) use tombolo_node::encoding::msgpack::decode as decode_value;
 
-use crate::encoding::error::{KeyForm, Unreadable};
-use crate::encoding::msgpack::{self, read};
-use crate::encoding::{json, key};
 use packed::Packed;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,6 +17,11 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::Arc;
 use tombolo_core::{Encoding, Kind};
+use tombolo_node::RawTable;
+use tombolo_node::encoding::error::{KeyForm, decode_key};
+use tombolo_node::encoding::error::{decode_error, encode_error, read_back_error};
+use tombolo_node::encoding::key;
+use tombolo_node::encoding::msgpack::{self, read};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
 /// allocations.
@@ -55,6 +55,11 @@ pub(crate) struct Codec {
 }
 
 impl Codec {
+    /// Returns the codec for the keys and values of `table`.
+    pub(crate) fn of(table: &RawTable) -> Codec {
+        Codec::new(table.name(), table.kind()).with_encoding(table.encoding())
+    }
+
     pub(crate) fn new(table: &str, kind: Kind) -> Codec {
         Codec { table: table.into(), kind, is_plain: false }
     }
@@ -113,7 +118,7 @@ impl Codec {
         if self.is_plain {
             // Only text has prefixes there: JSON does not sort like its value.
             let Ok(serde_json::Value::String(text)) = serde_json::to_value(part) else {
-                return Err(EncodeError::new(
+                return Err(encode_error(
                     "key",
                     "in a table with encoding=bytes, a prefix must be a string",
                 ));
@@ -121,7 +126,7 @@ impl Codec {
             return Ok(text.into_bytes());
         }
         // A prefix need not decode as a whole key, so it gets no round-trip check.
-        key::encode_prefix(part).map_err(|cause| EncodeError::new("key", cause))
+        key::encode_prefix(part).map_err(|cause| encode_error("key", cause))
     }
 
     /// Encodes a value of type `V`, which may be given in its borrowed form `W`.
@@ -142,7 +147,7 @@ impl Codec {
         let start = out.len();
         let bytes = self.encode_key::<K, Q>(out, key)?;
         read_back::check(key, || self.decode_written_key::<K>(&bytes[start..]))
-            .map_err(|cause| EncodeError::unreadable("key", cause))?;
+            .map_err(|cause| read_back_error("key", cause))?;
         Ok(bytes)
     }
 
@@ -162,7 +167,7 @@ impl Codec {
         }
         let start = out.len();
         let mut bytes =
-            msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause))?;
+            msgpack::encode(out, value).map_err(|cause| encode_error("value", cause))?;
         // A bag identifies an object by its bytes, which must not depend on the order of fields.
         if self.kind == Kind::Bag
             && let Some(sorted) = read::sorted(&bytes[start..])
@@ -171,7 +176,7 @@ impl Codec {
             bytes.extend(sorted);
         }
         read_back::check(value, || decode_value::<V>(&bytes[start..]))
-            .map_err(|cause| EncodeError::unreadable("value", cause))?;
+            .map_err(|cause| read_back_error("value", cause))?;
         Ok(bytes)
     }
 
@@ -187,7 +192,7 @@ impl Codec {
             return Ok(out);
         }
         let encode = if self.is_ordered() { key::encode } else { msgpack::encode };
-        encode(out, key).map_err(|cause| EncodeError::new("key", cause))
+        encode(out, key).map_err(|cause| encode_error("key", cause))
     }
 
     /// Decodes a key that was just encoded, and checks that the result encodes to the same bytes.
@@ -283,7 +288,7 @@ impl Codec {
 
     #[cold]
     pub(crate) fn error(&self, key: &[u8], value: &[u8], cause: impl Display) -> DecodeError {
-        DecodeError::new(&self.table, (key, self.key_form()), value, cause)
+        decode_error(&self.table, (key, self.key_form()), value, cause)
     }
 
     fn key_form(&self) -> KeyForm {
@@ -292,58 +297,6 @@ impl Codec {
             true => KeyForm::Ordered,
             false => KeyForm::MessagePack,
         }
-    }
-}
-
-impl DecodeError {
-    pub(crate) fn new(
-        table: &str,
-        (key, form): (&[u8], KeyForm),
-        value: &[u8],
-        cause: impl Display,
-    ) -> DecodeError {
-        let json = match form {
-            KeyForm::MessagePack => json::show_key(Kind::Set, key),
-            KeyForm::Ordered => json::show_key(Kind::OrderedSet, key),
-            KeyForm::Plain => None,
-        };
-        let shown = json.unwrap_or_else(|| format!("\"{}\"", key.escape_ascii()));
-        let table = table.to_owned();
-        let cause = cause.to_string();
-        DecodeError(Box::new(Unreadable {
-            table,
-            key: key.to_vec(),
-            form,
-            shown,
-            value: value.to_vec(),
-            cause,
-        }))
-    }
-
-    /// Returns the key of the record that could not be decoded, or `None` if the key is not a `K`.
-    /// In a [`Database`](crate::Database), this is the key of the handle.
-    pub fn key<K: Serialize + DeserializeOwned>(&self) -> Option<K> {
-        decode_key(&self.0.key, self.0.form).ok()
-    }
-
-    /// Tries to decode the value as another type, such as `serde_json::Value`. Returns `None` if
-    /// that fails too.
-    pub fn value<V: DeserializeOwned>(&self) -> Option<V> {
-        match self.0.form {
-            KeyForm::Plain => plain::decode(&self.0.value).ok(),
-            KeyForm::MessagePack | KeyForm::Ordered => decode_value(&self.0.value).ok(),
-        }
-    }
-}
-
-fn decode_key<K: Serialize + DeserializeOwned>(
-    bytes: &[u8],
-    form: KeyForm,
-) -> Result<K, serde::de::value::Error> {
-    match form {
-        KeyForm::MessagePack => msgpack::decode(bytes),
-        KeyForm::Ordered => key::decode(bytes),
-        KeyForm::Plain => plain::decode(bytes),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Shapes of types in MessagePack.
 
 use super::Compact;
-use crate::encoding::msgpack::{MAX_DEPTH, decode, encode};
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
@@ -12,6 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::time::Duration;
+use tombolo_node::encoding::msgpack::{MAX_DEPTH, decode, encode};
 
 fn bytes_of<T: Serialize>(value: &T) -> Vec<u8> {
     encode(Vec::new(), value).unwrap()
@@ -332,8 +332,8 @@ fn equal_hash_sets_and_hash_maps_have_equal_bytes() {
     assert_eq!(bytes_of(&map()), bytes_of(&map()));
     comes_back(map());
     comes_back((0..=255).collect::<HashSet<u8>>());
-    assert!(crate::encoding::key::encode(Vec::new(), &set()).is_err());
-    assert!(crate::encoding::key::encode(Vec::new(), &HashMap::from([(1, 2)])).is_err());
+    assert!(tombolo_node::encoding::key::encode(Vec::new(), &set()).is_err());
+    assert!(tombolo_node::encoding::key::encode(Vec::new(), &HashMap::from([(1, 2)])).is_err());
 }
 
 #[test]
@@ -358,7 +358,8 @@ fn a_value_of_another_type_is_not_converted() {
 #[test]
 fn integer_keys_of_a_map_from_json_are_read_without_an_example() {
     let json = serde_json::value::RawValue::from_string(r#"{"7":"8"}"#.to_owned()).unwrap();
-    let bytes = crate::encoding::json::write_value(tombolo_core::Kind::Set, &json, None).unwrap();
+    let bytes =
+        tombolo_node::encoding::json::write_value(tombolo_core::Kind::Set, &json, None).unwrap();
     let read: std::collections::BTreeMap<u32, String> = super::decode_value(&bytes).unwrap();
     assert_eq!(read, [(7, "8".to_owned())].into());
     assert!(super::decode_value::<std::collections::BTreeMap<u32, u32>>(&bytes).is_err());

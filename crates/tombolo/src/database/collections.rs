@@ -2,13 +2,13 @@
 
 use super::key::{flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
-use crate::error::ReadError;
 use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, RangeBounds};
 use tombolo_data::CollectionType::{self, Hash, SortedSet as Sorted};
 use tombolo_data::{Edit, Member};
+use tombolo_node::ReadError;
 
 handle! {
     /// A map from field names to values in a [`Database`](crate::Database). Redis clients see it as

@@ -1,11 +1,6 @@
 //! A key of a database, as the handles of the types use it.
 
 use crate::codec::{DecodeError, EncodeError, plain};
-use crate::encoding::error::KeyForm;
-use crate::error::ReadError;
-use crate::error::WriteError::{self, Lost};
-use crate::receipt::Ack;
-use crate::table::RawTable;
 use crate::typed::{Call, Options, Source, Write};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
@@ -14,6 +9,10 @@ use tokio::time::Instant;
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
 };
+use tombolo_node::WriteError::{self, Lost};
+use tombolo_node::encoding::error::KeyForm;
+use tombolo_node::encoding::error::decode_error;
+use tombolo_node::{Ack, RawTable, ReadError};
 use tombolo_platform::timer::{sleep, timeout};
 
 /// Pause between two attempts of a wait that finds no majority.
@@ -162,7 +161,7 @@ impl Place {
 
     pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DecodeError> {
         let key = (&self.key[..], KeyForm::Plain);
-        plain::decode(bytes).map_err(|cause| DecodeError::new(self.raw.name(), key, bytes, cause))
+        plain::decode(bytes).map_err(|cause| decode_error(self.raw.name(), key, bytes, cause))
     }
 
     /// Decodes members of a sorted set.
@@ -178,7 +177,7 @@ impl Place {
     }
 
     /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
-    /// [line](crate::raw::KeyWatch::in_line) `line`. `is_here` says if this node has that.
+    /// [line](tombolo_node::KeyWatch::in_line) `line`. `is_here` says if this node has that.
     pub(super) async fn wait<T, F>(
         &self,
         limit: Duration,
@@ -228,7 +227,7 @@ macro_rules! handle {
             types: std::marker::PhantomData<fn() -> ($($of,)*)>,
         }
 
-        crate::debug::debug_as!(
+        tombolo_node::debug_as!(
             $name<$($of,)* S>, it, key: it.place.key.escape_ascii().to_string()
         );
 

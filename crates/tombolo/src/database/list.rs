@@ -2,7 +2,6 @@
 
 use super::key::{Place, expiring, flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
-use crate::error::{ReadError, WriteError};
 use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Members, Order, Transaction,
 };
+use tombolo_node::{ReadError, WriteError};
 
 handle! {
     /// A list in a [`Database`](crate::Database), which you can use as a queue. After a network

@@ -1,14 +1,12 @@
 //! Locks with a lease.
 
 use super::key::Place;
-use crate::debug::debug_as;
-use crate::error::WriteError;
 use crate::lease::Term;
-use crate::receipt::Ack;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_node::{Ack, WriteError, debug_as};
 use tombolo_platform::timer::sleep;
 use tracing::Instrument;
 
@@ -70,8 +68,8 @@ impl Lock {
     pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
         let lease = Term::allowed(lease);
-        let engine = self.place.raw.engine();
-        let token = format!("{} {}", engine.me(), GUARDS.fetch_add(1, Ordering::Relaxed));
+        let node = self.place.raw.node_id();
+        let token = format!("{node} {}", GUARDS.fetch_add(1, Ordering::Relaxed));
         let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
         let asked = Instant::now();
         let mut guard = LockGuard { holder: Some(holder.clone()), term: None, fencing_token: None };
@@ -210,7 +208,7 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         self.term = None;
         if let Some(holder) = self.holder.take() {
-            let runtime = holder.place.raw.engine().runtime().clone();
+            let runtime = holder.place.raw.runtime().clone();
             // If the release fails, the lease ends by itself.
             runtime.spawn(holder.edit(Edit::Delete));
         }

@@ -14,13 +14,10 @@ pub use lock::{Lock, LockGuard};
 pub use stream::Stream;
 pub use value::{Counter, Value};
 
-use crate::debug::debug_as;
-use crate::error::WriteError;
-use crate::receipt::Ack;
-use crate::table::RawTable;
 use crate::typed::{Call, Options, Transaction, Write};
 use key::Place;
 use std::time::Duration;
+use tombolo_node::{Ack, RawTable, WriteError, debug_as};
 
 /// A replicated table with the data types of Redis: strings, counters, hashes, sets, sorted sets,
 /// lists and streams, as well as locks. Open it with [`Node::open`](crate::Node::open). Cloning is
@@ -94,7 +91,6 @@ impl Database {
     }
 
     /// Returns the underlying table of bytes.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn raw(&self) -> &RawTable {
         &self.raw
     }
@@ -156,7 +152,7 @@ impl Database {
     /// Returns a handle for the lock at `key`. This does not acquire the lock.
     pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
         // A holder changes only its own token, which a guard may take for the other node's.
-        let raw = if self.raw.guard().is_some() { self.raw.lend() } else { self.raw.clone() };
+        let raw = if self.raw.is_guarded() { self.raw.lend() } else { self.raw.clone() };
         Lock { place: Place { raw, ..self.place(key) } }
     }
 
@@ -221,5 +217,12 @@ impl Database {
             ack: self.ack,
             timeout: self.timeout,
         }
+    }
+}
+
+/// Borrows the table of bytes of the crate `tombolo-node`, whose API any release may change.
+impl AsRef<RawTable> for Database {
+    fn as_ref(&self) -> &RawTable {
+        &self.raw
     }
 }

@@ -2,12 +2,12 @@
 
 use super::key::{Place, handle};
 use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
-use crate::error::{ReadError, WriteError};
 use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Order, StreamId};
+use tombolo_node::{ReadError, WriteError};
 
 /// Entries with their ids. One whose fields are of other types does not hide the rest.
 type Entries<K, V> = Vec<(StreamId, Result<Vec<(K, V)>, DecodeError>)>;

@@ -2,11 +2,11 @@
 
 use super::key::{handle, is_done, number, put};
 use crate::codec::{EncodesAs, plain};
-use crate::error::ReadError;
 use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tombolo_data::{Edit, Expect, Order};
+use tombolo_node::ReadError;
 
 handle! {
     /// A single value in a [`Database`](crate::Database). Redis clients see it as a string. If

@@ -2,13 +2,12 @@
 
 use super::{Options, Source, Table, Transaction, Write};
 use crate::codec::{DecodeError, EncodeError, EncodesAs};
-use crate::error::{ReadError, WriteError};
-use crate::table::RawTable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tombolo_core::Refused;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_node::{RawTable, ReadError, WriteError};
 
 impl<K, V> Table<K, V>
 where

@@ -5,12 +5,7 @@ use super::write::One;
 use super::{Table, Write};
 use crate::codec::packed::Packed;
 use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, is_value};
-use crate::debug::debug_as;
 use crate::lease::Lease;
-use crate::receipt::{Ack, Receipt};
-use crate::table::RawTable;
-use crate::table::read::RawRecord;
-use crate::table::replication::DumpError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
@@ -18,6 +13,7 @@ use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit};
+use tombolo_node::{Ack, DumpError, RawRecord, RawTable, Receipt, debug_as};
 
 /// A replicated table in which each key has a set of values, also known as a multimap. For example,
 /// the key `hall` can have one value for each user in that room. Method names call these values
@@ -76,7 +72,6 @@ impl<K, V> Bag<K, V> {
     }
 
     /// Returns the underlying table of bytes.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn raw(&self) -> &RawTable {
         &self.table.raw
     }
@@ -395,5 +390,12 @@ where
     /// [`Table::remove_when_down`]. `belongs` is called for each value.
     pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
         self.table.remove_when_down(belongs);
+    }
+}
+
+/// Borrows the table of bytes of the crate `tombolo-node`, whose API any release may change.
+impl<K, V> AsRef<RawTable> for Bag<K, V> {
+    fn as_ref(&self) -> &RawTable {
+        &self.table.raw
     }
 }

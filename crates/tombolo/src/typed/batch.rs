@@ -2,16 +2,12 @@
 
 use super::{Call, Options, Table, Write};
 use crate::codec::{Codec, EncodesAs};
-use crate::debug::debug_as;
-use crate::error::WriteError;
-use crate::receipt::{Ack, Acked};
-use crate::table::Route;
-use crate::table::write::RawBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 use tombolo_data::{AtomicOp, Edit, Expiry, Order};
+use tombolo_node::{Ack, Acked, RawBatch, Route, WriteError, debug_as};
 
 /// A list of writes to one [`Table`] that are applied atomically and in order, from
 /// [`Table::batch`]. Nothing is written until you await [`Batch::write`].

@@ -1,10 +1,10 @@
 //! Iterates over a table in pages, while others write.
 
 use crate::codec::{Codec, DecodeError};
-use crate::table::RawTable;
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::Kind;
+use tombolo_node::RawTable;
 
 /// Number of records in the first page. Each page has twice as many as the one before it.
 const FIRST: usize = 64;
@@ -116,7 +116,7 @@ impl<T> Range<T> {
         let page = if backwards { &mut self.back } else { &mut self.front };
         let mut left = self.size;
         let mut last = None;
-        let see = |key: &[u8], record: crate::table::read::RawRecord<'_>| {
+        let see = |key: &[u8], record: tombolo_node::RawRecord<'_>| {
             page.push_back(decode(codec, key, record.value));
             left -= 1;
             if left > 0 {

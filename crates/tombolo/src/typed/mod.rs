@@ -18,19 +18,16 @@ pub use transaction::Transaction;
 pub(crate) use transaction::{Readable, Source};
 
 use crate::codec::{Codec, DecodeError, EncodesAs};
-use crate::debug::debug_as;
-use crate::error::WriteError;
 use crate::lease::Lease;
-use crate::node::orphans;
-use crate::receipt::{Ack, Acked, Receipt};
-use crate::table::conflict::{Choice, ResolveError};
-use crate::table::replication::Stale;
-use crate::table::{PauseGuard, RawTable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::Duration;
 use tombolo_data::Expiry;
+use tombolo_node::conflict::ResolveError;
+use tombolo_node::{
+    Ack, Acked, Choice, PauseGuard, RawTable, Receipt, Stale, WriteError, debug_as,
+};
 use tombolo_status::Conflict;
 
 /// A replicated map from keys of type `K` to values of type `V`. Open it with
@@ -119,7 +116,7 @@ impl<K, V> Readable for Table<K, V> {
 
 impl<K, V> Table<K, V> {
     pub(crate) fn new(raw: RawTable, ack: Ack, timeout: Duration) -> Table<K, V> {
-        let codec = raw.codec();
+        let codec = Codec::of(&raw);
         Table { source: (), raw, codec, ack, timeout, types: PhantomData }
     }
 
@@ -131,7 +128,6 @@ impl<K, V> Table<K, V> {
     }
 
     /// Returns the underlying table of bytes.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn raw(&self) -> &RawTable {
         &self.raw
     }
@@ -260,7 +256,7 @@ where
     /// each node should write its records again on [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp).
     pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
         let codec = self.codec.clone();
-        orphans::remove(self.raw(), move |nodes, key, value| {
+        tombolo_node::remove_orphans(self.raw(), move |nodes, key, value| {
             let record = codec.pair(key, value);
             record.is_ok_and(|(key, value)| nodes.iter().any(|node| belongs(node, &key, &value)))
         });
@@ -352,4 +348,11 @@ fn check(options: Options) -> Result<(), ResolveError> {
     let is_plain =
         options.lease.is_none() && matches!(options.expiry, Expiry::Default | Expiry::Keep);
     is_plain.then_some(()).ok_or(ResolveError::Options)
+}
+
+/// Borrows the table of bytes of the crate `tombolo-node`, whose API any release may change.
+impl<K, V> AsRef<RawTable> for Table<K, V> {
+    fn as_ref(&self) -> &RawTable {
+        &self.raw
+    }
 }

@@ -1,12 +1,7 @@
 //! Writes as futures.
 
 use super::Transaction;
-use crate::clock::{moment, now};
-use crate::error::WriteError;
 use crate::lease::{self, Lease};
-use crate::receipt::{Ack, Acked};
-use crate::table::RawTable;
-use crate::table::write::WriteRequest;
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,6 +10,8 @@ use tokio::time::Instant;
 use tombolo_core::LeaseId;
 use tombolo_data as data;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order, TransactionError};
+use tombolo_node::clock::{moment, now};
+use tombolo_node::{Ack, Acked, RawTable, WriteError, WriteRequest};
 use tombolo_platform::timer::timeout;
 use tracing::Span;
 

@@ -3,13 +3,12 @@
 use super::iter::{Decode, Iter, Range, Walked};
 use super::{Source, Table};
 use crate::codec::{Codec, DecodeError, EncodesAs};
-use crate::error::ReadError;
-use crate::table::replication::DumpError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 use tombolo_data::encoding::composite;
+use tombolo_node::{DumpError, ReadError};
 use tombolo_store::Kept;
 
 /// Reads use this node's copy of the table. They take no lock and send no message, so they may miss

@@ -2,14 +2,12 @@
 
 use super::Table;
 use super::pending::{Call, Options, Write};
-use crate::error::WriteError;
-use crate::table::RawTable;
-use crate::table::write::WriteRequest;
 use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
 use tombolo_data as data;
 use tombolo_data::{AtomicOp, AtomicResult};
+use tombolo_node::{RawTable, WriteError, WriteRequest};
 
 /// Reads and writes of several keys that take effect atomically. [`Table::transaction`] and
 /// [`Database::transaction`](crate::Database::transaction) pass it to your closure.

@@ -2,18 +2,15 @@
 
 use super::pending::{Call, Options};
 use super::{Table, Write};
-use crate::clock::{millis, moment, now};
 use crate::codec::packed::Packed;
 use crate::codec::{EncodeError, EncodesAs};
-use crate::error::WriteError;
-use crate::receipt::{Acked, Receipt};
-use crate::table::{RawTable, Route};
-use crate::transport::FlushClaim;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
 use std::time::{Duration, SystemTime};
 use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
+use tombolo_node::clock::{millis, moment, now};
+use tombolo_node::{Acked, FlushClaim, RawTable, Receipt, Route, WriteError};
 use tombolo_store::Spot;
 
 impl<K, V> Table<K, V>

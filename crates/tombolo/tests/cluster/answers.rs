@@ -44,7 +44,7 @@ async fn a_table_reports_convergence_or_the_members_that_are_behind() {
         .filter(|part| digest.parts[*part as usize] != other.parts[*part as usize])
         .collect();
     assert!((1..=7).contains(&differing.len()));
-    let keys = |table: &tombolo::raw::RawTable| table.digest_part(differing[0], UNIX_EPOCH);
+    let keys = |table: &tombolo_node::RawTable| table.digest_part(differing[0], UNIX_EPOCH);
     assert_ne!(keys(&tables[0]), keys(&tables[1]));
     heal_all(&nodes);
     until("it has converged", || tables.iter().all(|table| table.converged().converged)).await;
@@ -57,8 +57,8 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     let slow = |name: &'static str| builder(name).sync_rate(500_000);
     let first = slow("n1").start().await.unwrap();
     let second = slow("n2").join([first.status().address]).start().await.unwrap();
-    let table = first.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
-    let other = second.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = first.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let other = second.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     for number in 0..20_000u32 {
         table.insert(&number.to_be_bytes(), &[7; 100], None).unwrap();
     }
@@ -76,7 +76,7 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
         })
     })
     .await;
-    let filled = third.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let filled = third.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     whole(&[first.clone(), second.clone(), third.clone()]).await;
     equal(&[table, other, filled]).await;
     let bytes: [u64; 2] = [sent(&first), sent(&second)];
@@ -124,8 +124,8 @@ async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
 async fn ordered_tables_are_read_in_order_on_every_node() {
     let (nodes, sets) = cluster(2).await;
     let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
-    let one = nodes[0].raw_table_with("o", ordered.clone()).await.unwrap();
-    let two = nodes[1].raw_table_with("o", ordered).await.unwrap();
+    let one = nodes[0].as_ref().raw_table_with("o", ordered.clone()).await.unwrap();
+    let two = nodes[1].as_ref().raw_table_with("o", ordered).await.unwrap();
     assert!(sets[0].first(|_, _| ()).unwrap_err().to_string().contains("`.sorted()`"));
     for number in (0..100u8).rev() {
         one.insert(&[number], &[number], None).unwrap();
@@ -133,7 +133,7 @@ async fn ordered_tables_are_read_in_order_on_every_node() {
     one.remove(&[50]).unwrap();
     equal(&[one.clone(), two.clone()]).await;
     for table in [&one, &two] {
-        let key = |key: &[u8], _: tombolo::raw::RawRecord<'_>| key[0];
+        let key = |key: &[u8], _: tombolo_node::RawRecord<'_>| key[0];
         assert_eq!(table.first(key).unwrap(), Some(0));
         assert_eq!(table.last(key).unwrap(), Some(99));
         assert_eq!(table.next(&[49], key).unwrap(), Some(51));
@@ -142,12 +142,12 @@ async fn ordered_tables_are_read_in_order_on_every_node() {
         let mut seen = Vec::new();
         let from = Bound::Included(&[48u8][..]);
         let to = Bound::Excluded(&[52u8][..]);
-        let see = |key: &[u8], _: tombolo::raw::RawRecord<'_>| {
+        let see = |key: &[u8], _: tombolo_node::RawRecord<'_>| {
             seen.push(key[0]);
             ControlFlow::Continue(())
         };
         table.range(from, to, see).unwrap();
-        let see = |key: &[u8], _: tombolo::raw::RawRecord<'_>| {
+        let see = |key: &[u8], _: tombolo_node::RawRecord<'_>| {
             seen.push(key[0]);
             if key[0] == 49 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };

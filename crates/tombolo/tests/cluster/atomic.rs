@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::{
+use tombolo::{Ack, Database, OwnerDown, Policy, TableConfig, WriteError};
+use tombolo_node::{
     AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, TransactionError, cluster_time,
 };
-use tombolo::{Ack, Database, OwnerDown, Policy, TableConfig, WriteError};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
@@ -150,7 +150,7 @@ async fn increments_count_once_when_their_leader_is_cut_off() {
     let mut tables = Vec::new();
     for node in &nodes {
         // The increments of islands add up in these tables only.
-        tables.push(node.open::<Database>("shop").await.unwrap().raw().clone());
+        tables.push(node.open::<Database>("shop").await.unwrap().as_ref().clone());
     }
     let asking = Arc::new(AtomicBool::new(true));
     let clients = tables.iter().cycle().take(24);
@@ -222,7 +222,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     };
     let mut tables = Vec::new();
     for node in &nodes {
-        tables.push(node.raw_table_with("sessions", hide.clone()).await.unwrap());
+        tables.push(node.as_ref().raw_table_with("sessions", hide.clone()).await.unwrap());
     }
     run(&tables[2], put("ada", "of n3", Expect::Absent)).await.unwrap();
     run(&tables[2], add("count", 3)).await.unwrap();

@@ -6,8 +6,8 @@ use crate::common::{
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, RestoredTable};
-use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo::{Ack, Consistency, Database, Kind, Node, Policy, TableConfig, Versioned};
+use tombolo_node::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo_world::{apply, simulated};
 
 pub async fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
@@ -45,7 +45,7 @@ fn bag(policy: Policy) -> TableConfig {
 #[tokio::test]
 async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     table.insert(b"kept", b"1", None).unwrap();
     table.insert(b"changed", b"1", Some(far)).unwrap();
@@ -77,14 +77,15 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     let linked = start("n3", &[&one]).await;
     whole(&[one.clone(), linked.clone()]).await;
     let per = Versioned { field: "/v".to_owned(), per: Some("/id".to_owned()) };
-    let plain = one.raw_table_with("bag", bag(Policy::Newest)).await.unwrap();
+    let plain = one.as_ref().raw_table_with("bag", bag(Policy::Newest)).await.unwrap();
     plain.insert_object(b"k\0", b"x", None).unwrap();
     plain.insert_object(b"k\0", b"y\0", None).unwrap();
-    let versions = one.raw_table_with("versions", bag(Policy::LastVersion(per))).await.unwrap();
+    let versions =
+        one.as_ref().raw_table_with("versions", bag(Policy::LastVersion(per))).await.unwrap();
     versions.insert_object(b"k", br#"{"id":1,"v":2}"#, None).unwrap();
     let merge = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
-    let here = one.raw_table_with("siblings", merge.clone()).await.unwrap();
-    let there = linked.raw_table_with("siblings", merge).await.unwrap();
+    let here = one.as_ref().raw_table_with("siblings", merge.clone()).await.unwrap();
+    let there = linked.as_ref().raw_table_with("siblings", merge).await.unwrap();
     cut_apart(std::slice::from_ref(&one), std::slice::from_ref(&linked));
     here.insert(b"s", b"older", None).unwrap();
     there.insert(b"s", b"newer", None).unwrap();
@@ -92,21 +93,22 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     linked.admin().heal();
     equal(&[here.clone(), there.clone()]).await;
     assert_eq!(here.siblings(b"s").len(), 2);
-    let large = one.raw_table_with("large", TableConfig::last_writer_wins()).await.unwrap();
+    let large =
+        one.as_ref().raw_table_with("large", TableConfig::last_writer_wins()).await.unwrap();
     for number in 0..3_000u32 {
         large.insert(&number.to_be_bytes(), &[number as u8; 300], None).unwrap();
     }
 
     let file = file(&one, None).await;
     let tables = restored(&two, &file, true).await;
-    assert!(tables.iter().all(|table| table.created) && two.raw_tables().is_empty());
+    assert!(tables.iter().all(|table| table.created) && two.as_ref().raw_tables().is_empty());
     restored(&two, &file, false).await;
-    for table in one.raw_tables() {
-        let again = two.raw_table(table.name()).unwrap();
+    for table in one.as_ref().raw_tables() {
+        let again = two.as_ref().raw_table(table.name()).unwrap();
         assert_eq!(again.declaration(), table.declaration());
         assert_eq!(content(&again), content(&table), "{}", table.name());
     }
-    let at = |name: &str| two.raw_table(name).unwrap();
+    let at = |name: &str| two.as_ref().raw_table(name).unwrap();
     assert_eq!(at("bag").objects(b"k\0"), [&b"x"[..], b"y\0"]);
     assert!(at("versions").contains_object(b"k", br#"{"id":1,"v":2}"#));
     assert_eq!(at("siblings").siblings(b"s").len(), 1);
@@ -117,31 +119,33 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     for name in ["a", "b", "c"] {
-        let table = one.raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
+        let table =
+            one.as_ref().raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         table.insert(b"k", name.as_bytes(), None).unwrap();
     }
     let all = file(&one, None).await;
     let linked = start("n3", &[&two]).await;
     whole(&[two.clone(), linked.clone()]).await;
-    two.raw_table_with("b", bag(Policy::Newest)).await.unwrap();
+    two.as_ref().raw_table_with("b", bag(Policy::Newest)).await.unwrap();
     let tables = restored(&two, &all, false).await;
     let refused = tables[1].refused.as_deref().unwrap();
     assert!(refused.contains("kind=bag") && refused.contains("kind=set"), "{refused}");
     assert_eq!(counts(&tables[1]), [0; 4]);
-    let has = |name: &str| linked.raw_table(name).is_some_and(|t| value(&t, b"k").is_some());
+    let has =
+        |name: &str| linked.as_ref().raw_table(name).is_some_and(|t| value(&t, b"k").is_some());
     assert!(has("a") && has("c"));
 
     let fresh = start("n4", &[]).await;
     let only = RestoreOptions { only: Some("c".into()), ..RestoreOptions::default() };
     assert_eq!(try_restore(&fresh, &all, only).await.unwrap().tables.len(), 1);
-    assert_eq!(fresh.raw_tables().len(), 1);
+    assert_eq!(fresh.as_ref().raw_tables().len(), 1);
     assert!(file(&one, Some("c")).await.len() < all.len());
 }
 
 #[tokio::test]
 async fn a_truncated_or_corrupt_backup_is_reported() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"k", &[1; 500], None).unwrap();
     let mut bytes = file(&node, None).await;
     let mut restore = node.restore(options(true, false));
@@ -158,7 +162,7 @@ async fn a_number_comes_back_with_its_increments() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    let table = one.raw_table_with("t", newest).await.unwrap();
+    let table = one.as_ref().raw_table_with("t", newest).await.unwrap();
     // The order of the keys in the store decides which record is restored first.
     for at in 0..50u8 {
         if at % 2 == 0 {
@@ -175,17 +179,20 @@ async fn a_number_comes_back_with_its_increments() {
     assert_eq!(counts(&restored(&one, &file, false).await[0]), [0, 0, 50, 0]);
     assert_eq!(content(&table), before);
     assert_eq!(counts(&restored(&two, &file, false).await[0]), [50, 0, 0, 0]);
-    assert_eq!(content(&two.raw_table("t").unwrap()), before);
+    assert_eq!(content(&two.as_ref().raw_table("t").unwrap()), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_revives_no_expired_collection() {
     let node = start("n1", &[]).await;
-    node.raw_table_with("shop", TableConfig::database(Consistency::Eventual)).await.unwrap();
+    node.as_ref()
+        .raw_table_with("shop", TableConfig::database(Consistency::Eventual))
+        .await
+        .unwrap();
     let shop = node.open::<Database>("shop").await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     let expire = |key: &'static str, at| {
-        transact(shop.raw(), |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
+        transact(shop.as_ref(), |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
     };
     for key in ["before", "again", "after", "later", "never"] {
         shop.set::<String>(key).insert("old").await.unwrap();
@@ -205,7 +212,7 @@ async fn a_restore_revives_no_expired_collection() {
     let counts =
         ["before", "again", "after", "later", "never"].map(|key| shop.set::<String>(key).len());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
-    let expires = |key: &[u8]| shop.raw().look(|at| at.value(key, |value| value.expires()));
+    let expires = |key: &[u8]| shop.as_ref().look(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
 }
 
@@ -213,7 +220,7 @@ async fn a_restore_revives_no_expired_collection() {
 async fn a_dry_run_finds_the_objects_of_a_bag() {
     let node = start("n1", &[]).await;
     let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
-    let bag = node.raw_table_with("bag", bag).await.unwrap();
+    let bag = node.as_ref().raw_table_with("bag", bag).await.unwrap();
     for key in 0..50 {
         bag.insert_object(&[key], b"object", None).unwrap();
     }
@@ -223,8 +230,10 @@ async fn a_dry_run_finds_the_objects_of_a_bag() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_one_moment_of_all_tables() {
     let node = start("n1", &[]).await;
-    let first = node.raw_table_with("first", TableConfig::last_writer_wins()).await.unwrap();
-    let plain = node.raw_table_with("plain", TableConfig::database(Consistency::Eventual)).await;
+    let first =
+        node.as_ref().raw_table_with("first", TableConfig::last_writer_wins()).await.unwrap();
+    let plain =
+        node.as_ref().raw_table_with("plain", TableConfig::database(Consistency::Eventual)).await;
     let tables = [first, plain.unwrap()];
     // Writes one key after the other, so that every state is a prefix of the writes.
     let write = |number: u32| {
@@ -253,7 +262,7 @@ async fn a_backup_is_one_moment_of_all_tables() {
 #[tokio::test]
 async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let large = vec![1; 1 << 20];
     (0..80).for_each(|key| _ = table.insert(&[key], &large, None).unwrap());
     let mut stalled = node.backup(None).await.unwrap();

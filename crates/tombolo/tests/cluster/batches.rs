@@ -7,8 +7,8 @@ use crate::common::{
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Kind, Table, TableConfig, WriteError};
+use tombolo_node::RawTable;
 
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
@@ -182,8 +182,8 @@ async fn objects_of_a_bag_go_together() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
     let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
-    let here = a.raw_table_with("bag", bag.clone()).await.unwrap();
-    let there = b.raw_table_with("bag", bag).await.unwrap();
+    let here = a.as_ref().raw_table_with("bag", bag.clone()).await.unwrap();
+    let there = b.as_ref().raw_table_with("bag", bag).await.unwrap();
     for key in [b"k", b"l"] {
         here.insert_object(key, b"one", None).unwrap();
         here.insert_object(key, b"two", None).unwrap();

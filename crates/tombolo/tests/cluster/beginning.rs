@@ -19,9 +19,9 @@ const MOMENT: Duration = Duration::from_millis(500);
 async fn waits(node: &Node, cause: &str) {
     let late = node.wait_for_ready(MOMENT).await.unwrap_err();
     assert!(late.to_string().contains(cause), "{late}");
-    let declared = node.raw_table_with("t", TableConfig::last_writer_wins());
+    let declared = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins());
     assert!(tokio::time::timeout(Duration::from_millis(50), declared).await.is_err());
-    let table = node.raw_table("t").unwrap();
+    let table = node.as_ref().raw_table("t").unwrap();
     assert!(!table.is_writable() && table.insert(b"k", b"v", None).is_err());
     let status = node.status();
     assert_eq!(status.cluster_state, ClusterState::Joining);
@@ -150,12 +150,12 @@ async fn a_node_whose_discovery_fails_waits_and_is_ready_with_every_record() {
     waits(&second, "the database is starting").await;
     works.store(true, SeqCst);
     second.wait_for_ready(PATIENCE).await.unwrap();
-    assert_eq!(second.raw_table("t").unwrap().len(), 1_000);
+    assert_eq!(second.as_ref().raw_table("t").unwrap().len(), 1_000);
     // A node that has joined stays ready without peers and discovery.
     works.store(false, SeqCst);
     drop((first, shared));
     until("the peer is gone", || second.other_nodes().is_empty()).await;
-    assert_eq!(second.missing(), [""; 0]);
+    assert_eq!(second.as_ref().missing(), [""; 0]);
 }
 
 /// A back-end that returns only the asking node at first, and all nodes from the second answer on.
@@ -188,7 +188,7 @@ async fn a_registry_that_names_the_node_itself_first_begins_no_cluster() {
     let second = Node::builder().name("n2").listen(own.parse().unwrap()).discovery(registry);
     let second = second.start().await.unwrap();
     second.wait_for_ready(PATIENCE).await.unwrap();
-    let lock = value(&second.raw_table("t").expect("it came with the cluster"), b"lock");
+    let lock = value(&second.as_ref().raw_table("t").expect("it came with the cluster"), b"lock");
     assert_eq!(lock.as_deref(), Some(&b"held"[..]));
 }
 
@@ -244,7 +244,7 @@ async fn every_address_of_a_name_is_dialled() {
     let _silent = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
     let second = builder("n2").join([address.clone()]).start().await.unwrap();
     second.wait_for_ready(PATIENCE).await.unwrap();
-    assert_eq!(value(&second.raw_table("t").unwrap(), b"k").as_deref(), Some(&b"v"[..]));
+    assert_eq!(value(&second.as_ref().raw_table("t").unwrap(), b"k").as_deref(), Some(&b"v"[..]));
     let rows = second.status().discovery.nodes;
     let row = rows.iter().find(|row| row.resolved == Some(first.status().address));
     assert_eq!(row.map(|row| &row.address), Some(&address), "{rows:?}");
@@ -264,8 +264,8 @@ async fn connections_that_say_nothing_keep_no_peer_out() {
 async fn a_node_that_has_joined_is_not_ready_without_a_required_table() {
     let node = builder("n1").start().await.unwrap();
     node.wait_for_ready(PATIENCE).await.unwrap();
-    node.admin().require_table("d");
-    assert_eq!(node.missing(), ["table d is not open yet"]);
+    node.as_ref().admin().require_table("d");
+    assert_eq!(node.as_ref().missing(), ["table d is not open yet"]);
     node.open::<Database>("d").await.unwrap();
     assert!(node.status().ready);
 }

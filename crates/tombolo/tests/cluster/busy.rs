@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::{Call, RawTable};
 use tombolo::{Ack, Node, NodeBuilder, NodeEvent};
+use tombolo_node::{Call, RawTable};
 
 /// Longer than all limits of a link: 3 s of silence, 5 s of full sockets, 13 s without data.
 const LONG: Duration = Duration::from_secs(15);
@@ -116,7 +116,7 @@ async fn a_peer_is_waited_for_while_a_large_write_crosses_a_slow_path() {
 async fn a_request_and_its_reply_may_be_larger_than_any_record() {
     let (nodes, tables) = cluster(2).await;
     // Only the leader has the procedure, so both the argument and the answer cross the link.
-    nodes[0].set_procedure("twice", |_, argument| argument.repeat(2));
+    nodes[0].as_ref().set_procedure("twice", |_, argument| argument.repeat(2));
     let argument = vec![7; 70 << 20];
     let call = Call { procedure: "twice", argument: &argument, ..Call::default() };
     let (_, answer) = tables[1].call(call, Ack::All, PATIENCE).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() 
     // No measurement of the clocks may meet the table, which the test holds without a notice.
     let rarely = Duration::from_secs(100);
     let calm = |name| builder(name).ping_interval(rarely).node_timeout(4 * rarely);
-    let runtime = tombolo::raw::runtime(std::num::NonZeroUsize::MIN).unwrap();
+    let runtime = tombolo_node::runtime(std::num::NonZeroUsize::MIN).unwrap();
     let a = calm("a").start().await.unwrap();
     let b = calm("b").join([a.status().address]).on_current_runtime().start();
     let nodes = [a, runtime.spawn(b).await.unwrap().unwrap()];
@@ -139,7 +139,7 @@ async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() 
     equal(&others).await;
     let mut last = None;
     while_held(&large[1], || {
-        let put = |batch: tombolo::raw::RawBatch, key: u32| {
+        let put = |batch: tombolo_node::RawBatch, key: u32| {
             batch.insert(&key.to_be_bytes(), &[7; 64], None)
         };
         (0..5_000).fold(large[0].batch(), put).write().unwrap();

@@ -68,7 +68,7 @@ async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has
             let list = late_db.with_ack(Ack::All, PATIENCE).list::<u32>(key);
             list.push_back(&job).ttl(HOUR).keep_ttl().await.unwrap();
         }
-        let mut changes = table.raw().watch_changes(tombolo::raw::Filter::All);
+        let mut changes = table.as_ref().watch_changes(tombolo_node::Filter::All);
         assert!(poll_once(late.with_ack(LATE.0, LATE.1).take(&2)).is_pending());
         tokio::time::timeout(PATIENCE, changes.next()).await.expect("the value is taken");
         table.insert_atomic(&2, &20).await.unwrap();

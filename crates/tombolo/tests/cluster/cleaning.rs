@@ -5,8 +5,8 @@ use crate::common::{PATIENCE, cut_apart, heal_all, transact, until, whole};
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
-use tombolo::raw::{Call, Transaction, TransactionError};
 use tombolo::{Ack, Consistency, Database, WriteError};
+use tombolo_node::{Call, Transaction, TransactionError};
 use tombolo_world::{apply, simulated};
 
 /// Writes counters and sets that expire at once, and counters that are deleted.
@@ -32,7 +32,7 @@ async fn leave_remains(database: &Database) {
         Ok::<_, WriteError>(())
     };
     on_bytes(database, end).await.unwrap();
-    assert!(!database.raw().is_empty());
+    assert!(!database.as_ref().is_empty());
 }
 
 #[apply(simulated)]
@@ -40,7 +40,7 @@ async fn expired_collections_and_deleted_counters_are_freed() {
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
         let (_nodes, databases) = pair(consistency).await;
         leave_remains(&databases[1]).await;
-        until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
+        until("no record is left", || databases.iter().all(|it| it.as_ref().is_empty())).await;
     }
 }
 
@@ -49,7 +49,7 @@ async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
     let (_nodes, databases) = pair(Consistency::Eventual).await;
     databases[1].counter("k").add(1).await.unwrap();
     databases[0].remove("k").await.unwrap();
-    until("no record is left", || databases.iter().all(|it| it.raw().is_empty())).await;
+    until("no record is left", || databases.iter().all(|it| it.as_ref().is_empty())).await;
 }
 
 /// Repeats `write` until upkeep has freed some records meanwhile.
@@ -57,9 +57,9 @@ async fn write_until_freed(write: fn(&mut Transaction<'_>) -> Result<(), Transac
     let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
     let mut most = 0;
     until("remains are freed", || {
-        transact(leader.raw(), write).unwrap();
-        most = leader.raw().len().max(most);
-        leader.raw().len() + 5 < most
+        transact(leader.as_ref(), write).unwrap();
+        most = leader.as_ref().len().max(most);
+        leader.as_ref().len() + 5 < most
     })
     .await;
 }
@@ -82,8 +82,8 @@ async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
             at.add(b"k", 1)?;
             at.set_expiry(b"k", Some(at.now() + Duration::from_secs(3_600)))
         };
-        transact(leader.raw(), again).unwrap();
-        assert_eq!(leader.raw().len(), 2, "one sum and its lifetime");
+        transact(leader.as_ref(), again).unwrap();
+        assert_eq!(leader.as_ref().len(), 2, "one sum and its lifetime");
     }
 }
 
@@ -93,7 +93,7 @@ async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collecti
     let fill = |at: &mut Transaction<'_>| {
         (0..300_u16).try_for_each(|it| at.set_mut(b"k")?.insert(&it.to_be_bytes()).map(drop))
     };
-    transact(node.raw(), fill).unwrap();
+    transact(node.as_ref(), fill).unwrap();
     let replace = |at: &mut Transaction<'_>| {
         at.set_mut(b"k")?.insert(b"new")?;
         at.delete(b"k")?;
@@ -103,7 +103,7 @@ async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collecti
         assert!(at.exists(b"k"));
         Ok(())
     };
-    transact(node.raw(), replace).unwrap();
+    transact(node.as_ref(), replace).unwrap();
     assert_eq!(node.set::<String>("k").len(), Ok(1));
 }
 
@@ -112,7 +112,7 @@ async fn long_calls_do_not_hold_up_the_upkeep() {
     let (nodes, [leader, _]) = pair(Consistency::Ordered).await;
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
-    nodes[0].set_procedure("wait", move |_, _| {
+    nodes[0].as_ref().set_procedure("wait", move |_, _| {
         // The gate opens when the sender is dropped.
         let _ = gate.lock().unwrap().recv();
         Vec::new()
@@ -120,10 +120,10 @@ async fn long_calls_do_not_hold_up_the_upkeep() {
     leave_remains(&leader).await;
     let call = Call { procedure: "wait", long: true, ..Call::default() };
     let freed = async {
-        until("no record is left", || leader.raw().is_empty()).await;
+        until("no record is left", || leader.as_ref().is_empty()).await;
         drop(open);
     };
-    let (answer, ()) = tokio::join!(leader.raw().call(call, Ack::All, PATIENCE), freed);
+    let (answer, ()) = tokio::join!(leader.as_ref().call(call, Ack::All, PATIENCE), freed);
     answer.unwrap();
 }
 
@@ -137,9 +137,9 @@ async fn the_members_of_the_losing_type_reach_the_ledger() {
         b.map::<String, String>("k").insert("winner", "1").await.unwrap();
         heal_all(&nodes);
         whole(&nodes).await;
-        until("the leader has noted it", || !a.raw().conflicts().is_empty()).await;
-        assert_eq!(a.raw().conflicts()[0].key_text, "k loser");
-        until("only the winner is left", || a.raw().len() == 1 && b.raw().len() == 1).await;
+        until("the leader has noted it", || !a.as_ref().conflicts().is_empty()).await;
+        assert_eq!(a.as_ref().conflicts()[0].key_text, "k loser");
+        until("only the winner is left", || a.as_ref().len() == 1 && b.as_ref().len() == 1).await;
         assert_eq!(a.map::<String, String>("k").get("winner"), Ok(Some("1".to_owned())));
     }
 }

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo::raw::{Order, RawTable, Transaction, TransactionError};
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Database, Node, NodeBuilder, Receipt, TableConfig, WriteError};
+use tombolo_node::{Order, RawTable, Transaction, TransactionError};
 use tombolo_platform::net::Listener;
 
 pub fn builder(name: &str) -> NodeBuilder {
@@ -123,7 +123,7 @@ pub fn declared(policy: &str) -> TableConfig {
 pub async fn declare(nodes: &[Node], name: &str, declaration: &TableConfig) -> Vec<RawTable> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.raw_table_with(name, declaration.clone()).await.unwrap());
+        tables.push(node.as_ref().raw_table_with(name, declaration.clone()).await.unwrap());
     }
     tables
 }
@@ -150,5 +150,5 @@ pub async fn on_bytes<R>(
     database: &Database,
     run: impl FnMut(&mut Transaction<'_>) -> Result<R, WriteError>,
 ) -> Result<R, WriteError> {
-    Ok(database.raw().transaction(Ack::All, PATIENCE, run).await?.1)
+    Ok(database.as_ref().transaction(Ack::All, PATIENCE, run).await?.1)
 }

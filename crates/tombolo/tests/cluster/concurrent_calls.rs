@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::task::coop;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tombolo::raw::{AtomicOp, AtomicResult, Call, Edit, Expect, Filter, RawTable};
 use tombolo::testing::Cluster;
 use tombolo::{
     Ack, Acked, Consistency, Database, Node, Refused, Table, TableConfig, WatchEvent, WriteError,
 };
+use tombolo_node::{AtomicOp, AtomicResult, Call, Edit, Expect, Filter, RawTable};
 use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
@@ -110,7 +110,8 @@ fn ordered() -> TableConfig {
 }
 
 async fn open(node: &Node, name: &str) -> Texts {
-    let config = node.raw_table(name).expect("the test has declared the table").declaration();
+    let config =
+        node.as_ref().raw_table(name).expect("the test has declared the table").declaration();
     node.open(tombolo::Definition::from_config(name, config)).await.unwrap()
 }
 
@@ -121,7 +122,7 @@ fn get(table: &Texts, key: &str) -> Option<String> {
 /// Starts a write that claims the node's next flush, so that the next writes share that flush.
 fn claim_flush(table: &Texts) -> StartedCall<'static, Written> {
     // A writer keeps its claim only while an earlier write is unacknowledged.
-    table.raw().insert(b"unacknowledged", b"", None).unwrap();
+    table.as_ref().insert(b"unacknowledged", b"", None).unwrap();
     start_call(table.insert("claim", ""))
 }
 
@@ -234,7 +235,7 @@ async fn a_write_finishes_although_its_thread_blocks_the_runtime_of_the_applicat
     let table = pair.follower.clone();
     run_in_another_runtime(move || {
         for key in 0..10 {
-            table.raw().insert(b"unacknowledged", b"", None).unwrap();
+            table.as_ref().insert(b"unacknowledged", b"", None).unwrap();
             block_on(table.insert("k", "1")).unwrap();
             let _request = send_first_request(&table);
             assert_eq!(block_on(table.insert_new(&key.to_string(), "1")), Ok(true));
@@ -254,13 +255,15 @@ async fn a_task_can_block_on_more_writes_than_its_cooperative_budget_allows() {
 async fn waiting_calls_fail_when_their_node_stops_and_the_node_is_freed() {
     let mut cluster = Cluster::start(2).await;
     for index in 0..2 {
-        cluster[index].raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+        cluster[index].as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     }
     let table = open(&cluster[1], "t").await;
     table.take("wait for a leader").await.unwrap();
     let owned_by_node = Arc::new(());
     let is_alive = Arc::downgrade(&owned_by_node);
-    cluster[1].set_procedure("unused", move |_, _| vec![0; Arc::strong_count(&owned_by_node)]);
+    cluster[1]
+        .as_ref()
+        .set_procedure("unused", move |_, _| vec![0; Arc::strong_count(&owned_by_node)]);
     let first = send_first_request(&table);
     let shared = (0..40).map(|key| start_call(table.insert_new(&key.to_string(), ""))).collect();
     let insert = start_call(table.insert("k", ""));
@@ -301,7 +304,7 @@ async fn only_the_first_of_many_concurrent_calls_of_insert_new_succeeds() {
 
 /// Runs `write`, and returns the values of the next 50 events of a watch on each node.
 async fn watch_values(pair: &Pair, write: impl AsyncFnOnce()) -> [Vec<String>; 2] {
-    let mut watches = [&pair.leader, &pair.follower].map(|it| it.raw().watch(Filter::All));
+    let mut watches = [&pair.leader, &pair.follower].map(|it| it.as_ref().watch(Filter::All));
     for watch in &mut watches {
         assert_eq!(watch.next().await, Some(WatchEvent::Current));
     }
@@ -374,7 +377,7 @@ async fn insert_new_of_a_key_with_a_large_value_is_not_executed_after_a_later_re
 #[apply(simulated)]
 async fn a_call_with_a_large_result_is_not_executed_after_a_later_remove() {
     let pair = Pair::ordered().await;
-    let raw = pair.follower.raw();
+    let raw = pair.follower.as_ref();
     for size in [100, 10_000] {
         let value = "v".repeat(size);
         pair.follower.insert("k", &value).await.unwrap();
@@ -455,13 +458,13 @@ async fn hold_up_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToke
     let gate = CancellationToken::new();
     let has_begun = CancellationToken::new();
     let tokens = [has_begun.clone(), gate.clone()];
-    pair.nodes[0].set_procedure("gated", move |_, _| {
+    pair.nodes[0].as_ref().set_procedure("gated", move |_, _| {
         tokens[0].cancel();
         block_on(tokens[1].cancelled());
         Vec::new()
     });
     let long = Call { procedure: "gated", long: true, ..Call::default() };
-    let raw = pair.follower.raw();
+    let raw = pair.follower.as_ref();
     let call = start_call(async move { raw.call(long, Ack::All, PATIENCE).await.is_ok() });
     has_begun.cancelled().await;
     (call, gate)
@@ -557,7 +560,7 @@ async fn send_bytes(table: &RawTable, procedure: &str, argument: &[u8]) -> Resul
 #[apply(simulated)]
 async fn a_malformed_shared_request_writes_nothing() {
     let pair = Pair::ordered().await;
-    let raw = pair.follower.raw();
+    let raw = pair.follower.as_ref();
     let ops = postcard::to_extend(&vec![AtomicOp::new("k", Edit::Add(1))], Vec::new()).unwrap();
     let part = [&(ops.len() as u16).to_le_bytes()[..], &ops].concat();
     let none_cancelled = [0; 4];
@@ -582,7 +585,11 @@ async fn a_malformed_shared_request_writes_nothing() {
 #[apply(simulated)]
 async fn a_strict_table_refuses_a_shared_request() {
     let node = crate::common::builder("n1").data_dir("/n1").start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::database(Consistency::Strict)).await.unwrap();
+    let table = node
+        .as_ref()
+        .raw_table_with("t", TableConfig::database(Consistency::Strict))
+        .await
+        .unwrap();
     let one_empty_part = [1, 0, 0, 0, 0, 0, 0];
     let refused = send_bytes(&table, "tombolo.shared", &one_empty_part).await;
     assert_eq!(refused, Err(Refused::NoProcedure.into()));

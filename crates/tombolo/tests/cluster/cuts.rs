@@ -1,8 +1,8 @@
 //! Requests over sockets while some links are cut.
 
 use crate::common::{PATIENCE, cluster, equal, heal_all, until, value, whole};
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, RawTable};
 use tombolo::{Ack, Node};
+use tombolo_node::{AtomicOp, AtomicResult, Edit, RawTable};
 use tombolo_world::{apply, simulated};
 
 /// Adds 1 to a counter. Returns the sum, which the node must show at once.

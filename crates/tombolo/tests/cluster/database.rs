@@ -3,9 +3,9 @@ use crate::common::{
     PATIENCE, cluster, cut_apart, declare, equal, heal_all, start, transact, until, whole,
 };
 use std::time::{Duration, SystemTime};
-use tombolo::raw::{Filter, Transaction, TransactionError, Watch, cluster_time};
 use tombolo::{Ack, Consistency, Database, Node, ReadError, TableConfig, WatchEvent, WriteError};
 use tombolo_data::{Aspect, CollectionType, Subject};
+use tombolo_node::{Filter, Transaction, TransactionError, Watch, cluster_time};
 
 pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     let a = start("n1", &[]).await;
@@ -85,15 +85,15 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let end = cluster_time() + Duration::from_secs(3_600);
-    a.raw().insert(b"k", b"5", Some(end)).unwrap();
+    a.as_ref().insert(b"k", b"5", Some(end)).unwrap();
     b.map::<String, String>("k").insert("field", "value").await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
     until("the string is shown", || b.counter("k").get() == Ok(5)).await;
-    equal(&[a.raw().clone(), b.raw().clone()]).await;
+    equal(&[a.as_ref().clone(), b.as_ref().clone()]).await;
     assert_eq!(a.counter("k").add(1).await, Ok(6));
     // Readers show the string's expiry. That of the increments is a record of its own.
-    let lifetimes = a.raw().watch(Filter::All);
+    let lifetimes = a.as_ref().watch(Filter::All);
     assert_eq!(first_lifetime(lifetimes).await, Some(end));
 }
 
@@ -108,7 +108,7 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
             let when = at.now() + Duration::from_millis(after);
             at.set_expiry(b"likes", Some(when))
         };
-        transact(database.raw(), expire).unwrap();
+        transact(database.as_ref(), expire).unwrap();
     };
     expire(&a, 1);
     expire(&b, 3_600_000);
@@ -163,7 +163,7 @@ async fn a_scan_of_collections_may_read_the_table() {
     let node = start("n1", &[]).await;
     let shop = node.open::<Database>("shop").await.unwrap();
     shop.set::<String>("likes").insert("ada").await.unwrap();
-    let table = shop.raw();
+    let table = shop.as_ref();
     shop.set::<String>("likes").touch(Duration::from_millis(1)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(table.look(|at| at.keys()), 0);
@@ -177,12 +177,12 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
     shop.set::<String>("likes").insert("ada").await.unwrap();
     shop.counter("visits").add(2).await.unwrap();
 
-    let mut likes = shop.raw().watch(Filter::Key(b"likes".to_vec()));
+    let mut likes = shop.as_ref().watch(Filter::Key(b"likes".to_vec()));
     let Some(WatchEvent::Insert { key, .. }) = likes.next().await else { panic!("ada is there") };
     assert_eq!(Subject::of(&key).aspect, Aspect::Member(CollectionType::Set, b"ada"));
     assert_eq!(likes.next().await, Some(WatchEvent::Current));
 
-    let mut visits = shop.raw().watch(Filter::Key(b"visits".to_vec()));
+    let mut visits = shop.as_ref().watch(Filter::Key(b"visits".to_vec()));
     let Some(WatchEvent::Insert { value, .. }) = visits.next().await else { panic!("it is 2") };
     assert_eq!(*value, *b"2");
     assert_eq!(visits.next().await, Some(WatchEvent::Current));
@@ -241,7 +241,7 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
     let (nodes, _) = cluster(1).await;
     let database = nodes[0].open::<Database>("shop").await.unwrap();
     database.counter("leases").add(1).await.unwrap();
-    let raw = nodes[0].raw_table("shop").unwrap();
+    let raw = nodes[0].as_ref().raw_table("shop").unwrap();
     let withdraw = |at: &mut Transaction<'_>| {
         let is_covered = at.exists(b"funds");
         if !is_covered {
@@ -258,12 +258,12 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
 async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     let a = start("n1", &[]).await;
     let eventual = TableConfig::database(Consistency::Eventual);
-    a.raw_table_with("default", eventual.clone()).await.unwrap();
-    a.raw_table_with("plain", TableConfig::last_writer_wins()).await.unwrap();
+    a.as_ref().raw_table_with("default", eventual.clone()).await.unwrap();
+    a.as_ref().raw_table_with("plain", TableConfig::last_writer_wins()).await.unwrap();
     let b = start("n2", &[&a]).await;
-    assert_eq!(b.open::<Database>("default").await.unwrap().raw().declaration(), eventual);
+    assert_eq!(b.open::<Database>("default").await.unwrap().as_ref().declaration(), eventual);
     let new = b.open::<Database>("shop").await.unwrap();
-    assert_eq!(new.raw().declaration().consistency, Consistency::Ordered);
+    assert_eq!(new.as_ref().declaration().consistency, Consistency::Ordered);
     let strings = b.open::<Database>("plain").await.unwrap();
     let error = strings.set::<String>("s").insert("a").await.unwrap_err().to_string();
     assert!(error.contains("only strings") && error.contains("policy=newest"), "{error}");

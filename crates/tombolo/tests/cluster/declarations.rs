@@ -2,11 +2,11 @@
 
 use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, value, whole};
 use std::time::Duration;
-use tombolo::raw::RawTable;
 use tombolo::status::ClusterState;
 use tombolo::{
     Ack, Bag, CreateError, Database, Definition, Encoding, Kind, Node, Policy, Table, TableConfig,
 };
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 fn of_kind(kind: Kind) -> TableConfig {
@@ -18,8 +18,8 @@ fn of_kind(kind: Kind) -> TableConfig {
 async fn race(nodes: &[Node], name: &str, declared: [TableConfig; 2]) -> RawTable {
     let [first, second] = declared;
     let both = tokio::join!(
-        nodes[0].raw_table_with(name, first.clone()),
-        nodes[1].raw_table_with(name, second.clone())
+        nodes[0].as_ref().raw_table_with(name, first.clone()),
+        nodes[1].as_ref().raw_table_with(name, second.clone())
     );
     let (table, refused) = match both {
         (Ok(table), Err(refused)) | (Err(refused), Ok(table)) => (table, refused),
@@ -50,7 +50,7 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
         let receipt = table.insert(b"k", b"v", None).unwrap();
         table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
         for node in &nodes {
-            let there = node.raw_table_with(&name, table.declaration()).await.unwrap();
+            let there = node.as_ref().raw_table_with(&name, table.declaration()).await.unwrap();
             until("every node has it", || value(&there, b"k").is_some()).await;
         }
     }
@@ -66,8 +66,8 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
     whole(&nodes).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
-    let set = nodes[0].raw_table_with("t", of_kind(Kind::Set)).await.unwrap();
-    let ordered = nodes[1].raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap();
+    let set = nodes[0].as_ref().raw_table_with("t", of_kind(Kind::Set)).await.unwrap();
+    let ordered = nodes[1].as_ref().raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap();
     set.insert(b"k", b"set", None).unwrap();
     ordered.insert(b"k", b"ordered", None).unwrap();
     heal_all(&nodes);
@@ -102,11 +102,11 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     node.admin().alter("t", minute.clone()).await.unwrap();
     node.open::<Table<u8, u8>>(Definition::from_config("t", minute)).await.unwrap();
     let refused =
-        node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
+        node.as_ref().raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
     assert!(refused.contains("another table name"), "{refused}");
 
     let odd = TableConfig { ttl: Some(Duration::from_nanos(1)), ..TableConfig::last_writer_wins() };
-    let refused = node.raw_table_with("odd", odd).await.unwrap_err().to_string();
+    let refused = node.as_ref().raw_table_with("odd", odd).await.unwrap_err().to_string();
     assert!(refused.contains("whole number of milliseconds, not 1ns"), "{refused}");
 }
 
@@ -146,7 +146,7 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
         tables.push(nodes[1].open::<Table<u8, u8>>(&name).await.unwrap());
     }
     heal_all(&nodes);
-    until("all expire", || tables.iter().all(|it| it.raw().declaration().ttl.is_some())).await;
+    until("all expire", || tables.iter().all(|it| it.as_ref().declaration().ttl.is_some())).await;
 }
 
 #[apply(simulated)]
@@ -155,9 +155,13 @@ async fn every_handle_creates_its_table_with_the_policy_newest() {
     node.open::<Table<u8, u8>>("table").await.unwrap();
     node.open::<Bag<u8, u8>>("bag").await.unwrap();
     node.open::<Database>("database").await.unwrap();
-    node.raw_table_with("raw", TableConfig::default()).await.unwrap();
+    node.as_ref().raw_table_with("raw", TableConfig::default()).await.unwrap();
     for name in ["table", "bag", "database", "raw"] {
-        assert_eq!(node.raw_table(name).unwrap().declaration().policy, Policy::Newest, "{name}");
+        assert_eq!(
+            node.as_ref().raw_table(name).unwrap().declaration().policy,
+            Policy::Newest,
+            "{name}"
+        );
     }
 }
 
@@ -175,7 +179,7 @@ async fn a_definition_without_a_policy_opens_a_table_with_any_policy() {
         let node = builder.join([first.status().address]).start().await.unwrap();
         let ages = node.open::<Ages>(&name).await.unwrap();
         assert_eq!(ages.get("ada").unwrap(), Some(36));
-        assert_eq!(ages.raw().declaration().policy, policy);
+        assert_eq!(ages.as_ref().declaration().policy, policy);
         let other = node.open(Definition::<Ages>::new(&name).policy(Policy::Newest)).await;
         assert!(matches!(other, Err(CreateError::Mismatch(_))));
         node.leave().await;
@@ -187,7 +191,10 @@ async fn a_table_with_the_former_default_policy_opens_after_it_was_altered() {
     let node = start("a", &[]).await;
     let minute = Duration::from_secs(60);
     let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
-    node.raw_table_with("t", TableConfig { ttl: Some(minute), ..typed.clone() }).await.unwrap();
+    node.as_ref()
+        .raw_table_with("t", TableConfig { ttl: Some(minute), ..typed.clone() })
+        .await
+        .unwrap();
     node.admin().alter("t", TableConfig { policy: Policy::MergeOnly, ..typed }).await.unwrap();
     let with_ttl = |ttl| Definition::<Table<u8, u8>>::new("t").ttl(ttl);
     node.open(with_ttl(minute)).await.unwrap();

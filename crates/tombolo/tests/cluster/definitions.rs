@@ -272,8 +272,8 @@ async fn a_plain_table_has_the_bytes_of_redis_clients() {
     let plain = Definition::<Table<String, Vec<u32>>>::new("t").plain().sorted();
     let table = cluster[0].open(plain).await.unwrap();
     table.insert("shop/a", &vec![1, 2]).await.unwrap();
-    table.raw().insert(b"shop/b", b"[3]", None).unwrap();
-    assert_eq!(*table.raw().get(b"shop/a").unwrap(), *b"[1,2]");
+    table.as_ref().insert(b"shop/b", b"[3]", None).unwrap();
+    assert_eq!(*table.as_ref().get(b"shop/a").unwrap(), *b"[1,2]");
     assert_eq!(table.get("shop/b"), Ok(Some(vec![3])));
     assert_eq!(table.prefix("shop/").unwrap().count(), 2);
 }
@@ -319,7 +319,7 @@ async fn no_rule_and_no_option_is_lost_in_silence() {
     assert!(stays.remaining().is_none() && ends.remaining().is_some());
 
     db.list::<u32>("list").push_back(&1).await.unwrap();
-    let strings = Definition::<Online>::from_config("db", db.raw().declaration()).plain();
+    let strings = Definition::<Online>::from_config("db", db.as_ref().declaration()).plain();
     let table = cluster[0].open(strings).await.unwrap();
     let taken = table.transaction(|t| t.write(table.take("list"))).await;
     let updated = table.update("list", |_| Some(1)).await;

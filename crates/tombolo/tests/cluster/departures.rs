@@ -4,11 +4,11 @@ use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, unt
 use crate::verbs::Verbs;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tombolo::raw::Call;
 use tombolo::{
     Ack, Bag, Consistency, Database, Definition, Kind, Map, Node, NodeBuilder, NodeDownEvent,
     OwnerDown, Policy, Table, TableConfig, WriteError,
 };
+use tombolo_node::Call;
 use tombolo_world::{apply, simulated};
 
 type Sessions = Table<String, u32>;
@@ -104,7 +104,7 @@ async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
         drop((nodes.pop(), tables.pop()));
         until("n3 is down", || counts_as_down(&nodes[1], "n3")).await;
         nodes.push(start("n3", &[&nodes[0]]).await);
-        tables.extend(open(&nodes[2..], &tables[0].raw().declaration()).await);
+        tables.extend(open(&nodes[2..], &tables[0].as_ref().declaration()).await);
         returns_first(hooked).await;
     }
 }
@@ -253,23 +253,29 @@ async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_retu
         let opened = tokio::sync::Mutex::new(opened);
         let first = builder(hooked).on_node_down(async move |down| {
             let Some(()) = opened.lock().await.recv().await else { return };
-            let table = down.guarded().raw_table("homes").unwrap();
+            let table = down.guarded().as_ref().raw_table("homes").unwrap();
             let call = Call { procedure: "clear", long, ..Call::default() };
             table.call(call, Ack::All, PATIENCE).await.unwrap();
         });
         let first = first.start().await.unwrap();
         let nodes = [start(other, &[&first]).await, first];
         for node in &nodes {
-            node.set_procedure("clear", |at, _| {
+            node.as_ref().set_procedure("clear", |at, _| {
                 [b"old", b"new"].map(|key| u8::from(at.delete(key).is_ok())).into()
             });
         }
-        let table =
-            nodes[1].raw_table_with("homes", TableConfig::last_writer_wins()).await.unwrap();
+        let table = nodes[1]
+            .as_ref()
+            .raw_table_with("homes", TableConfig::last_writer_wins())
+            .await
+            .unwrap();
         let visit = async |key: &[u8]| {
             let third = start("n3", &[&nodes[1]]).await;
-            let theirs =
-                third.raw_table_with("homes", TableConfig::last_writer_wins()).await.unwrap();
+            let theirs = third
+                .as_ref()
+                .raw_table_with("homes", TableConfig::last_writer_wins())
+                .await
+                .unwrap();
             theirs.insert(key, b"n3", None).unwrap();
             until("the record has arrived", || table.get(key).is_some()).await;
             third
@@ -399,7 +405,7 @@ async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
     whole(&nodes).await;
     let tables = open(&nodes, &declared("resolve(union)")).await;
     for node in &nodes {
-        let union = Definition::<Table<String, u32>>::new(tables[0].raw().name())
+        let union = Definition::<Table<String, u32>>::new(tables[0].as_ref().name())
             .resolve("union", |_, all| all.into_iter().reduce(|a, b| a | b));
         node.open(union).await.unwrap();
     }

@@ -3,12 +3,13 @@
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
 use std::sync::Arc;
 use tombolo::admin::AdminError;
-use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Filter};
 use tombolo::{Ack, Node, TableConfig, WatchEvent, WriteError};
+use tombolo_node::{AtomicOp, Edit, Expect, Expiry, Filter};
 use tombolo_world::{apply, simulated};
 
 fn lacks(node: &Node, name: &str) -> bool {
-    node.raw_table(name).is_none() && node.status().tables.iter().all(|table| table.name != name)
+    node.as_ref().raw_table(name).is_none()
+        && node.status().tables.iter().all(|table| table.name != name)
 }
 
 #[apply(simulated)]
@@ -58,14 +59,20 @@ async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
 async fn a_table_can_be_dropped_and_created_repeatedly() {
     let (nodes, _) = cluster(2).await;
     for round in 0..3u8 {
-        let table =
-            nodes[0].raw_table_with("again", TableConfig::last_writer_wins()).await.unwrap();
+        let table = nodes[0]
+            .as_ref()
+            .raw_table_with("again", TableConfig::last_writer_wins())
+            .await
+            .unwrap();
         assert!(table.is_empty(), "round {round}");
         for key in 0..50u8 {
             table.insert(&[key], &[round], None).unwrap();
         }
-        let other =
-            nodes[1].raw_table_with("again", TableConfig::last_writer_wins()).await.unwrap();
+        let other = nodes[1]
+            .as_ref()
+            .raw_table_with("again", TableConfig::last_writer_wins())
+            .await
+            .unwrap();
         equal(&[table, other]).await;
         nodes[usize::from(round % 2)].admin().drop_table("again").await.unwrap();
         until("it is gone", || nodes.iter().all(|node| lacks(node, "again"))).await;

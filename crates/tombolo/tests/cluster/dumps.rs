@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
-use tombolo::raw::{RawTable, Value};
 use tombolo::{Ack, DumpError, TableConfig};
+use tombolo_node::{RawTable, Value};
 
 fn records(dump: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut records: Vec<_> =
@@ -118,12 +118,14 @@ async fn a_dump_that_cannot_be_had_says_why() {
 async fn a_node_without_the_table_says_so() {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
-    until("they are linked", || a.status().nodes.len() == 2 && b.raw_table("t").is_none()).await;
+    until("they are linked", || a.status().nodes.len() == 2 && b.as_ref().raw_table("t").is_none())
+        .await;
     // The request may reach the other node before or after the declaration of the table. Twenty
     // attempts make both likely.
     for number in 0..20 {
         let name = format!("t{number}");
-        let table = a.raw_table_with(&name, TableConfig::last_writer_wins()).await.unwrap();
+        let table =
+            a.as_ref().raw_table_with(&name, TableConfig::last_writer_wins()).await.unwrap();
         match table.remote_dump("b", PATIENCE).await {
             Ok(records) => assert!(records.is_empty()),
             Err(DumpError::UnknownTable { node, table }) => {

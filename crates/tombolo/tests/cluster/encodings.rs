@@ -6,11 +6,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use tombolo::raw::Choice;
-use tombolo::raw::{AtomicOp, Call, Edit, Order, RawTable};
 use tombolo::{
     Ack, Bag, Database, Definition, Encoding, Kind, Node, Policy, Table, TableConfig, WriteError,
 };
+use tombolo_node::Choice;
+use tombolo_node::{AtomicOp, Call, Edit, Order, RawTable};
 
 fn of_kind(kind: Kind) -> TableConfig {
     TableConfig { kind, ..TableConfig::last_writer_wins() }
@@ -60,7 +60,7 @@ async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
     let table = node.open::<Table<String, Account>>("t").await.unwrap();
     let json = r#"{"plan":"Free","share":0.1,"balance":2,"note":null,"id":1,"digest":[1],
         "by_year":{}}"#;
-    set(table.raw(), "ada", json).unwrap();
+    set(table.as_ref(), "ada", json).unwrap();
     let first = table.get("ada").unwrap().unwrap();
     assert_eq!((&first.plan, first.share, first.balance), (&Plan::Free, 0.1, 2.0));
 
@@ -71,13 +71,13 @@ async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
     let json = r#"{"plan":{"Team":{"seats":3,"name":"a\n"}},"share":0.1,"balance":2.0,"note":"x","#
         .to_owned()
         + &format!(r#""id":"{}","digest":[1],"by_year":{{"2024":-1}}}}"#, u128::MAX);
-    assert_eq!(shown(table.raw(), "ada"), json);
-    set(table.raw(), r#""bob""#, &json.replace("2024", "2025")).unwrap();
+    assert_eq!(shown(table.as_ref(), "ada"), json);
+    set(table.as_ref(), r#""bob""#, &json.replace("2024", "2025")).unwrap();
     assert_eq!(table.get("bob").unwrap(), Some(Account { by_year: [(2025, -1)].into(), ..ada }));
 
-    let refused = set(table.raw(), "ada", "Free").unwrap_err().to_string();
+    let refused = set(table.as_ref(), "ada", "Free").unwrap_err().to_string();
     assert!(refused.contains("strings in double quotes"), "{refused}");
-    assert!(set(table.raw(), "ada", &("[".repeat(500) + &"]".repeat(500))).is_err());
+    assert!(set(table.as_ref(), "ada", &("[".repeat(500) + &"]".repeat(500))).is_err());
 }
 
 /// Checks in both kinds of table that `old` is shown as `json[0]`, and that `json[1]` means `new`.
@@ -90,11 +90,11 @@ where
         let table =
             node.open::<Table<K, u8>>(Definition::from_config(&name, of_kind(kind))).await.unwrap();
         table.insert(&old, &1).await.unwrap();
-        table.raw().for_each(|key, _| assert_eq!(table.raw().show_key(key), json[0]));
-        assert_eq!(shown(table.raw(), json[0]), "1", "{name}");
-        set(table.raw(), json[1], "2").unwrap();
+        table.as_ref().for_each(|key, _| assert_eq!(table.as_ref().show_key(key), json[0]));
+        assert_eq!(shown(table.as_ref(), json[0]), "1", "{name}");
+        set(table.as_ref(), json[1], "2").unwrap();
         assert_eq!(table.get(&new).unwrap(), Some(2), "{name}");
-        let refused = set(table.raw(), r#"{"other":1}"#, "3");
+        let refused = set(table.as_ref(), r#"{"other":1}"#, "3");
         assert!(refused.is_err() || json[0].starts_with('"'), "{name}");
     }
 }
@@ -116,14 +116,14 @@ async fn json_names_the_keys_that_the_program_looks_up() {
 async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
     let node = start("a", &[]).await;
     let seats = node.open::<Table<Seat, u8>>("seats").await.unwrap();
-    let refused = set(seats.raw(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
+    let refused = set(seats.as_ref(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
     assert!(refused.contains("let the application write the first key"), "{refused}");
     let names = node
         .open::<Table<String, u8>>(Definition::from_config("names", of_kind(Kind::OrderedSet)))
         .await
         .unwrap();
-    assert!(set(names.raw(), "17", "1").is_err());
-    set(names.raw(), "ada", "1").unwrap();
+    assert!(set(names.as_ref(), "17", "1").is_err());
+    set(names.as_ref(), "ada", "1").unwrap();
     assert_eq!(names.get("ada").unwrap(), Some(1));
 }
 
@@ -131,9 +131,9 @@ async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
 async fn an_object_from_json_is_the_one_that_the_program_has() {
     let node = start("a", &[]).await;
     let bag = node.open::<Bag<u32, Seat>>("bag").await.unwrap();
-    set(bag.raw(), "7", r#"{"row":1,"hall":"a"}"#).unwrap();
+    set(bag.as_ref(), "7", r#"{"row":1,"hall":"a"}"#).unwrap();
     bag.insert(&7, &Seat { row: 1, hall: "a".into() }).await.unwrap();
-    assert_eq!(bag.raw().len(), 1);
+    assert_eq!(bag.as_ref().len(), 1);
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn a_long_value_is_shown_in_part() {
     let node = start("a", &[]).await;
     let table = node.open::<Table<u8, Vec<String>>>("t").await.unwrap();
     table.insert(&1, &vec!["a".repeat(100_000); 2]).await.unwrap();
-    let shown = table.raw().show_value(&table.raw().get(b"\x01").unwrap(), 10);
+    let shown = table.as_ref().show_value(&table.as_ref().get(b"\x01").unwrap(), 10);
     assert_eq!(shown, r#"["aaaaaaaaa"#);
 }
 
@@ -151,15 +151,15 @@ async fn raw_writes_of_other_bytes_are_refused() {
     let table = node.open::<Table<String, u32>>("t").await.unwrap();
     table.insert("a", &1).await.unwrap();
     let bag = node.open::<Bag<String, u32>>("bag").await.unwrap();
-    let raw = table.raw();
+    let raw = table.as_ref();
     let key = b"\xa1a";
     let text = Edit::Put { value: b"two"[..].into(), expiry: None.into() };
-    let nothing = |_: &mut tombolo::raw::Transaction<'_>| Ok::<_, WriteError>(());
+    let nothing = |_: &mut tombolo_node::Transaction<'_>| Ok::<_, WriteError>(());
     let errors = [
         raw.insert(b"ada", b"\x01", None).err(),
         raw.insert(key, b"two", None).err(),
         raw.batch().insert(key, b"two", None).write().err(),
-        bag.raw().insert_object(key, b"two", None).err(),
+        bag.as_ref().insert_object(key, b"two", None).err(),
         raw.write(&[AtomicOp::new(*key, text)], Ack::All, PATIENCE).await.err(),
         raw.write_atomic(AtomicOp::new(*key, Edit::Add(1)), Ack::All, PATIENCE).await.err(),
         raw.try_transaction(Order::Table, nothing).err(),
@@ -177,14 +177,14 @@ async fn a_table_keeps_its_encoding() {
     let kept = || builder("a").data_dir(dir.path()).start();
     let node = kept().await.unwrap();
     node.open::<Table<u8, u8>>("typed").await.unwrap();
-    node.raw_table_with("bytes", TableConfig::last_writer_wins()).await.unwrap();
+    node.as_ref().raw_table_with("bytes", TableConfig::last_writer_wins()).await.unwrap();
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     node.admin().alter("typed", newest.clone()).await.unwrap();
     node.open::<Table<u8, u8>>(Definition::from_config("typed", newest.clone())).await.unwrap();
     node.open::<Table<u8, u8>>("bytes").await.unwrap().insert(&1, &20).await.unwrap();
-    assert_eq!(*node.raw_table("bytes").unwrap().get(b"1").unwrap(), *b"20");
+    assert_eq!(*node.as_ref().raw_table("bytes").unwrap().get(b"1").unwrap(), *b"20");
     let errors = [
-        node.raw_table_with("typed", newest).await.unwrap_err(),
+        node.as_ref().raw_table_with("typed", newest).await.unwrap_err(),
         node.open::<Database>("typed").await.unwrap_err(),
     ];
     for error in errors {
@@ -197,7 +197,7 @@ async fn a_table_keeps_its_encoding() {
     restored(&other, &file(&node, None).await, false).await;
     node.leave().await;
     for node in [kept().await.unwrap(), other] {
-        let is_typed = |name| node.raw_table(name).unwrap().is_typed();
+        let is_typed = |name| node.as_ref().raw_table(name).unwrap().is_typed();
         assert!(is_typed("typed") && !is_typed("bytes"));
     }
 }
@@ -218,8 +218,8 @@ async fn conflicts_are_shown_as_json() {
     here.insert("k", &1).ack(Ack::Local).await.unwrap();
     there.insert("k", &2).ack(Ack::Local).await.unwrap();
     heal_all(&nodes);
-    until("the key is unresolved", || !here.raw().unresolved(1).is_empty()).await;
-    let open = here.raw().unresolved(1).remove(0);
+    until("the key is unresolved", || !here.as_ref().unresolved(1).is_empty()).await;
+    let open = here.as_ref().unresolved(1).remove(0);
     let mut values = Vec::from_iter(open.siblings.into_iter().filter_map(|it| it.value_text));
     values.sort();
     assert_eq!((&*open.key_text, &*values.join(" ")), (r#""k""#, "1 2"));
@@ -229,7 +229,7 @@ async fn conflicts_are_shown_as_json() {
 async fn a_tool_cannot_put_a_string_among_numbers() {
     let flags = start("a", &[]).await.open::<Table<String, u32>>("flags").await.unwrap();
     flags.insert("signup", &25).await.unwrap();
-    let key = flags.raw().parse_key("signup").unwrap();
-    let are_taken = ["5", "\"5\"", "true"].map(|it| flags.raw().parse_value(&key, it).is_ok());
+    let key = flags.as_ref().parse_key("signup").unwrap();
+    let are_taken = ["5", "\"5\"", "true"].map(|it| flags.as_ref().parse_value(&key, it).is_ok());
     assert_eq!(are_taken, [true, false, false]);
 }

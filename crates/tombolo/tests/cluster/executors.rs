@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
-use tombolo::raw::Choice;
-use tombolo::raw::{AtomicOp, Call, Edit, Filter, LeaseId};
 use tombolo::testing::Cluster;
 use tombolo::{
     Ack, Bag, Consistency, Database, Definition, Kind, Node, OwnerDown, Policy, StartError,
     StreamId, Table, TableConfig, WriteError,
 };
+use tombolo_node::Choice;
+use tombolo_node::{AtomicOp, Call, Edit, Filter, LeaseId};
 
 /// A timeout so short that every wait sets its timer at once.
 const SHORT: Duration = Duration::from_millis(20);
@@ -77,7 +77,7 @@ fn call_tables(node: &Node, consistency: Consistency) {
         table.transaction(|_| Ok::<_, WriteError>(())),
         table.acknowledged(receipt).ack(Ack::Count(9))
     );
-    each!(table.raw().acknowledged(receipt, Ack::Stable, SHORT));
+    each!(table.as_ref().acknowledged(receipt, Ack::Stable, SHORT));
 }
 
 fn call_keys(db: &Database) {
@@ -114,7 +114,7 @@ fn call_keys(db: &Database) {
 }
 
 fn call_raw(db: &Database) {
-    let raw = db.raw();
+    let raw = db.as_ref();
     let op = || AtomicOp::new("raw", Edit::Add(1));
     each!(raw.writable(), raw.decongested(), raw.unpaused(), raw.barrier(SHORT));
     each!(raw.look_latest(SHORT, |_| ()));
@@ -133,13 +133,13 @@ fn call_node(node: &Node) {
     let plain = TableConfig::last_writer_wins;
     each!(
         node.open::<Table<u32, u32>>("t"),
-        node.raw_table_with("raw", plain()),
+        node.as_ref().raw_table_with("raw", plain()),
         node.open::<Database>("db")
     );
     let hiding = Definition::new("leased").policy(Policy::Newest).owner_down(OwnerDown::Hide);
     if let Ok(table) = block_on(node.open::<Table<u32, u32>>(hiding)) {
         each!(table.lease(PATIENCE), async { table.lease(PATIENCE).await?.revoke().await });
-        each!(table.raw().revoke_leases(&[LeaseId::new(1)], Ack::All, SHORT));
+        each!(table.as_ref().revoke_leases(&[LeaseId::new(1)], Ack::All, SHORT));
     }
     each!(node.open::<Bag<u32, u32>>("bag"));
     each!(node.open::<Bag<u32, u32>>(Definition::from_config(
@@ -148,8 +148,12 @@ fn call_node(node: &Node) {
     )));
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
     each!(node.wait_for_nodes(9, SHORT), node.subscribe("news"), node.admin().save("t"));
-    each!(node.capture(&node.raw_tables()), node.backup(None), node.wait_while_behind());
-    each!(node.look_up(None));
+    each!(
+        node.as_ref().capture(&node.as_ref().raw_tables()),
+        node.backup(None),
+        node.as_ref().wait_while_behind()
+    );
+    each!(node.as_ref().look_up(None));
     let backup = block_on(node.backup(Some("t"))).into_iter().flatten();
     let file: Vec<u8> = backup.flatten().flatten().collect();
     let mut restore = node.restore(options(false, false));
@@ -161,13 +165,14 @@ fn call_node(node: &Node) {
 
 fn call_admin(node: &Node, consistency: Consistency) {
     let admin = node.admin();
+    let raw = node.as_ref().admin();
     let declaration = || TableConfig { consistency, ..TableConfig::last_writer_wins() };
-    let table = block_on(node.raw_table_with("changed", declaration())).unwrap();
-    each!(admin.alter("changed", declaration()), admin.alter_with("changed", |it| it));
+    let table = block_on(node.as_ref().raw_table_with("changed", declaration())).unwrap();
+    each!(admin.alter("changed", declaration()), raw.alter_with("changed", |it| it));
     #[cfg(feature = "strict")]
     if table.is_strict() {
-        each!(admin.reserve(1), admin.create_strict("changed", &declaration(), None));
-        each!(admin.give_number(&table, (1, None)), admin.strict_tables_changed(0));
+        each!(raw.reserve(1), raw.create_strict("changed", &declaration(), None));
+        each!(raw.give_number(&table, (1, None)), raw.strict_tables_changed(0));
     }
     each!(admin.drop_table(table.name()));
 }

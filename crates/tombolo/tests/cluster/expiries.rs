@@ -4,8 +4,8 @@ use crate::common::{PATIENCE, cluster, cut_apart, declare, declared, heal_all, u
 use crate::database::pair;
 use crate::verbs::Verbs;
 use std::time::{Duration, SystemTime};
-use tombolo::raw::Choice;
 use tombolo::{Ack, Consistency, Table};
+use tombolo_node::Choice;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

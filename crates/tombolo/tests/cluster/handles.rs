@@ -191,7 +191,7 @@ async fn a_slow_third_node_costs_neither_an_element_nor_a_lock() {
     table.insert(&1, &7).await.unwrap();
     let lease = Duration::from_secs(3);
     let guard = jobs.lock("lock").acquire(lease).await.unwrap();
-    let _paused = ["jobs", "table"].map(|name| nodes[2].raw_table(name).unwrap().pause());
+    let _paused = ["jobs", "table"].map(|name| nodes[2].as_ref().raw_table(name).unwrap().pause());
     let hasty = Duration::from_millis(700);
     assert_eq!(jobs.with_ack(Ack::All, hasty).list("queue").pop_front().await, Ok(Some(7_u8)));
     assert_eq!(table.with_ack(Ack::All, hasty).take(&1).await, Ok(Some(7)));
@@ -212,7 +212,10 @@ async fn a_waiter_gets_an_element_that_reaches_it_before_the_leader() {
     let (nodes, _) = cluster(3).await;
     let mut lists = Vec::new();
     for node in &nodes {
-        node.raw_table_with("jobs", TableConfig::database(Consistency::Eventual)).await.unwrap();
+        node.as_ref()
+            .raw_table_with("jobs", TableConfig::database(Consistency::Eventual))
+            .await
+            .unwrap();
         lists.push(node.open::<Database>("jobs").await.unwrap().with_ack(Ack::Local, PATIENCE));
     }
     let mut queues = JoinSet::new();

@@ -7,10 +7,10 @@ use crate::common::{
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use tombolo::conflict::{Resolution, Sibling};
-use tombolo::raw::Choice;
-use tombolo::raw::RawTable;
 use tombolo::status::Outcome;
 use tombolo::{Ack, Definition, Kind, Node, NodeEvent, OwnerDown, Policy, Table, TableConfig};
+use tombolo_node::Choice;
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
@@ -231,7 +231,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let (nodes, _) = cluster(2).await;
     let hide = TableConfig { owner_down: OwnerDown::Hide, ..declared("newest") };
     let refused = TableConfig { owner_down: OwnerDown::Hide, ..TableConfig::last_writer_wins() };
-    let error = nodes[0].raw_table_with("refused", refused).await.err().unwrap();
+    let error = nodes[0].as_ref().raw_table_with("refused", refused).await.err().unwrap();
     assert!(error.to_string().contains("newest"), "{error}");
     let tables = declare(&nodes, "sessions", &hide).await;
     let downs = Arc::new(AtomicUsize::new(0));
@@ -242,7 +242,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
         panic!("a hook that breaks");
     });
     let third = third.start().await.unwrap();
-    let table3 = third.raw_table_with("sessions", hide.clone()).await.unwrap();
+    let table3 = third.as_ref().raw_table_with("sessions", hide.clone()).await.unwrap();
     write(&tables[0], b"of n1", b"1").await;
     write(&tables[1], b"of n2", b"2").await;
     write(&table3, b"of n3", b"3").await;
@@ -265,7 +265,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     drop(second);
     until("n2's record is hidden", || value(&table3, b"of n2").is_none()).await;
     let again = start("n2", &[&third]).await;
-    let table2 = again.raw_table_with("sessions", hide).await.unwrap();
+    let table2 = again.as_ref().raw_table_with("sessions", hide).await.unwrap();
     until("it is gone for good", || {
         third.status().tables.iter().any(|table| table.name == "sessions" && table.records == 2)
     })
@@ -408,8 +408,8 @@ async fn a_policy_is_altered_while_writers_go_on() {
     equal(&tables).await;
     // The first declaration is still accepted from programs that do not know the alteration. Any
     // other one is refused.
-    nodes[0].raw_table_with("x", TableConfig::last_writer_wins()).await.unwrap();
-    assert!(nodes[0].raw_table_with("x", declared("ignore")).await.is_err());
+    nodes[0].as_ref().raw_table_with("x", TableConfig::last_writer_wins()).await.unwrap();
+    assert!(nodes[0].as_ref().raw_table_with("x", declared("ignore")).await.is_err());
 }
 
 #[apply(simulated)]
@@ -482,7 +482,7 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
         tables.iter().all(|table| table.get(&key).unwrap() == Some(-279))
     })
     .await;
-    assert!(tables.iter().all(|table| table.raw().unresolved(9).is_empty()));
+    assert!(tables.iter().all(|table| table.as_ref().unresolved(9).is_empty()));
 }
 
 #[apply(simulated)]

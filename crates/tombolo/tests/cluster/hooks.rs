@@ -32,8 +32,8 @@ impl Drop for Gate {
 }
 
 async fn replicates(one: &Node, other: &Node) {
-    let from = one.raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
-    let to = other.raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
+    let from = one.as_ref().raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
+    let to = other.as_ref().raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
     for key in [b"a", b"b", b"c"] {
         let receipt = from.insert(key, b"v", None).unwrap();
         from.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -122,8 +122,8 @@ async fn siblings(
     whole(&[one.clone(), other.clone()]).await;
     let policy = Policy::Resolve("r".to_owned());
     let declaration = TableConfig { policy, ..TableConfig::default() };
-    let a = one.raw_table_with("s", declaration.clone()).await.unwrap();
-    let b = other.raw_table_with("s", declaration).await.unwrap();
+    let a = one.as_ref().raw_table_with("s", declaration.clone()).await.unwrap();
+    let b = other.as_ref().raw_table_with("s", declaration).await.unwrap();
     one.admin().cut("n2").unwrap();
     other.admin().cut("n1").unwrap();
     a.insert(b"k", b"1", None).unwrap();
@@ -156,11 +156,11 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     replicates(&one, &other).await;
     replicates(&other, &one).await;
     // Readers see the newest value, on which no write may build.
-    let table = one.raw_table("s").unwrap();
+    let table = one.as_ref().raw_table("s").unwrap();
     assert!(value(&table, b"k").is_some());
     assert_eq!(transact(&table, |at| at.append(b"k", b"3")), Err(WriteError::Unresolved));
-    let receipt = other.raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
-    let far = other.raw_table("s").unwrap();
+    let receipt = other.as_ref().raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
+    let far = other.as_ref().raw_table("s").unwrap();
     far.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     gate.0.store(true, SeqCst);
 }
@@ -178,7 +178,7 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
         Resolution::KeepBoth
     })
     .await;
-    let table = one.raw_table("s").unwrap();
+    let table = one.as_ref().raw_table("s").unwrap();
     gate.0.store(false, SeqCst);
     asked.store(false, SeqCst);
     let renames = table.clone();
@@ -204,7 +204,7 @@ async fn a_resolver_that_panics_is_told_once_with_its_table() {
     );
     assert!(faults[0].cause.contains("no idea"));
     replicates(&one, &other).await;
-    let table = one.raw_table("s").unwrap();
+    let table = one.as_ref().raw_table("s").unwrap();
     assert!(value(&table, b"k").is_some(), "readers see the newest");
 }
 

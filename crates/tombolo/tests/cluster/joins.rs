@@ -103,16 +103,20 @@ async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
     let (nodes, _) = cluster(3).await;
     let short =
         TableConfig { ttl: Some(Duration::from_millis(60_000)), ..TableConfig::last_writer_wins() };
-    let table = nodes[0].raw_table_with("sessions", short).await.unwrap();
-    until("it is everywhere", || nodes[1].raw_table("sessions").is_some()).await;
-    let error =
-        nodes[1].raw_table_with("sessions", TableConfig::last_writer_wins()).await.err().unwrap();
+    let table = nodes[0].as_ref().raw_table_with("sessions", short).await.unwrap();
+    until("it is everywhere", || nodes[1].as_ref().raw_table("sessions").is_some()).await;
+    let error = nodes[1]
+        .as_ref()
+        .raw_table_with("sessions", TableConfig::last_writer_wins())
+        .await
+        .err()
+        .unwrap();
     let text = error.to_string();
     assert!(text.contains("ttl=60000ms on") && text.contains("owner_down=keep here"), "{text}");
     let receipt = table.insert(b"k", b"v", None).unwrap();
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-    let expires = |record: Option<tombolo::raw::RawRecord<'_>>| record.unwrap().expires.unwrap();
-    let there = nodes[2].raw_table("sessions").unwrap();
+    let expires = |record: Option<tombolo_node::RawRecord<'_>>| record.unwrap().expires.unwrap();
+    let there = nodes[2].as_ref().raw_table("sessions").unwrap();
     assert_eq!(there.read(b"k", expires), table.read(b"k", expires));
 }
 
@@ -124,7 +128,7 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     let mut apart = Vec::new();
     for (node, kind) in nodes.iter().zip([Kind::Set, Kind::OrderedSet]) {
         let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        let table = node.raw_table_with("torn", declaration).await.unwrap();
+        let table = node.as_ref().raw_table_with("torn", declaration).await.unwrap();
         table.insert(node.name().as_bytes(), b"v", None).unwrap();
         apart.push(table);
     }

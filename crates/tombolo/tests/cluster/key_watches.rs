@@ -7,21 +7,21 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::time::timeout;
-use tombolo::raw::{Call, KeyWatch, Transaction};
 use tombolo::{Ack, Consistency, Database, Node, Refused, WriteError};
+use tombolo_node::{Call, KeyWatch, Transaction};
 
 const BOTH: [Consistency; 2] = [Consistency::Ordered, Consistency::Eventual];
 
 async fn nodes(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     let (nodes, databases) = pair(consistency).await;
     let count = |at: &mut Transaction<'_>, _: &[u8]| at.add(b"calls", 1).map(|_| vec![]).unwrap();
-    nodes[0].set_procedure("of the leader", count);
-    nodes[1].set_procedure("of the follower", count);
+    nodes[0].as_ref().set_procedure("of the leader", count);
+    nodes[1].as_ref().set_procedure("of the follower", count);
     (nodes, databases)
 }
 
 fn watch(database: &Database, key: &str) -> KeyWatch {
-    database.raw().watch_keys([key.as_bytes()])
+    database.as_ref().watch_keys([key.as_bytes()])
 }
 
 /// Returns true if calls under the watch are executed, and false if they are refused.
@@ -29,7 +29,7 @@ async fn passes(follower: &Database, watch: &KeyWatch) -> bool {
     let before = follower.counter("calls").get().unwrap();
     for procedure in ["of the leader", "of the follower"] {
         let call = Call { procedure, unless_changed: &[watch], ..Call::default() };
-        match follower.raw().call(call, Ack::All, PATIENCE).await {
+        match follower.as_ref().call(call, Ack::All, PATIENCE).await {
             Ok(_) | Err(WriteError::Refused(Refused::Changed)) => {}
             Err(error) => panic!("{error}"),
         }
@@ -63,12 +63,12 @@ async fn a_key_that_came_and_went_is_noticed_by_a_node_that_missed_both_writes()
     let (_nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
     let leader = leader.with_ack(Ack::Local, PATIENCE);
     let watch = watch(&follower, "k");
-    let pause = follower.raw().pause();
+    let pause = follower.as_ref().pause();
     leader.counter("k").insert(1).await.unwrap();
     leader.remove("k").await.unwrap();
     drop(pause);
     let call = Call { procedure: "of the leader", unless_changed: &[&watch], ..Call::default() };
-    let refused = follower.raw().call(call, Ack::All, PATIENCE).await;
+    let refused = follower.as_ref().call(call, Ack::All, PATIENCE).await;
     assert_eq!(refused.unwrap_err(), Refused::Changed.into());
 }
 
@@ -86,7 +86,7 @@ async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
     let were_alive = follower.set::<String>("set").len() == Ok(1);
     until("both have expired", || follower.set::<String>("set").len() == Ok(0)).await;
     let late = ["string", "set"].map(|key| watch(&follower, key));
-    until("upkeep has removed them", || follower.raw().is_empty()).await;
+    until("upkeep has removed them", || follower.as_ref().is_empty()).await;
     for (early, late) in early.iter().zip(&late) {
         assert!(!were_alive || !passes(&follower, early).await);
         assert!(passes(&follower, late).await);
@@ -98,7 +98,7 @@ async fn writes_of_other_keys_are_no_change() {
     for consistency in BOTH {
         let (_nodes, [leader, follower]) = nodes(consistency).await;
         leader.set::<String>("k").insert("member").await.unwrap();
-        let watch = follower.raw().watch_keys([&b"k"[..], b"missing"]);
+        let watch = follower.as_ref().watch_keys([&b"k"[..], b"missing"]);
         let noise = async {
             loop {
                 leader.counter("kk").add(1).await.unwrap();

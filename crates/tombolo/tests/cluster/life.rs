@@ -53,7 +53,7 @@ async fn a_node_is_ready_when_its_tables_are_synced_and_says_what_is_missing() {
     let third = start("n3", &[&nodes[0]]).await;
     nodes[0].wait_for_nodes(3, PATIENCE).await.unwrap();
     third.wait_for_ready(PATIENCE).await.unwrap();
-    assert!(third.raw_table("t").is_some(), "ready means that the tables are there");
+    assert!(third.as_ref().raw_table("t").is_some(), "ready means that the tables are there");
     third.leave().await;
     assert!(third.wait_for_nodes(9, PATIENCE).await.is_err(), "it has stopped");
 }
@@ -138,9 +138,9 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
     let b = start("b", &[]).await;
     // Tables of different kinds can never merge, so neither declaration gives way.
     let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
-    a.raw_table_with("same", TableConfig::last_writer_wins()).await.unwrap();
-    a.raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
-    b.raw_table_with("other", ordered).await.unwrap();
+    a.as_ref().raw_table_with("same", TableConfig::last_writer_wins()).await.unwrap();
+    a.as_ref().raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
+    b.as_ref().raw_table_with("other", ordered).await.unwrap();
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
     until("the conflict is seen", || {
         let status = a.status();
@@ -162,7 +162,7 @@ async fn joined_are_those_with_which_every_table_is_synced() {
     let status = nodes[0].status();
     assert_eq!(status.available, ["n2", "n3"]);
     assert!(status.unavailable.is_empty() && status.peer_tables.is_empty());
-    let info = nodes[0].raw_table("t").unwrap().info();
+    let info = nodes[0].as_ref().raw_table("t").unwrap().info();
     assert_eq!((info.other_nodes, info.joined), (status.available.clone(), status.available));
     assert_eq!((info.leader.as_str(), info.records, info.bytes), ("n1", 0, 0));
 }

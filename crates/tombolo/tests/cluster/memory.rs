@@ -4,11 +4,11 @@
 use crate::common::{PATIENCE, builder, cluster, equal, start, transact, until, value};
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
-use tombolo::raw::{
-    AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
-};
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Bag, Evict, Policy, Refused, TableConfig, WriteError};
+use tombolo_node::{
+    AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
+};
 
 #[tokio::test]
 async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() {
@@ -36,17 +36,17 @@ async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() 
 async fn a_node_that_joins_evicts_nothing() {
     let first = builder("n1").sync_rate(1_000_000).start().await.unwrap();
     let evicts = TableConfig { evict: Evict::AllKeysLru, ..TableConfig::last_writer_wins() };
-    let table = first.raw_table_with("t", evicts).await.unwrap();
+    let table = first.as_ref().raw_table_with("t", evicts).await.unwrap();
     for number in 0..400u32 {
         table.insert(&number.to_be_bytes(), &[7; 10_000], None).unwrap();
     }
     // Enough for both copies, but not enough for the last third to come without an eviction.
-    let limit = first.memory().used * 17 / 10;
+    let limit = first.as_ref().memory().used * 17 / 10;
     let second = builder("n2").join([first.status().address]).max_memory(limit);
     let second = second.start().await.unwrap();
     until("it is filled", || {
-        let evicted = second.memory().evicted;
-        let is_open = second.raw_table("t").is_some_and(|table| table.is_writable());
+        let evicted = second.as_ref().memory().evicted;
+        let is_open = second.as_ref().raw_table("t").is_some_and(|table| table.is_writable());
         assert!(is_open || evicted == 0, "{evicted} were evicted before the table was open");
         is_open
     })
@@ -57,7 +57,7 @@ async fn a_node_that_joins_evicts_nothing() {
 async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     let node = start("n1", &[]).await;
     let bag = node.open::<Bag<String, Vec<u8>>>("b").await.unwrap();
-    let limit = TableConfig { max_memory: Some(100_000), ..bag.raw().declaration() };
+    let limit = TableConfig { max_memory: Some(100_000), ..bag.as_ref().declaration() };
     node.admin().alter("b", limit).await.unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));
     let refused = bag.insert_many(objects(200)).await.unwrap_err();
@@ -70,7 +70,7 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
 #[tokio::test]
 async fn a_full_leader_refuses_atomic_operations_that_grow() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"other", b"takes some memory", None).unwrap();
     node.set_max_memory(Some(1));
     let value = b"1".as_slice().into();
@@ -91,7 +91,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
         .await
         .unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
-    nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
+    nodes[0].set_max_memory(Some(nodes[0].as_ref().memory().used + (32 << 20)));
     let value = [7; 10_000];
     for number in 0..4_000u32 {
         let key = number.to_be_bytes();
@@ -102,7 +102,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
     }
     equal(&tables).await;
     let is_there = |number: u32| tables[1].read(&number.to_be_bytes(), |record| record.is_some());
-    ((0..4_000).map(is_there).collect(), nodes[0].memory().evicted)
+    ((0..4_000).map(is_there).collect(), nodes[0].as_ref().memory().evicted)
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_collection_is_evicted_as_a_whole() {
         TableConfig { evict: Evict::AllKeysLru, policy: Policy::Newest, ..TableConfig::default() };
     nodes[0].admin().alter("t", evicts.clone()).await.unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration() == evicts)).await;
-    nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
+    nodes[0].set_max_memory(Some(nodes[0].as_ref().memory().used + (32 << 20)));
     for number in 0..400_u32 {
         let key = number.to_be_bytes();
         let fill = |at: &mut Transaction<'_>| {
@@ -145,7 +145,7 @@ async fn a_collection_is_evicted_as_a_whole() {
     assert!(left.iter().all(|members| [0, 10].contains(members)), "{left:?}");
     assert_eq!(left[0], 10, "the hash that is read all the time was evicted");
     let evicted = left.iter().filter(|members| **members == 0).count();
-    assert_eq!(evicted as u64, nodes[0].memory().evicted);
+    assert_eq!(evicted as u64, nodes[0].as_ref().memory().evicted);
     assert!((1..300).contains(&evicted), "{evicted}");
 }
 
@@ -161,7 +161,7 @@ fn add_members(table: &RawTable, numbers: Range<u32>) -> Result<(), WriteError> 
 async fn a_large_collection_is_evicted_in_one_step() {
     let node = start("n1", &[]).await;
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    let table = node.raw_table_with("large", newest.clone()).await.unwrap();
+    let table = node.as_ref().raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..17_000).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = TableConfig { evict: Evict::AllKeysRandom, max_memory, ..newest };
@@ -169,20 +169,20 @@ async fn a_large_collection_is_evicted_in_one_step() {
     table.insert(b"string", b"1", None).unwrap();
     assert!(!table.look(|at| at.exists(b"set")));
     until("the members are freed", || table.len() == 1).await;
-    assert_eq!(node.memory().evicted, 1);
+    assert_eq!(node.as_ref().memory().evicted, 1);
 }
 
 #[tokio::test]
 async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
     let node = start("n1", &[]).await;
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    let table = node.raw_table_with("large", newest.clone()).await.unwrap();
+    let table = node.as_ref().raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..200).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = TableConfig { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).await.unwrap();
     assert_eq!(add_members(&table, 200..210), Err(WriteError::MemoryFull));
-    assert_eq!(node.memory().evicted, 0);
+    assert_eq!(node.as_ref().memory().evicted, 0);
 }
 
 #[tokio::test]
@@ -201,8 +201,9 @@ async fn a_table_may_have_a_limit_of_its_own() {
     let node = start("n1", &[]).await;
     let limit = 100_000;
     let small = TableConfig { max_memory: Some(limit), ..TableConfig::last_writer_wins() };
-    let table = node.raw_table_with("small", small.clone()).await.unwrap();
-    let other = node.raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("small", small.clone()).await.unwrap();
+    let other =
+        node.as_ref().raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
     let mut fits = 0u32;
     while table.insert(&fits.to_be_bytes(), &[7; 1_000], None).is_ok() {
         fits += 1;

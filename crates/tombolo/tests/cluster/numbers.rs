@@ -2,13 +2,13 @@
 
 use crate::common::{PATIENCE, builder, content, transact, value};
 use std::time::Duration;
-use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable};
 use tombolo::{Ack, Node, Policy, TableConfig, WatchEvent};
+use tombolo_node::{AtomicOp, Edit, Expect, Filter, RawTable};
 
 async fn node_with_numbers() -> (Node, RawTable) {
     let node = builder("n").start().await.unwrap();
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    let table = node.raw_table_with("t", newest).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", newest).await.unwrap();
     (node, table)
 }
 

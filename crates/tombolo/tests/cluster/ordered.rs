@@ -9,14 +9,14 @@ use crate::verbs::Verbs;
 use crate::verbs::dump;
 use std::time::Duration;
 use tombolo::conflict::ResolveError;
-use tombolo::raw::Choice;
-use tombolo::raw::{
-    AtomicOp, Call, CollectionType, Edit, Expiry, RawTable, Transaction, TransactionError,
-    cluster_time,
-};
 use tombolo::{
     Ack, Acked, Consistency, Definition, Evict, Node, OwnerDown, Policy, Table, TableConfig,
     WriteError,
+};
+use tombolo_node::Choice;
+use tombolo_node::{
+    AtomicOp, Call, CollectionType, Edit, Expiry, RawTable, Transaction, TransactionError,
+    cluster_time,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -103,7 +103,7 @@ async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_typed_write_waits_for_the_end_of_a_pause() {
     let (_nodes, leader, follower) = typed().await;
-    let pause = follower.raw().pause();
+    let pause = follower.as_ref().pause();
     let early = follower.insert(&1, &1).timeout(Duration::from_millis(50)).await;
     assert_eq!(early, Err(WriteError::Paused));
     let (written, ()) = tokio::join!(follower.insert(&2, &2), async { drop(pause) });
@@ -158,7 +158,7 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
     for key in ["visits", "cart", "likes", "board"] {
         assert_eq!(shop.remove(key).await, Ok(true));
     }
-    assert_eq!(shop.raw().look(|at| at.keys()), 0);
+    assert_eq!(shop.as_ref().look(|at| at.keys()), 0);
 
     crate::backups::restored(&nodes[1], &file, false).await;
     assert_eq!(shop.counter("visits").get(), Ok(7));
@@ -219,7 +219,8 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
         [Ok(100_000), Ok(100_000)]
     );
     assert_eq!(follower.remove("renamed").await, Ok(true));
-    until("the members are freed", || leader.raw().is_empty() && follower.raw().is_empty()).await;
+    until("the members are freed", || leader.as_ref().is_empty() && follower.as_ref().is_empty())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,7 +234,7 @@ async fn the_leader_evicts_for_the_writes_of_a_follower() {
     }
     equal(&tables).await;
     assert!((1..=10).contains(&tables[1].len()), "{}", tables[1].len());
-    assert_eq!(nodes[0].memory().evicted as usize + tables[1].len(), 50);
+    assert_eq!(nodes[0].as_ref().memory().evicted as usize + tables[1].len(), 50);
     assert_only_the_leader_wrote(&nodes, "o");
 }
 
@@ -248,7 +249,7 @@ fn limit(at: &mut Transaction<'_>, key: &[u8]) -> Result<bool, TransactionError>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_counter_never_outlives_its_expiry() {
     let (nodes, [leader, follower]) = pair(Consistency::Ordered).await;
-    nodes[0].set_procedure("limit", |at, key| vec![limit(at, key).unwrap().into()]);
+    nodes[0].as_ref().set_procedure("limit", |at, key| vec![limit(at, key).unwrap().into()]);
     for _ in 0..50 {
         assert_eq!(
             on_bytes(&follower, |at| Ok::<_, WriteError>(limit(at, b"proposed")?)).await,
@@ -256,11 +257,11 @@ async fn a_counter_never_outlives_its_expiry() {
         );
         for (argument, long) in [(&b"long"[..], true), (b"short", false)] {
             let call = Call { procedure: "limit", argument, long, ..Call::default() };
-            assert_eq!(*follower.raw().call(call, Ack::Local, PATIENCE).await.unwrap().1, [1]);
+            assert_eq!(*follower.as_ref().call(call, Ack::Local, PATIENCE).await.unwrap().1, [1]);
         }
     }
     for _ in 0..5_000 {
-        assert!(transact(leader.raw(), |at| limit(at, b"local")).unwrap().1);
+        assert!(transact(leader.as_ref(), |at| limit(at, b"local")).unwrap().1);
     }
-    until("all counters have expired", || leader.raw().look(|at| at.keys()) == 0).await;
+    until("all counters have expired", || leader.as_ref().look(|at| at.keys()) == 0).await;
 }

@@ -3,8 +3,8 @@
 use crate::common::{PATIENCE, cluster, content, declare, equal, until, value};
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Encoding, Table, TableConfig, WriteError};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 /// Starts a cluster with a typed table. Returns it as bytes on each node, and typed on the first.
@@ -120,7 +120,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
 async fn a_pause_in_the_middle_of_the_line_costs_nobody_his_place() {
     let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
-    let turn_taker = table.raw().clone();
+    let turn_taker = table.as_ref().clone();
     let mut line = Box::pin(turn_taker.unpaused());
     assert!(futures_poll(&mut line).is_none());
     let behind = tokio::spawn({
@@ -207,7 +207,11 @@ async fn a_node_that_joins_during_a_pause_is_served_by_the_paused_one() {
     let _guard = tables[0].pause();
     let before = content(&tables[0]);
     let second = crate::common::start("n2", &[&nodes[0]]).await;
-    let copy = second.raw_table_with("t", tombolo::TableConfig::last_writer_wins()).await.unwrap();
+    let copy = second
+        .as_ref()
+        .raw_table_with("t", tombolo::TableConfig::last_writer_wins())
+        .await
+        .unwrap();
     copy.insert(b"new", b"v", None).unwrap();
     until("the newcomer has all", || copy.len() == 201).await;
     assert_eq!(content(&tables[0]), before, "and the paused table has not moved");

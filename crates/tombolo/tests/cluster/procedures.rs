@@ -7,8 +7,8 @@ use crate::common::{
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
-use tombolo::raw::{Call, RawTable, Transaction};
 use tombolo::{Ack, Refused, WriteError};
+use tombolo_node::{Call, RawTable, Transaction};
 
 async fn call(table: &RawTable, procedure: &str, long: bool) -> Result<String, WriteError> {
     let call = Call { procedure, long, ..Call::default() };
@@ -24,8 +24,8 @@ fn counting(name: &'static str) -> impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_reaches_its_own_procedure_or_is_refused() {
     let (nodes, tables) = cluster(2).await;
-    nodes[0].set_procedure("a", counting("a"));
-    nodes[0].set_procedure("b", counting("b"));
+    nodes[0].as_ref().set_procedure("a", counting("a"));
+    nodes[0].as_ref().set_procedure("b", counting("b"));
     for (table, round) in tables.iter().zip(1..) {
         assert_eq!(call(table, "a", false).await, Ok(format!("a {round}")));
         assert_eq!(call(table, "b", true).await, Ok(format!("b {round}")));
@@ -36,8 +36,8 @@ async fn a_call_reaches_its_own_procedure_or_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_that_the_leader_lacks_runs_on_the_caller_and_counts_once() {
     let (nodes, tables) = cluster(3).await;
-    nodes[0].set_procedure("other", counting("other"));
-    nodes[1..].iter().for_each(|node| node.set_procedure("n", counting("n")));
+    nodes[0].as_ref().set_procedure("other", counting("other"));
+    nodes[1..].iter().for_each(|node| node.as_ref().set_procedure("n", counting("n")));
     let calls = async |table: &RawTable, long: bool| {
         let mut answers = Vec::new();
         for _ in 0..10 {
@@ -51,7 +51,7 @@ async fn a_procedure_that_the_leader_lacks_runs_on_the_caller_and_counts_once() 
     assert_eq!(value(&tables[0], b"n"), Some(b"20".to_vec()));
     assert_eq!(tables[0].len(), 1);
 
-    nodes[1].set_procedure("panics", |at, _| panic!("after {:?}", at.delete(b"n")));
+    nodes[1].as_ref().set_procedure("panics", |at, _| panic!("after {:?}", at.delete(b"n")));
     assert_eq!(call(&tables[1], "panics", false).await, Err(Refused::Panicked.into()));
     assert_eq!(tables[0].len(), 1);
 }
@@ -65,7 +65,7 @@ async fn a_long_call_holds_neither_the_table_nor_the_thread_of_its_caller() {
         let gate = Mutex::new(gate);
         let runs = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&runs);
-        nodes[has_it].set_procedure("p", move |at, _| {
+        nodes[has_it].as_ref().set_procedure("p", move |at, _| {
             let first = at.get(b"k").unwrap();
             counted.fetch_add(1, SeqCst);
             // The gate opens for every run when the sender is dropped.
@@ -88,7 +88,7 @@ async fn a_long_call_holds_neither_the_table_nor_the_thread_of_its_caller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_call_ends_although_its_key_changes_all_the_time() {
     let (nodes, tables) = cluster(2).await;
-    nodes[0].set_procedure("p", |at, _| {
+    nodes[0].as_ref().set_procedure("p", |at, _| {
         at.add(b"k", 1_000_000).unwrap();
         std::thread::sleep(Duration::from_millis(100));
         Vec::new()
@@ -124,13 +124,13 @@ async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
     let tables = tables(&nodes, "t").await;
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
-    nodes[0].set_procedure("hangs", move |at, _| {
+    nodes[0].as_ref().set_procedure("hangs", move |at, _| {
         at.add(b"never", 1).unwrap();
         let _ = gate.lock().unwrap().recv();
         Vec::new()
     });
     for (node, name) in nodes.iter().zip(["a", "b"]) {
-        node.set_procedure("who", move |_, _| name.into());
+        node.as_ref().set_procedure("who", move |_, _| name.into());
     }
     assert_eq!(call(&tables[1], "who", false).await, Ok("a".into()));
     assert_eq!(call(&tables[1], "hangs", true).await, Err(Refused::Overdue.into()));
@@ -158,10 +158,10 @@ async fn a_call_that_reads_an_unresolved_conflict_needs_the_procedure_on_its_own
         _ = at.append(b"n", b"0");
         Vec::new()
     };
-    nodes[0].set_procedure("append", append);
+    nodes[0].as_ref().set_procedure("append", append);
     assert_eq!(call(&tables[1], "append", false).await, Err(Refused::UnresolvedConflict.into()));
     // With the procedure, the caller runs it, and finds that the policy keeps both values.
-    nodes[1].set_procedure("append", append);
+    nodes[1].as_ref().set_procedure("append", append);
     assert_eq!(call(&tables[1], "append", false).await, Err(WriteError::Unresolved));
     assert!(tables.iter().all(|table| table.siblings(b"n").len() == 2));
 }

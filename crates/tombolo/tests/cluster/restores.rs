@@ -5,8 +5,8 @@ use crate::common::{PATIENCE, cluster, content, cut_apart, declare, heal_all, st
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
-use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
 use tombolo::{Ack, Consistency, Database, Evict, Kind, Node, Policy, TableConfig, WriteError};
+use tombolo_node::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
 use tombolo_world::{apply, simulated};
 
 /// Returns three nodes with an ordered database. The last one follows.
@@ -35,7 +35,7 @@ fn keys(table: &RawTable) -> BTreeMap<String, String> {
             let text = match at.value(key.as_bytes(), |value| value.members()) {
                 None => format!("{:?}", at.get(key.as_bytes())),
                 Some(members) => {
-                    let is_list = members.of() == tombolo::raw::CollectionType::List;
+                    let is_list = members.of() == tombolo_node::CollectionType::List;
                     let item = |it: Member<'_>| {
                         format!("{:?}", ((!is_list).then_some(it.name()), it.value(), it.expires()))
                     };
@@ -194,7 +194,7 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
 async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     let (nodes, tables) = database().await;
     let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
-    let bag = nodes[2].raw_table_with("bag", bag).await.unwrap();
+    let bag = nodes[2].as_ref().raw_table_with("bag", bag).await.unwrap();
     bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
     let saved = keys(&tables[0]);
@@ -204,7 +204,8 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     })
     .await;
     (0..9).for_each(|key| _ = bag.insert_object(&[key], b"new", None).unwrap());
-    let later = nodes[2].raw_table_with("later", TableConfig::last_writer_wins()).await.unwrap();
+    let later =
+        nodes[2].as_ref().raw_table_with("later", TableConfig::last_writer_wins()).await.unwrap();
     later.insert(b"key", b"new", None).unwrap();
     let deleted = async |file, options| {
         let tables = try_restore(&nodes[2], file, options).await.unwrap().tables;
@@ -219,8 +220,8 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
         assert_eq!(deleted(&all, options(dry_run, true)).await, expected);
     }
     tables.iter().for_each(|table| assert_eq!(keys(table), saved));
-    assert_eq!(nodes[0].raw_table("bag").unwrap().len(), 1);
-    assert!(nodes[0].raw_table("later").unwrap().is_empty());
+    assert_eq!(nodes[0].as_ref().raw_table("bag").unwrap().len(), 1);
+    assert!(nodes[0].as_ref().raw_table("later").unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,10 +251,10 @@ async fn a_restore_names_the_members_that_are_down() {
 #[tokio::test]
 async fn a_table_with_other_limits_of_memory_is_restored() {
     let [one, two] = [start("n1", &[]).await, start("n2", &[]).await];
-    let table = one.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = one.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"key", b"1", None).unwrap();
     let evicting = TableConfig { evict: Evict::AllKeysLru, ..TableConfig::last_writer_wins() };
-    two.raw_table_with("t", evicting).await.unwrap();
+    two.as_ref().raw_table_with("t", evicting).await.unwrap();
     assert_eq!(counts(&restored(&two, &file(&one, None).await, false).await[0]), [1, 0, 0, 0]);
 }
 
@@ -310,7 +311,8 @@ async fn a_backup_with_fragments_restores_into_one_table() {
     let record = |n| (format!("key:{n:03}").into_bytes(), format!("value:{n:03}").into_bytes());
     let saved: Vec<_> = (0..100).map(record).collect();
     let check = |node: &Node| {
-        let [plain, sorted, bag] = ["plain", "sorted", "bag"].map(|it| node.raw_table(it).unwrap());
+        let [plain, sorted, bag] =
+            ["plain", "sorted", "bag"].map(|it| node.as_ref().raw_table(it).unwrap());
         assert_eq!(plain.declaration(), TableConfig::database(Consistency::Eventual));
         assert_eq!((sorted.kind(), bag.kind(), bag.len()), (Kind::OrderedSet, Kind::Bag, 100));
         assert_eq!((&content(&plain), &content(&sorted)), (&saved, &saved));
@@ -325,7 +327,7 @@ async fn a_backup_with_fragments_restores_into_one_table() {
 
     // The file alternates between the fragments. An exact restore must not take the keys of one
     // fragment for all keys of the table, and delete those of the others.
-    let plain = nodes[0].raw_table("plain").unwrap();
+    let plain = nodes[0].as_ref().raw_table("plain").unwrap();
     plain.insert(b"extra", b"v", None).unwrap();
     plain.insert(b"key:001", b"changed", None).unwrap();
     plain.remove(b"key:002").unwrap();
@@ -343,7 +345,7 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
     let refused = try_restore(&node, file, RestoreOptions::default()).await.unwrap_err();
     assert_eq!(refused, RestoreError::ReservedKey { table: "plain".to_owned() });
 
-    let plain = node.raw_table("plain").unwrap();
+    let plain = node.as_ref().raw_table("plain").unwrap();
     let altered = TableConfig { policy: Policy::LastWriterWins, ..plain.declaration() };
     node.admin().alter("plain", altered).await.unwrap();
     let report = try_restore(&node, file, RestoreOptions::default()).await.unwrap();
@@ -356,13 +358,13 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
 async fn a_table_with_another_policy_is_restored() {
     let policies = ["last_writer_wins", "merge_only", "last_version(/v)", "ignore", "newest"];
     let source = start("n1", &[]).await;
-    let saved = source.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let saved = source.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     saved.insert(b"key", b"1", None).unwrap();
     let file = file(&source, None).await;
     for policy in policies {
         let node = start("n2", &[]).await;
         let declaration = TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() };
-        let table = node.raw_table_with("t", declaration.clone()).await.unwrap();
+        let table = node.as_ref().raw_table_with("t", declaration.clone()).await.unwrap();
         // Under `last_writer_wins` the restored key must beat the tombstone of this delete.
         table.insert(b"key", b"2", None).unwrap();
         table.remove(b"key").unwrap();
@@ -385,8 +387,8 @@ async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
     ];
     for [saved, known] in cases {
         let [source, node] = [start("n1", &[]).await, start("n2", &[]).await];
-        source.raw_table_with("t", saved).await.unwrap();
-        node.raw_table_with("t", known).await.unwrap();
+        source.as_ref().raw_table_with("t", saved).await.unwrap();
+        node.as_ref().raw_table_with("t", known).await.unwrap();
         assert!(restored(&node, &file(&source, None).await, false).await[0].refused.is_some());
     }
 }

@@ -13,7 +13,7 @@ const NEXT: u16 = CURRENT + 1;
 
 /// Makes a node behave like the next release, which speaks the current version and its own.
 fn next_release(node: NodeBuilder) -> NodeBuilder {
-    node.simulate_protocols(CURRENT..=NEXT)
+    with_protocols(node, CURRENT..=NEXT)
 }
 
 /// Restarts the nodes one after the other, with the settings that `change` makes. Each must have
@@ -161,7 +161,7 @@ async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
         assert_eq!(dir.path().read_dir().unwrap().count(), 1);
     }
     std::fs::write(&file, CURRENT.to_string()).unwrap();
-    let two_releases_later = builder("n1").simulate_protocols(NEXT..=NEXT + 1);
+    let two_releases_later = with_protocols(builder("n1"), NEXT..=NEXT + 1);
     let error = two_releases_later.data_dir(dir.path()).start().await.unwrap_err().to_string();
     assert!(error.contains("tombolo upgrade finish"), "{error}");
 }
@@ -196,7 +196,7 @@ async fn a_directory_that_was_emptied_under_a_running_node_is_not_taken_for_an_o
     std::fs::remove_file(dir.path().join("level")).unwrap();
     tables(std::slice::from_ref(&node), "t").await[0].insert(b"k", b"v", None).unwrap();
     node.leave().await;
-    assert_eq!(content(&start().await.unwrap().raw_table("t").unwrap()).len(), 1);
+    assert_eq!(content(&start().await.unwrap().as_ref().raw_table("t").unwrap()).len(), 1);
 }
 
 /// Starts a node that must be refused by `cluster`, and waits until both sides show the `advice`.
@@ -210,7 +210,7 @@ async fn assert_refused(cluster: &Node, node: NodeBuilder, advice: &str) {
 
 #[apply(simulated)]
 async fn a_node_of_an_old_release_is_refused_whichever_side_dials() {
-    let old_release = |name| builder(name).simulate_protocols(15..=16);
+    let old_release = |name| with_protocols(builder(name), 15..=16);
     let new = builder("new").start().await.unwrap();
     assert_refused(&new, old_release("dials"), "tombolo backup").await;
     let old = old_release("old").start().await.unwrap();
@@ -253,4 +253,9 @@ async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finis
     nodes[1].leave().await;
     let error = builder("n2").data_dir(dir("n2")).start().await.unwrap_err().to_string();
     assert!(error.contains("start that release"), "{error}");
+}
+
+/// Makes a node act as a release that speaks these protocol versions.
+fn with_protocols(builder: NodeBuilder, protocols: std::ops::RangeInclusive<u16>) -> NodeBuilder {
+    tombolo_node::NodeBuilder::from(builder).simulate_protocols(protocols).into()
 }

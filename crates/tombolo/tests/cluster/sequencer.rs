@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tombolo::raw::{Call, RawTable, Transaction};
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Consistency, Node, Refused, TableConfig, WriteError};
+use tombolo_node::{Call, RawTable, Transaction};
 use tombolo_platform::task::block_on;
 
 /// Makes two tests of each function, which gets a cluster.
@@ -115,7 +115,7 @@ impl Cluster {
 
     /// Runs `calls` until the leader holds a large call of another node, or none any more.
     async fn until_queued<T>(&self, is_queued: bool, calls: impl Future<Output = T>) {
-        let holds = || (self.nodes[0].memory().clients >= LARGE.len() as u64) == is_queued;
+        let holds = || (self.nodes[0].as_ref().memory().clients >= LARGE.len() as u64) == is_queued;
         let has_changed = async {
             until("the leader's queue has changed", holds).await;
             // The memory also shows a call that is still arriving.
@@ -138,17 +138,18 @@ fn set_procedures(nodes: &[Node]) -> (DropGuard, Arc<AtomicUsize>) {
     for (number, node) in nodes.iter().enumerate() {
         let gate = gate.clone();
         let begun = Arc::clone(&begun);
-        node.set_procedure("gated", move |at, argument| {
+        node.as_ref().set_procedure("gated", move |at, argument| {
             let log = append(at, argument);
             begun.fetch_add(1, SeqCst);
             block_on(gate.cancelled());
             log
         });
-        node.set_procedure("append", append);
-        node.set_procedure("who", move |_, _| number.to_string().into_bytes());
-        node.set_procedure("put", |at, value| at.put(b"k", value, None).map(|()| vec![]).unwrap());
-        node.set_procedure("delete", |at, _| at.delete(b"k").map(|_| vec![]).unwrap());
-        node.set_procedure("panic", |at, _| panic!("after {:?}", append(at, b"!")));
+        node.as_ref().set_procedure("append", append);
+        node.as_ref().set_procedure("who", move |_, _| number.to_string().into_bytes());
+        node.as_ref()
+            .set_procedure("put", |at, value| at.put(b"k", value, None).map(|()| vec![]).unwrap());
+        node.as_ref().set_procedure("delete", |at, _| at.delete(b"k").map(|_| vec![]).unwrap());
+        node.as_ref().set_procedure("panic", |at, _| panic!("after {:?}", append(at, b"!")));
     }
     (gate.drop_guard(), begun)
 }

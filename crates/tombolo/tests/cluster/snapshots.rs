@@ -3,8 +3,8 @@
 use crate::common::{builder, content, equal, start, tables, until, value, whole};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tombolo::raw::cluster_time;
 use tombolo::{Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy, StartError, TableConfig};
+use tombolo_node::cluster_time;
 use tombolo_world::{apply, simulated};
 
 /// Interval so long that only [`Node::leave`] writes snapshots.
@@ -47,7 +47,7 @@ async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
 
     let described = kept("goes", dir.path()).join([stays.status().address]);
     let back = described.start().await.unwrap();
-    let again = back.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let again = back.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     equal(&[records[0].clone(), again.clone()]).await;
     assert_eq!(value(&again, &7u32.to_be_bytes()), None);
     assert_eq!(value(&again, &8u32.to_be_bytes()).as_deref(), Some(&b"newer"[..]));
@@ -70,10 +70,10 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
     let declared = [TableConfig::last_writer_wins(), bag, merge];
     for (name, declared) in names.iter().zip(&declared) {
         for node in [&one, &two] {
-            node.raw_table_with(name, declared.clone()).await.unwrap();
+            node.as_ref().raw_table_with(name, declared.clone()).await.unwrap();
         }
     }
-    let at = |node: &Node, name: &str| node.raw_table(name).unwrap();
+    let at = |node: &Node, name: &str| node.as_ref().raw_table(name).unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     at(&one, names[0]).insert(b"a", b"1", Some(far)).unwrap();
     at(&one, names[0]).insert(b"gone", b"1", None).unwrap();
@@ -123,11 +123,16 @@ async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
         ..TableConfig::last_writer_wins()
     };
     let node = kept_start("n1", dir.path(), &[]).await;
-    node.raw_table_with("online", hides.clone()).await.unwrap().insert(b"me", b"1", None).unwrap();
+    node.as_ref()
+        .raw_table_with("online", hides.clone())
+        .await
+        .unwrap()
+        .insert(b"me", b"1", None)
+        .unwrap();
     node.leave().await;
     drop(node);
     let node = kept_start("n1", dir.path(), &[]).await;
-    let table = node.raw_table_with("online", hides).await.unwrap();
+    let table = node.as_ref().raw_table_with("online", hides).await.unwrap();
     assert_eq!(value(&table, b"me"), None);
     assert!(table.is_empty(), "it is gone, and not only hidden");
 }
@@ -137,7 +142,7 @@ async fn a_running_node_writes_snapshots_of_changed_tables() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(20);
     let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let at = |node: &Node| node.status().snapshots.unwrap().tables.get("t").copied();
     until("there is a snapshot", || at(&node).is_some()).await;
     let first = at(&node).unwrap();
@@ -146,7 +151,7 @@ async fn a_running_node_writes_snapshots_of_changed_tables() {
     // A process that ends without a goodbye leaves its last regular snapshot.
     drop((table, node));
     let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
-    assert_eq!(value(&node.raw_table("t").unwrap(), b"k"), Some(vec![7; 3_000]));
+    assert_eq!(value(&node.as_ref().raw_table("t").unwrap(), b"k"), Some(vec![7; 3_000]));
 }
 
 #[tokio::test]
@@ -156,7 +161,7 @@ async fn a_folder_that_cannot_be_written_is_shown_and_the_node_goes_on() {
     let every = Duration::from_millis(20);
     let node = builder("n1").data_dir(&folder).snapshot_every(every).start().await.unwrap();
     // A directory in the place of the temporary file makes writing fail, even for root.
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let status = || node.status().snapshots.unwrap();
     until("there is a snapshot", || status().tables.contains_key("t")).await;
     let file = files(&folder, ".snapshot").remove(0).with_extension("snapshot.tmp");
@@ -179,7 +184,7 @@ async fn two_nodes_do_not_share_a_folder() {
 /// Writes a snapshot with one record, by a node that then leaves.
 async fn one_snapshot(dir: &Path, cluster: &str) -> PathBuf {
     let node = kept("n1", dir).cluster_name(cluster).start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"k", &[9; 5_000], None).unwrap();
     node.leave().await;
     files(&dir.join("n1"), ".snapshot").remove(0)
@@ -238,7 +243,7 @@ async fn snapshots_follow_a_change_of_the_clusters_name() {
     let both = kept("n1", dir.path()).cluster_name("new").accept_cluster_name("old");
     both.start().await.unwrap().leave().await;
     let node = kept("n1", dir.path()).cluster_name("new").start().await.unwrap();
-    assert_eq!(value(&node.raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
+    assert_eq!(value(&node.as_ref().raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
 }
 
 #[tokio::test]
@@ -249,7 +254,7 @@ async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
     let whole = std::fs::read(&file).unwrap();
     std::fs::write(&unfinished, &whole[..whole.len() / 2]).unwrap();
     let node = kept_start("n1", dir.path(), &[]).await;
-    assert_eq!(value(&node.raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
+    assert_eq!(value(&node.as_ref().raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
     assert!(!unfinished.exists());
 }
 
@@ -259,7 +264,7 @@ async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
     let every = Duration::from_millis(5);
     let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
     let mut events = node.events();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     for number in 0..20_000u32 {
         table.insert(&number.to_be_bytes(), &number.to_le_bytes(), None).unwrap();
         if number % 3 == 0 {
@@ -276,7 +281,7 @@ async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
     }
     drop((table, node));
     let node = builder("n1").data_dir(dir.path()).snapshot_every(every).start().await.unwrap();
-    assert_eq!(content(&node.raw_table("t").unwrap()), before);
+    assert_eq!(content(&node.as_ref().raw_table("t").unwrap()), before);
 }
 
 #[tokio::test]
@@ -284,12 +289,12 @@ async fn every_interval_will_do() {
     let dir = tempfile::tempdir().unwrap();
     let often = builder("often").data_dir(dir.path().join("often")).snapshot_every(Duration::ZERO);
     let often = often.start().await.unwrap();
-    often.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    often.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     until("a snapshot is there", || !files(&dir.path().join("often"), ".snapshot").is_empty())
         .await;
     let never = builder("never").data_dir(dir.path().join("never")).snapshot_every(Duration::MAX);
     let never = never.start().await.unwrap();
-    never.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    never.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     never.admin().drop_table("t").await.unwrap();
     until("the drop is on disk", || !files(&dir.path().join("never"), ".dropped").is_empty()).await;
 }
@@ -299,7 +304,7 @@ async fn a_forgotten_member_does_not_return_with_the_snapshot_of_an_idle_table()
     let dir = Path::new("/data");
     let first = kept_start("stays", dir, &[]).await;
     let goes = start("goes", &[&first]).await;
-    let table = first.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = first.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     crate::common::write(&table, b"k", b"v").await;
     first.admin().save("t").await.unwrap();
     drop(goes);

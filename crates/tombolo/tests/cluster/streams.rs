@@ -2,8 +2,8 @@ use crate::common::{PATIENCE, cut_apart, heal_all, until, whole};
 use crate::database::pair;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo::raw::TransactionError;
 use tombolo::{Consistency, Database, Stream, StreamId, WriteError};
+use tombolo_node::TransactionError;
 
 fn orders(database: &Database) -> Stream<String, u32> {
     database.stream("orders")
@@ -43,7 +43,7 @@ async fn a_group_delivers_the_entries_of_the_other_side_that_lie_before_its_last
         let read = b.after(StreamId::MIN, 1_000).unwrap();
         assert!(read.iter().map(|(id, _)| id).eq(&ids));
         assert!(ids.iter().all(|id| id.seq < 1 << 53));
-        let conflicts = databases[0].raw().conflicts();
+        let conflicts = databases[0].as_ref().conflicts();
         assert!(conflicts.is_empty(), "{conflicts:?}");
     }
 }

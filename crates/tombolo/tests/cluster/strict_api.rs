@@ -78,7 +78,7 @@ async fn typed_writes_and_awaited_reads_have_one_order_on_all_nodes() {
     }
     tables[2].insert("a", &1).ack(Ack::Stable).await.unwrap();
     assert_eq!(tables[0].remote_dump("n3").await.unwrap(), [("a".to_owned(), 1)]);
-    until("the copies agree", || tables[0].raw().converged().converged).await;
+    until("the copies agree", || tables[0].as_ref().converged().converged).await;
     assert!(tables[0].fresh_within(MINUTE).is_err());
     let ordered =
         nodes[0].open::<Database>(Definition::new("db").consistency(Consistency::Ordered)).await;
@@ -97,10 +97,10 @@ async fn a_time_to_live_counts_from_its_write_and_a_watch_sees_its_end() {
     // The time of the idle table stands still, and must not be the start of the next one.
     table.insert("long", &1).await.unwrap();
     tokio::time::sleep(SHORT).await;
-    let before = tombolo::raw::cluster_time();
+    let before = tombolo_node::cluster_time();
     assert!(table.transaction(|t| t.write(table.touch("long", MINUTE))).await.is_ok());
     let mut expires = None;
-    table.raw().for_each(|_, record| expires = record.expires);
+    table.as_ref().for_each(|_, record| expires = record.expires);
     assert!(expires > Some(before + MINUTE - SHORT / 2));
 }
 
@@ -135,7 +135,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
     let (_dir, nodes, databases) = trio().await;
     databases[0].value::<u32>("deleted").insert(&1).await.unwrap();
     let jobs = databases[2].latest().await.unwrap().list::<u32>("jobs");
-    let mut waiting = databases[2].raw().watch_keys([&b"jobs"[..]]);
+    let mut waiting = databases[2].as_ref().watch_keys([&b"jobs"[..]]);
     isolate_last(&nodes, &databases).await;
     databases[0].remove("deleted").await.unwrap();
     databases[0].list::<u32>("jobs").push_back(&7).ttl(MINUTE).await.unwrap();
@@ -157,7 +157,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
         assert_eq!(database.counter("count").add(1).await, Ok(count));
     }
     assert_eq!(jobs.pop_front().await, Ok(Some(7)));
-    let all: Vec<_> = databases.iter().chain([&learned]).map(|it| it.raw().clone()).collect();
+    let all: Vec<_> = databases.iter().chain([&learned]).map(|it| it.as_ref().clone()).collect();
     equal(&all).await;
 }
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node};
 use tombolo_core::TableId;
+use tombolo_node::RawTable;
 
 const MB: usize = 1_000_000;
 

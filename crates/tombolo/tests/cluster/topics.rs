@@ -41,7 +41,7 @@ async fn a_message_reaches_the_subscribers_on_every_node_in_order() {
         }
     }
     assert_eq!(nodes[1].publish("weather", "rain").unwrap(), 0);
-    assert_eq!(nodes[1].publish_here("news", "local"), 1);
+    assert_eq!(nodes[1].as_ref().publish_here("news", "local"), 1);
     assert_eq!(next(&mut subscribers[1]).await, pair("news", "local"));
 }
 
@@ -56,7 +56,7 @@ async fn patterns_and_names_are_counted_on_every_node() {
     let counted = |name: &str| BTreeMap::from([(Arc::from(name.as_bytes()), 1)]);
     for node in &nodes {
         assert_eq!(node.topics(), counted("news.eu"));
-        assert_eq!(node.topic_patterns(), counted("news.*"));
+        assert_eq!(node.as_ref().topic_patterns(), counted("news.*"));
         assert_eq!(node.subscribers("news.eu"), 1);
         assert_eq!(node.publish("news.eu", "twice").unwrap(), 2);
     }
@@ -66,7 +66,7 @@ async fn patterns_and_names_are_counted_on_every_node() {
     assert!(subscriber.unsubscribe("news.eu") && !subscriber.unsubscribe("news.eu"));
     until("the end of one is known", || nodes[1].topics().is_empty()).await;
     drop(subscriber);
-    until("the end of all is known", || nodes[1].topic_patterns().is_empty()).await;
+    until("the end of all is known", || nodes[1].as_ref().topic_patterns().is_empty()).await;
     assert_eq!(nodes[1].publish("news.eu", "nobody").unwrap(), 0);
 }
 
@@ -163,11 +163,11 @@ async fn messages_pass_through_other_nodes_once_and_in_order_while_links_come_an
     let mut late = nodes[0].subscribe("back").await.unwrap();
     assert_eq!(nodes[3].publish("back", "three hops"), Ok(1));
     assert_eq!(next(&mut late).await.1, "three hops");
-    assert!(nodes[3].topics_beginning("back").is_empty(), "n1 is not linked");
+    assert!(nodes[3].as_ref().topics_beginning("back").is_empty(), "n1 is not linked");
     heal_all(&nodes);
     until("the link is back", || {
         publish(20);
-        !nodes[0].topics_beginning("news").is_empty()
+        !nodes[0].as_ref().topics_beginning("news").is_empty()
     })
     .await;
     publish(1);

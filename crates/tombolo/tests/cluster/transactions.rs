@@ -5,8 +5,8 @@ use crate::common::{
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use tombolo::raw::{Call, RawTable, Transaction, TransactionError};
 use tombolo::{Ack, Consistency, Node, Policy, Refused, TableConfig, WriteError};
+use tombolo_node::{Call, RawTable, Transaction, TransactionError};
 
 const ACCOUNTS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
 const MONEY: i64 = 1_000;
@@ -37,7 +37,7 @@ fn long(argument: &[u8]) -> Call<'_> {
 
 async fn bank() -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, tables) = cluster(3).await;
-    nodes.iter().for_each(|node| node.set_procedure("p", transfer));
+    nodes.iter().for_each(|node| node.as_ref().set_procedure("p", transfer));
     let opened = ACCOUNTS.iter().fold(tables[0].batch(), |batch, key| {
         batch.insert(key, MONEY.to_string().as_bytes(), None)
     });
@@ -117,7 +117,7 @@ async fn a_procedure_that_fails_changes_nothing() {
     let unset = tables[1].call(long(b""), Ack::All, PATIENCE).await;
     assert!(matches!(unset, Err(WriteError::Refused(Refused::NoProcedure))), "{unset:?}");
     for node in &nodes {
-        node.set_procedure("p", |at, argument| {
+        node.as_ref().set_procedure("p", |at, argument| {
             at.put(b"k", argument, None).unwrap();
             assert_ne!(argument, b"panic");
             argument.to_vec()
@@ -136,12 +136,12 @@ async fn a_procedure_that_fails_changes_nothing() {
 #[tokio::test]
 async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
     let node = builder("n").start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
     let has_begun = Arc::new(AtomicBool::new(false));
     let begins = Arc::clone(&has_begun);
-    node.set_procedure("p", move |at, argument| {
+    node.as_ref().set_procedure("p", move |at, argument| {
         begins.store(true, Ordering::Relaxed);
         // The gate opens for every call when the sender is dropped.
         let _ = gate.lock().unwrap().recv();
@@ -183,7 +183,7 @@ async fn a_call_in_each_island_merges_like_any_other_write() {
 #[tokio::test]
 async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt() {
     let node = builder("n").start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"held", b"0", None).unwrap();
     let done = transact(&table, |at| {
         at.put(b"held", b"1", None)?;
@@ -212,7 +212,7 @@ async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt()
 async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile() {
     let node = builder("n").start().await.unwrap();
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
-    let table = node.raw_table_with("t", newest).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", newest).await.unwrap();
     let seen = table.look(|at| {
         let before = at.exists(b"cart");
         if !before {
@@ -226,7 +226,7 @@ async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile()
 #[tokio::test]
 async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
     let node = builder("n").max_memory(100 << 20).start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     // The tests share one count of bytes, so the node may be full already.
     table.accept_writes_when_full();
     let mut written = 0_u32;
@@ -245,7 +245,7 @@ async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
 async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
     let node = builder("n").start().await.unwrap();
     let eventual = TableConfig::database(Consistency::Eventual);
-    let table = node.raw_table_with("t", eventual).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", eventual).await.unwrap();
     let is_over = Arc::new(AtomicBool::new(false));
     let ends = Arc::clone(&is_over);
     let reader = table.clone();

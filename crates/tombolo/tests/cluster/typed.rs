@@ -199,7 +199,7 @@ async fn a_bag_holds_many_objects_a_key() {
     until("the bags are equal", || here.fingerprint() == there.fingerprint()).await;
 
     let error = a
-        .open::<Table<u8, u8>>(Definition::from_config("s", here.raw().declaration()))
+        .open::<Table<u8, u8>>(Definition::from_config("s", here.as_ref().declaration()))
         .await
         .err()
         .unwrap();
@@ -254,7 +254,7 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     drop(here.insert(&1, &1));
     drop(here.replace(&1, &1));
     drop(here.insert_many((0..100).map(|number| (number, number))));
-    assert_eq!((here.len(), here.raw().fingerprint()), (0, there.raw().fingerprint()));
+    assert_eq!((here.len(), here.as_ref().fingerprint()), (0, there.as_ref().fingerprint()));
 
     // Nine nodes can never acknowledge. The future is dropped while it waits, and the records are
     // written all the same.

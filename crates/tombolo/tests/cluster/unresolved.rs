@@ -170,7 +170,7 @@ async fn a_function_that_no_linked_node_has_raises_an_alarm() {
 #[apply(simulated)]
 async fn a_lua_function_raises_an_alarm_in_a_cluster_without_daemons_until_the_policy_changes() {
     let node = start("n1", &[]).await;
-    node.raw_table_with("carts", declared("lua(union@0)")).await.unwrap();
+    node.as_ref().raw_table_with("carts", declared("lua(union@0)")).await.unwrap();
     until("the alarm", || missing_function(&node).is_some()).await;
     node.admin().alter("carts", declared("merge_only")).await.unwrap();
     assert_eq!(missing_function(&node), None);

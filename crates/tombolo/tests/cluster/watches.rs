@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
 use tombolo::{Cursor, Definition, Kind, OwnerDown, ReadError, Table, TableConfig, WatchEvent};
+use tombolo_node::{Filter, RawTable, Watch, cluster_time};
 
 /// Builds a copy of a table from the events of a watch.
 struct Follower {
@@ -404,7 +404,7 @@ async fn watchers_end_with_the_table_while_all_nodes_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_with_its_node() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let mut left = table.watch(Filter::All);
     let mut waiting = table.watch(Filter::All);
     let waiting = tokio::spawn(async move { while waiting.next().await.is_some() {} });
@@ -415,7 +415,7 @@ async fn a_watch_ends_with_its_node() {
     tokio::time::timeout(Duration::from_secs(30), ends).await.unwrap();
     // A watch alone does not keep a node running.
     let node = builder("n2").start().await.unwrap();
-    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let mut watch = table.watch(Filter::All);
     drop((node, table));
     let ends = async { while watch.next().await.is_some() {} };
@@ -487,7 +487,8 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
 #[tokio::test]
 async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     let node = start("a", &[]).await;
-    let table = node.raw_table_with("typing", TableConfig::last_writer_wins()).await.unwrap();
+    let table =
+        node.as_ref().raw_table_with("typing", TableConfig::last_writer_wins()).await.unwrap();
     let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
     assert_eq!(follower.next().await, WatchEvent::Current);
     let soon = Some(cluster_time() + Duration::from_secs(1));
@@ -510,7 +511,7 @@ async fn a_watch_copies_few_large_values_ahead() {
     let node = start("n1", &[]).await;
     for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
         let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        let table = node.raw_table_with(name, declaration).await.unwrap();
+        let table = node.as_ref().raw_table_with(name, declaration).await.unwrap();
         (0..50).for_each(|key| _ = table.insert(&[key], &[0; 100_000], None).unwrap());
         let mut follower = Follower::new(table.watch(Filter::All));
         follower.next().await;

@@ -2,8 +2,8 @@ use crate::common::{
     PATIENCE, builder, cluster, equal, start, tables, transact, until, value, while_held, whole,
 };
 use std::time::{Duration, Instant};
-use tombolo::raw::cluster_time;
 use tombolo::{Ack, Node, Table, TableConfig, WriteError};
+use tombolo_node::cluster_time;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_acknowledged_write_is_read_on_every_node() {
@@ -16,7 +16,7 @@ async fn an_acknowledged_write_is_read_on_every_node() {
         assert!(tables.iter().all(|table| value(table, &key).as_deref() == Some(b"value")));
     }
     // Each write was acknowledged before the next, so none shared an arrival.
-    let (times, _) = nodes[1].admin().apply_latencies().cumulated();
+    let (times, _) = nodes[1].as_ref().admin().apply_latencies().cumulated();
     assert_eq!(times.last(), Some(&(f64::INFINITY, 100)));
     let receipt = tables[1].remove(&7u32.to_be_bytes()).unwrap().unwrap();
     tables[1].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -253,8 +253,11 @@ async fn a_writer_that_never_waits_lets_others_of_its_thread_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_declared_on_one_node_appears_on_all() {
     let (nodes, _) = cluster(3).await;
-    nodes[2].raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
-    until("it is everywhere", || nodes.iter().all(|node| node.raw_table("late").is_some())).await;
+    nodes[2].as_ref().raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
+    until("it is everywhere", || {
+        nodes.iter().all(|node| node.as_ref().raw_table("late").is_some())
+    })
+    .await;
     let late = tables(&nodes, "late").await;
     let receipt = late[0].insert(b"k", b"v", None).unwrap();
     let acked = late[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();

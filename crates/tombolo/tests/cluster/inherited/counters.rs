@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::Node;
 use tombolo::conflict::{Resolution, Resolver, Sibling};
-use tombolo::raw::RawTable;
 use tombolo::status::Outcome;
+use tombolo_node::RawTable;
 
 /// A resolver whose result depends on the key.
 fn by_key(key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {

@@ -56,7 +56,7 @@ async fn the_highest_stays(declaration: TableConfig) {
     until("all is settled", || nodes.iter().map(siblings).sum::<usize>() == 0).await;
     let asked: Vec<String> = ASKED.lock().unwrap().iter().cloned().collect();
     assert_eq!(asked, ["alice", "michal"], "only what differs");
-    equal(&ages.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
+    equal(&ages.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;
 }
 
 #[apply(simulated)]
@@ -117,5 +117,5 @@ async fn a_bag_with_a_resolver_is_refused() {
         .unwrap_err()
         .to_string();
     assert!(refused.contains("calls no conflict function"), "{refused}");
-    assert!(node.raw_table("bag").is_none());
+    assert!(node.as_ref().raw_table("bag").is_none());
 }

@@ -2,8 +2,8 @@
 
 use super::{assert_read, declare, declared, later, rejoin, remove, split, write};
 use crate::common::{builder, cluster, equal, heal_all, start, tables, until, value, whole};
-use tombolo::raw::RawTable;
 use tombolo::{Node, TableConfig};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 const POLICIES: [&str; 5] =
@@ -165,7 +165,8 @@ async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
         writer.remove(&(20_000 + number).to_be_bytes()).unwrap().unwrap();
     }
     assert!(progress().is_some(), "it is still being filled");
-    let filled = nodes[2].raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let filled =
+        nodes[2].as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     shared.push(filled);
     whole(&nodes).await;
     equal(&shared).await;

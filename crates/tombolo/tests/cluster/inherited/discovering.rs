@@ -214,12 +214,15 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
     whole(&nodes).await;
     for name in ["one", "two"] {
         // The first node fills the table before the second one declares it.
-        let here = nodes[0].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
+        let here =
+            nodes[0].as_ref().raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         for number in 0..100u32 {
             here.insert(&number.to_be_bytes(), b"v", None).unwrap();
         }
-        let there = nodes[1].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
-        let again = nodes[1].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
+        let there =
+            nodes[1].as_ref().raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
+        let again =
+            nodes[1].as_ref().raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         equal(&[here, there.clone(), again.clone()]).await;
         write(&again, "k", "w").await;
         assert_read(&[there], "k", Some("w"));
@@ -231,7 +234,7 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
         assert_eq!(names, ["one", "two"], "each is there once");
         assert_eq!(status.joined.len(), 1);
         assert!(status.peer_tables.is_empty());
-        let info = node.raw_table("two").unwrap().info();
+        let info = node.as_ref().raw_table("two").unwrap().info();
         assert_eq!((info.records, info.joined.len(), info.paused), (101, 1, None));
         assert_eq!(info.declaration, TableConfig::last_writer_wins());
         assert!(info.bytes > 400 && info.writable);

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::File;
-use tombolo::raw::RawTable;
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Node, NodeBuilder};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 type Asked = Arc<Mutex<BTreeSet<String>>>;
@@ -149,7 +149,7 @@ async fn a_node_that_is_told_to_join_itself_stays_what_it_was() {
     let other = builder("n2").join([free.to_string(), free.to_string()]).start().await.unwrap();
     let nodes: [Node; 2] = [myself, other];
     whole(&nodes).await;
-    let there = nodes[1].raw_table("t").unwrap();
+    let there = nodes[1].as_ref().raw_table("t").unwrap();
     equal(&[table.clone(), there.clone()]).await;
     assert_read(&[table, there], "k", Some("v"));
 }

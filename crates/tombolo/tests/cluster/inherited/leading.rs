@@ -6,8 +6,8 @@ use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, who
 use crate::verbs::Verbs;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, NodeBuilder, Table, WriteError};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 type Ages = Table<String, u32>;
@@ -246,7 +246,7 @@ async fn an_atomic_insert_waits_while_the_leaders_table_is_paused_and_others_go_
     for writer in writers {
         writer.await.unwrap().unwrap();
     }
-    equal(&[ages[0].raw().clone(), ages[1].raw().clone()]).await;
+    equal(&[ages[0].as_ref().clone(), ages[1].as_ref().clone()]).await;
     assert!([Some(32), Some(33)].contains(&of_alice(&ages[0])));
 }
 

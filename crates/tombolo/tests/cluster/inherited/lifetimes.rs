@@ -87,7 +87,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     tables[1].remove(&49_999).await.unwrap();
     whole(&nodes).await;
     tables.push(nodes[2].open::<Table<u32, String>>("large").await.unwrap());
-    equal(&tables.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
+    equal(&tables.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;
     let sorted = |mut dump: Vec<(u32, String)>| {
         dump.sort();
         dump

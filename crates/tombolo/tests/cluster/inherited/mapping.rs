@@ -169,7 +169,7 @@ async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
     assert_eq!(of_others, 2, "the islands do not hear of each other");
     heal_all(&nodes);
     whole(&nodes).await;
-    equal(&tables.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
+    equal(&tables.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;
     until("everybody reads the new ones", || {
         tables.iter().all(|table| table.iter().all(|it| it.unwrap().1 == 1))
     })

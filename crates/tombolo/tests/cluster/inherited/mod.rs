@@ -22,8 +22,8 @@ mod waiting;
 use crate::common::{PATIENCE, cut_apart, declare, declared, equal, heal_all, until, value, whole};
 use std::time::Duration;
 use tombolo::conflict::Sibling;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node};
+use tombolo_node::RawTable;
 
 async fn write(table: &RawTable, key: &str, new: &str) {
     let receipt = table.insert(key.as_bytes(), new.as_bytes(), None).unwrap();

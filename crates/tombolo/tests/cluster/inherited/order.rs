@@ -5,7 +5,7 @@ use super::{assert_read, rejoin, split};
 use crate::common::{cluster, equal, heal_all, start, tables, until, value, whole};
 use std::sync::{Arc, Barrier};
 use tombolo::Table;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 
 /// Makes inserts (`+` and the keys) and deletes (`-` and the keys) without waiting for
 /// acknowledgements.
@@ -77,7 +77,7 @@ async fn a_peer_that_was_cut_off_gets_the_outcome_of_all_that_it_missed() {
     assert_eq!((bulk[0].len(), bulk[2].len(), shared[2].len()), (550, 1_000, 0));
     rejoin(&nodes, &[&shared]).await;
     check_played(&shared);
-    let raw: Vec<RawTable> = bulk.iter().map(|table| table.raw().clone()).collect();
+    let raw: Vec<RawTable> = bulk.iter().map(|table| table.as_ref().clone()).collect();
     equal(&raw).await;
     assert_eq!(bulk[2].len(), 550);
     for (key, expected) in [(0, None), (399, Some("value 149")), (450, None), (599, None)] {

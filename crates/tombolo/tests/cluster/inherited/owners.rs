@@ -3,8 +3,8 @@
 use super::{assert_read, declare, declared, rejoin, remove, split, text, write};
 use crate::common::{builder, equal, heal_all, start, until, whole};
 use std::sync::{Arc, Mutex, OnceLock};
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, NodeBuilder, OwnerDown, TableConfig};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 /// Calls of a hook: the node that went down, and whether the record `stays` could still be read.
@@ -106,7 +106,7 @@ async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once()
 fn cleaning(name: &str) -> NodeBuilder {
     builder(name).on_node_down(async |down| {
         let node = down.name();
-        let Some(table) = down.guarded().raw_table("sessions") else { return };
+        let Some(table) = down.guarded().as_ref().raw_table("sessions") else { return };
         let mut owned = Vec::new();
         table.for_each(|key, _| {
             if key.starts_with(format!("{node}/").as_bytes()) {

@@ -3,9 +3,9 @@
 use super::{assert_read, declare, declared, everywhere, later, rejoin, remove, split, write};
 use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, start, tables, until, whole};
 use tombolo::conflict::{Resolution, Sibling};
-use tombolo::raw::RawTable;
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Node, TableConfig};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 fn linked(node: &Node) -> Vec<String> {
@@ -188,10 +188,11 @@ async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
         (vec!["n2".into()], ClusterState::Split)
     );
     // A table that only an end has written also reaches the other end.
-    let late = nodes[2].raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
+    let late =
+        nodes[2].as_ref().raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
     write(&late, "k", "v").await;
-    until("the table passes the middle", || nodes[0].raw_table("late").is_some()).await;
-    let far = nodes[0].raw_table("late").unwrap();
+    until("the table passes the middle", || nodes[0].as_ref().raw_table("late").is_some()).await;
+    let far = nodes[0].as_ref().raw_table("late").unwrap();
     until("and its record", || super::text(&far, "k").is_some()).await;
     rejoin(&nodes, &[&shared]).await;
     assert_read(&shared, "new", Some("3"));

@@ -3,7 +3,7 @@
 use super::{assert_read, declare, declared, later, rejoin, split, text, write};
 use crate::common::{cluster, cut_apart, equal, until};
 use tombolo::Node;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 async fn both(nodes: &[Node]) -> [Vec<RawTable>; 2] {

@@ -193,9 +193,9 @@ async fn a_pause_ends_when_its_owning_thread_ends_in_any_way() {
     // Dropping a guard ends only its own pause.
     let one = table.pause();
     let other = table.pause();
-    assert_eq!(table.raw().info().paused.unwrap().guards, 2);
+    assert_eq!(table.as_ref().info().paused.unwrap().guards, 2);
     drop(one);
-    assert_eq!(table.raw().info().paused.unwrap().guards, 1);
+    assert_eq!(table.as_ref().info().paused.unwrap().guards, 1);
     drop(other);
-    assert_eq!(table.raw().info().paused, None);
+    assert_eq!(table.as_ref().info().paused, None);
 }

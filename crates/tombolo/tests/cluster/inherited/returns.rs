@@ -3,8 +3,8 @@
 use super::freezing::freezable;
 use super::{assert_read, declare, declared, everywhere, rejoin, remove, split, text, write};
 use crate::common::{PATIENCE, cluster, equal, heal_all, start, tables, until, whole};
-use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, TableConfig};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 fn started(node: &Node, name: &str) -> std::time::SystemTime {
@@ -45,7 +45,8 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
 #[apply(simulated)]
 async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_it() {
     let master = start("master", &[]).await;
-    let table = master.raw_table_with("unique", TableConfig::last_writer_wins()).await.unwrap();
+    let table =
+        master.as_ref().raw_table_with("unique", TableConfig::last_writer_wins()).await.unwrap();
     write(&table, "early", "1").await;
     let mut nodes = vec![master];
     for name in ["one", "two", "three"] {

@@ -2,8 +2,8 @@
 
 use super::{assert_read, declare, declared, later, rejoin, split, write};
 use crate::common::{cluster, until};
-use tombolo::raw::RawTable;
 use tombolo::{Kind, TableConfig};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]

@@ -5,8 +5,8 @@ use super::{assert_read, write};
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tombolo::raw::RawTable;
 use tombolo::{Ack, AckTimeout, Acked, Node, Receipt, WriteError};
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 type Waiter = JoinHandle<Result<Acked, AckTimeout>>;

@@ -31,10 +31,10 @@ async fn keys_and_values_encode_to_the_same_bytes_as_in_0_3_0() {
     let old = restored_node().await;
     let new = start("new", &[]).await;
     write_tables(&new).await;
-    assert_eq!(new.raw_tables().len(), 10);
-    for table in new.raw_tables() {
+    assert_eq!(new.as_ref().raw_tables().len(), 10);
+    for table in new.as_ref().raw_tables() {
         let name = table.name();
-        assert_eq!(content(&table), content(&old.raw_table(name).unwrap()), "{name}");
+        assert_eq!(content(&table), content(&old.as_ref().raw_table(name).unwrap()), "{name}");
     }
 }
 

@@ -25,14 +25,14 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Err
 
 /// Returns each sample with the bytes that 0.3.0 stored for it as a key.
 async fn stored_keys() -> Vec<(Sample, Vec<u8>)> {
-    let mut records = content(&restored_node().await.raw_table("keys").unwrap());
+    let mut records = content(&restored_node().await.as_ref().raw_table("keys").unwrap());
     records.sort_by(|one, other| one.1.cmp(&other.1));
     samples().into_iter().zip(records.into_iter().map(|(key, _)| key)).collect()
 }
 
 /// Returns each sample with the bytes that 0.3.0 stored for it as a value.
 async fn stored_values() -> Vec<(Sample, Vec<u8>)> {
-    let records = content(&restored_node().await.raw_table("values").unwrap());
+    let records = content(&restored_node().await.as_ref().raw_table("values").unwrap());
     samples().into_iter().zip(records.into_iter().map(|(_, value)| value)).collect()
 }
 

@@ -1,0 +1,109 @@
+//! The content of a backup's blocks: a header, the declarations of its tables, then pieces of keys.
+//!
+//! The pieces of different tables alternate, so each begins with the number of its table. Within a
+//! table, the pieces of one key follow each other. No piece spans two blocks.
+
+use crate::debug_as;
+use crate::persistence::snapshot::{Content, Damage, Reader, content};
+use serde::{Deserialize, Serialize};
+use tombolo_core::TableConfig;
+use tombolo_data::saved::Piece;
+
+/// Tags that precede a table and a piece.
+const TABLE: u8 = 1;
+const PIECE: u8 = 2;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) cluster: String,
+    pub(super) node: String,
+    /// Time of the backup, in milliseconds since the Unix epoch.
+    pub(super) at: u64,
+    /// True if the backup has every table of its node.
+    pub(super) has_all_tables: bool,
+}
+
+/// An item of a backup after its header.
+pub(super) enum Item<'a> {
+    /// A table. Tables are numbered in their order, from 0.
+    Table(tombolo_wire::BackupTable),
+    /// A piece of a key in the table with this number, decoded and encoded.
+    Piece(usize, Piece<'a>, &'a [u8]),
+}
+
+/// Appends a table.
+pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
+    out.push(TABLE);
+    tombolo_wire::encode_backup_declaration(out, name, declaration);
+}
+
+/// Appends what precedes a piece of the table with this number.
+pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
+    out.push(PIECE);
+    out.extend_from_slice(&table.to_le_bytes());
+}
+
+/// Decodes the first item in `bytes`. Returns it with the remaining bytes.
+pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+    match bytes.split_first() {
+        Some((&TABLE, rest)) => read_table(rest),
+        Some((&PIECE, rest)) => read_piece(rest).ok_or_else(|| content("a key is malformed")),
+        _ => Err(content("it contains an item that is neither a table nor a key")),
+    }
+}
+
+fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+    let frame = tombolo_wire::split(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
+    let (frame, length) = frame.ok_or_else(|| content("a table has no configuration"))?;
+    let table = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
+    Ok((Item::Table(table), &bytes[length..]))
+}
+
+fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {
+    let (table, bytes) = bytes.split_first_chunk()?;
+    let (piece, rest) = Piece::decode(bytes)?;
+    let encoded = &bytes[..bytes.len() - rest.len()];
+    Some((Item::Piece(u32::from_le_bytes(*table) as usize, piece, encoded), rest))
+}
+
+// MERGED: Counting the records of a backup while it is transferred.
+
+/// Counts the records in the bytes of a backup: strings, and the members of collections.
+pub struct Tally {
+    reader: Reader,
+    has_header: bool,
+}
+
+debug_as!(Tally, tally, held: tally.reader.held());
+
+impl Default for Tally {
+    fn default() -> Tally {
+        Tally { reader: Reader::new(Content::Backup), has_header: false }
+    }
+}
+
+impl Tally {
+    /// Takes the next bytes of the file. Returns the number of records in the blocks that they end.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are no backup that this release reads.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<u64, Damage> {
+        self.reader.push(bytes);
+        let mut records = 0;
+        while let Some(block) = self.reader.next()? {
+            let mut rest = &block[..];
+            if !std::mem::replace(&mut self.has_header, true) {
+                rest = postcard::take_from_bytes::<Header>(rest).map_err(content)?.1;
+            }
+            while !rest.is_empty() {
+                let (item, after) = read(rest)?;
+                rest = after;
+                if let Item::Piece(_, piece, _) = item {
+                    records += piece.records() as u64;
+                }
+            }
+        }
+        Ok(records)
+    }
+}

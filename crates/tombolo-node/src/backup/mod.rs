@@ -1,0 +1,22 @@
+//! Backup and restore.
+//!
+//! A backup is a file with the keys of one or all tables at one moment. Create it with
+//! [`Node::backup`](crate::Node::backup). [`Node::restore`](crate::Node::restore) applies its keys
+//! as new writes. A backup contains no replication metadata, so you can restore it into any cluster
+//! at any time.
+//!
+//! If a table has a conflict function in Lua, the backup includes the function's source.
+//!
+//! For a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), a restore creates the table, but
+//! neither writes nor deletes its records; see [`RestoreOptions::adopt_owned`].
+
+pub(crate) mod format;
+pub(crate) mod metadata;
+mod restore;
+mod restore_table;
+pub(crate) mod save;
+
+pub use crate::persistence::snapshot::Damage;
+pub use restore::{Restore, RestoreOptions};
+pub use restore_table::{RestoreError, Restored, RestoredTable};
+pub use save::{Backup, BackupError};

@@ -1,0 +1,449 @@
+//! Restores a backup while its bytes arrive.
+//!
+//! A backup has the declarations of its tables first, and then pieces of their keys. For each
+//! declaration, [`Restore`] opens or creates the table, and makes a `Target` of it. The target
+//! compares each saved key with the table, and writes the keys that differ. Deletes wait until the
+//! whole file has arrived, so that a truncated file deletes nothing.
+//!
+//! Three kinds of tables are special:
+//!
+//! - The records of a table with `owner_down=hide` are left alone: see
+//!   [`RestoreOptions::adopt_owned`].
+//! - The texts of Lua functions go with the tables that name them: see `function_texts`.
+//! - The database numbers go with their tables too: see `database_numbers`.
+
+use super::format::{self, Header, Item};
+use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
+use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, Target};
+use crate::blocking::give_way;
+use crate::callback::policy::{describe_missing_function, registered_name};
+use crate::debug_as;
+use crate::node::Node;
+use crate::persistence::snapshot::{Content, Reader, content};
+use crate::table::RawTable;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
+use tombolo_data::saved::Piece;
+use tombolo_platform::{current, timer};
+use tombolo_wire::BackupTable;
+
+/// Time limit for the peers to confirm a restore, after its last write.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Time between two looks at what the peers have confirmed.
+const LOOK_AGAIN: Duration = Duration::from_millis(5);
+
+/// Options for [`Node::restore`]. By default, a restore writes all tables of the backup, and
+/// deletes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RestoreOptions {
+    /// Restore only the table with this name. `None` restores all tables.
+    pub only: Option<String>,
+    /// The names of tables to skip. A table that `only` names is restored even if it is listed
+    /// here.
+    pub protected: Vec<String>,
+    /// If true, nothing is written, and the result reports what a restore would do.
+    pub dry_run: bool,
+    /// If true, the restore also deletes the keys that are not in the backup, or that have expired
+    /// in it. With a backup of all tables, this empties the tables that are not in the backup. It
+    /// needs about 30 bytes of memory for each key.
+    pub exact: bool,
+    /// True to restore the records of tables with [`OwnerDown::Hide`] too. They then belong to the
+    /// restoring node, and stay until that node restarts.
+    ///
+    /// By default a restore creates such a table, but neither writes nor deletes its records. Such
+    /// records describe live clients and processes, and a backup does not store which node or lease
+    /// owned them. For example, Ada was online at the time of the backup, and has left since. If
+    /// her record were restored, no lease would ever remove it.
+    pub adopt_owned: bool,
+}
+
+/// A restore in progress, from [`Node::restore`]. Pass it the bytes of the backup file with
+/// [`Restore::feed`], and then call [`Restore::finish`].
+pub struct Restore {
+    node: Node,
+    options: RestoreOptions,
+    reader: Reader,
+    header: Option<Header>,
+    /// The tables of the backup by their numbers. `None` for those that were not asked for.
+    targets: Vec<Option<Target>>,
+    texts: RestoredTexts,
+    /// The position of [`DATABASE_NUMBERS`] in the backup, if its records are only reported.
+    reported_numbers: Option<usize>,
+    /// Tables and keys that an exact restore does not delete, although the backup lacks them.
+    spared_keys: Vec<(String, Vec<u8>)>,
+    /// Names of the nodes that were linked when the restore began.
+    up: BTreeSet<String>,
+    /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
+    is_feeding: bool,
+}
+
+debug_as!(Restore, restore, options: restore.options);
+
+impl Restore {
+    /// Restores the next chunk of the backup file. A chunk can have any size. The call occasionally
+    /// waits until the other nodes have acknowledged the writes.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future ends the restore. Later calls fail with [`RestoreError::Interrupted`].
+    pub async fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+        if std::mem::replace(&mut self.is_feeding, true) {
+            return Err(RestoreError::Interrupted);
+        }
+        self.reader.push(bytes);
+        while let Some(block) = self.reader.next()? {
+            self.take_in(&block).await?;
+            give_way().await;
+        }
+        self.is_feeding = false;
+        Ok(())
+    }
+
+    /// Returns the number of bytes that the restore keeps until their block or key is complete.
+    pub fn held(&self) -> usize {
+        self.reader.held() + self.targets.iter().flatten().map(Target::open_bytes).sum::<usize>()
+    }
+
+    /// Returns the report so far about a table, or `None` if the table is not being restored.
+    pub fn report_of(&self, table: &str) -> Option<&RestoredTable> {
+        self.targets.iter().flatten().map(|target| &target.report).find(|it| it.name == table)
+    }
+
+    /// Keeps an exact restore from deleting a key. If the backup has the key, it is still restored.
+    pub fn protect_key(&mut self, table: &str, key: &[u8]) {
+        self.spared_keys.push((table.to_owned(), key.to_vec()));
+    }
+
+    /// Finishes the restore after the last chunk, and waits up to 30 s until every node that is up
+    /// has the data. An exact restore deletes keys only in this step, once the file is known to be
+    /// complete.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, an exact restore may have deleted only some of the keys. Repeat
+    /// the restore.
+    pub async fn finish(mut self) -> Result<Restored, RestoreError> {
+        if self.is_feeding {
+            return Err(RestoreError::Interrupted);
+        }
+        self.reader.end()?;
+        let header = self.header.take().ok_or_else(|| content("it has no header"))?;
+        self.open_texts().await?;
+        let mut targets: Vec<Target> = self.targets.drain(..).flatten().collect();
+        if targets.iter().any(|target| target.open_bytes() > 0) {
+            return Err(content("the end of a key's data is missing").into());
+        }
+        if self.options.exact && header.has_all_tables {
+            let only = self.options.only.as_deref();
+            self.node.look_up(only).await.map_err(RestoreError::TablesUnknown)?;
+            for table in self.node.raw_tables() {
+                let name = table.name().to_owned();
+                let declaration = table.declaration();
+                let mode = self.mode_of(&name, &declaration);
+                let is_saved = targets.iter().any(|target| target.report.name == name);
+                if self.wants(&name) && mode == RestoreMode::Exact && !is_saved {
+                    let report = RestoredTable { name, ..RestoredTable::default() };
+                    let dry_run = self.options.dry_run;
+                    targets.push(Target::new(
+                        report,
+                        declaration.policy,
+                        Some(table),
+                        dry_run,
+                        mode,
+                    ));
+                }
+            }
+        }
+        for target in &mut targets {
+            target.caught_up().await?;
+            target.spare(&self.spared_keys);
+            target.delete_others().await?;
+            self.complete_policy(target).await;
+            self.report_missing_function(target);
+        }
+        let down = if self.options.dry_run { Vec::new() } else { self.confirm(&targets).await? };
+        Ok(Restored { tables: targets.into_iter().map(|target| target.report).collect(), down })
+    }
+
+    fn wants(&self, table: &str) -> bool {
+        let RestoreOptions { only, protected: spared, .. } = &self.options;
+        only.as_ref().map_or_else(|| spared.iter().all(|it| it != table), |only| only == table)
+    }
+
+    fn mode_of(&self, table: &str, declaration: &TableConfig) -> RestoreMode {
+        if declaration.owner_down == OwnerDown::Hide && !self.options.adopt_owned {
+            RestoreMode::SkipOwned
+        } else if self.options.exact && table != FUNCTION_TEXTS {
+            RestoreMode::Exact
+        } else {
+            RestoreMode::Write
+        }
+    }
+
+    async fn take_in(&mut self, block: &[u8]) -> Result<(), RestoreError> {
+        let mut rest = block;
+        if self.header.is_none() {
+            let (header, after) = postcard::take_from_bytes(rest).map_err(content)?;
+            self.header = Some(header);
+            rest = after;
+        }
+        for target in self.targets.iter().flatten() {
+            target.caught_up().await?;
+        }
+        while !rest.is_empty() {
+            let (item, after) = format::read(rest)?;
+            rest = after;
+            match item {
+                Item::Table(table) if table.name == FUNCTION_TEXTS => {
+                    self.texts.unopened = Some((self.targets.len(), table));
+                    self.targets.push(None);
+                }
+                Item::Table(table)
+                    if table.name == DATABASE_NUMBERS && self.is_of_other_table() =>
+                {
+                    self.reported_numbers = Some(self.targets.len());
+                    self.targets.push(None);
+                }
+                Item::Table(table) if self.wants(&table.name) => {
+                    let target = self.open(table).await?;
+                    self.targets.push(Some(target));
+                }
+                Item::Table(_) => self.targets.push(None),
+                Item::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
+                    self.report_number(&piece);
+                }
+                Item::Piece(number, piece, encoded) => {
+                    self.open_texts().await?;
+                    self.take_piece(number, &piece, encoded).await?;
+                }
+            }
+        }
+        let mut open = 0;
+        for target in self.targets.iter_mut().flatten() {
+            target.flush().await?;
+            open += target.open_bytes();
+            if open > self.node.engine().tables().memory().room() {
+                return Err(target.too_large());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the restore or the backup is of one table, and that table is not
+    /// [`DATABASE_NUMBERS`]. Call this when the declaration of [`DATABASE_NUMBERS`] arrives.
+    fn is_of_other_table(&self) -> bool {
+        let has_one_table = self.header.as_ref().is_some_and(|header| !header.has_all_tables);
+        has_one_table && !self.targets.is_empty()
+            || self.options.only.as_ref().is_some_and(|only| only != DATABASE_NUMBERS)
+    }
+
+    /// Adds a saved database number to the report of its table, if that table is being restored.
+    fn report_number(&mut self, piece: &Piece<'_>) {
+        let Some((number, name)) = parse_number(piece) else { return };
+        let mut reports = self.targets.iter_mut().flatten().map(|target| &mut target.report);
+        if let Some(report) = reports.find(|report| report.name.as_bytes() == name) {
+            report.numbers.push(number);
+        }
+    }
+
+    /// Passes a piece to the table with this number, unless the piece is not to be restored.
+    async fn take_piece(
+        &mut self,
+        number: usize,
+        piece: &Piece<'_>,
+        encoded: &[u8],
+    ) -> Result<(), RestoreError> {
+        let wants_all_texts = self.wants(FUNCTION_TEXTS);
+        let target =
+            self.targets.get_mut(number).ok_or_else(|| content("a key belongs to no table"))?;
+        let Some(target) = target.as_mut().filter(|it| it.report.refused.is_none()) else {
+            return Ok(());
+        };
+        if target.report.name == FUNCTION_TEXTS {
+            let is_needed = self.texts.note_text(piece.key);
+            if !is_needed && !wants_all_texts {
+                return Ok(());
+            }
+        }
+        target.take(piece, encoded).await
+    }
+
+    /// Opens the backup's table of Lua texts, if it has one that is wanted or needed. Call this
+    /// after the declarations of all tables. Further calls do nothing.
+    async fn open_texts(&mut self) -> Result<(), RestoreError> {
+        let Some((number, table)) = self.texts.unopened.take() else { return Ok(()) };
+        if self.wants(FUNCTION_TEXTS) || self.texts.needs_any() {
+            self.targets[number] = Some(self.open(table).await?);
+        }
+        Ok(())
+    }
+
+    /// Opens a table of the backup, or creates it.
+    async fn open(&mut self, table: BackupTable) -> Result<Target, RestoreError> {
+        let BackupTable { name, declaration: saved, had_fragments } = table;
+        // Any other run finds a table of the cluster when it tries to create it.
+        if self.options.dry_run {
+            self.node.look_up(Some(&name)).await.map_err(RestoreError::TablesUnknown)?;
+        }
+        let mode = self.mode_of(&name, &saved);
+        let mut policy = saved.policy.clone();
+        let mut table = self.node.raw_table(&name);
+        let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };
+        match table.as_ref().map(|table| table.declaration()) {
+            Some(known) if takes_keys_of(&known, &saved, had_fragments) => {
+                policy = known.policy;
+                report.kept_policy = (policy != saved.policy)
+                    .then(|| format!("it is {policy} here, and {} in the backup", saved.policy));
+            }
+            Some(known) => {
+                report.refused = Some(format!("it is {known} here, and {saved} in the backup"));
+                return Ok(Target::new(report, policy, None, self.options.dry_run, mode));
+            }
+            None if self.options.dry_run => {}
+            None => {
+                let created = self.node.raw_table_with(&report.name, saved.clone()).await;
+                let failed = |error| RestoreError::Create { table: report.name.clone(), error };
+                table = Some(created.map_err(failed)?);
+            }
+        }
+        // With the saved text, an operator can give the table its saved policy again.
+        self.texts.note_policy(&saved.policy);
+        self.texts.note_policy(&policy);
+        let mut target = Target::new(report, policy, table, self.options.dry_run, mode);
+        target.completed_policy = Some(saved.policy).filter(|it| completes(it, &target.policy));
+        target.caught_up().await?;
+        Ok(target)
+    }
+
+    /// Gives the saved digest to a table whose Lua policy has none, if that text is there now.
+    async fn complete_policy(&self, target: &mut Target) {
+        let completed = target.completed_policy.take();
+        let Some(saved) = completed.filter(|it| self.texts.has_text(&self.node, it)) else {
+            return;
+        };
+        // A daemon may have completed the policy meanwhile, from a library that was loaded.
+        let complete = |mut declaration: TableConfig| {
+            if completes(&saved, &declaration.policy) {
+                declaration.policy = saved.clone();
+            }
+            declaration
+        };
+        let name = &target.report.name;
+        if !self.options.dry_run
+            && let Err(error) = self.node.admin().alter_with(name, complete).await
+        {
+            // The report then says that the table lacks its function.
+            return tracing::warn!(
+                table = name,
+                "the table is restored, but its policy could not be set to {saved}: {error}"
+            );
+        }
+        target.policy = saved;
+        target.report.kept_policy = None;
+    }
+
+    /// Notes in the report of a restored table that the cluster lacks its conflict function.
+    fn report_missing_function(&self, target: &mut Target) {
+        let Target { report, policy, table, .. } = target;
+        if report.refused.is_some() {
+            return;
+        }
+        let engine = self.node.engine();
+        report.lacks_lua_text =
+            matches!(policy, Policy::Lua(_)) && !self.texts.has_text(&self.node, policy);
+        // The peers have not yet announced their functions for a table that was just created. But
+        // each has named the resolvers of its builder when it linked.
+        let lacks_rust_function = registered_name(policy).is_some_and(|name| {
+            !table.as_ref().is_some_and(|table| engine.has_function_of(table))
+                && !engine.membership().has_function(name)
+        });
+        if report.lacks_lua_text || lacks_rust_function {
+            report.missing_function = Some(describe_missing_function(&report.name, policy));
+        }
+    }
+
+    /// Waits until the nodes that are up have all that this node has of the tables. That includes
+    /// keys which an earlier restore wrote. Returns the other members that lack some.
+    async fn confirm(&self, targets: &[Target]) -> Result<Vec<String>, RestoreError> {
+        let tables = targets.iter().filter_map(|target| target.table.as_ref());
+        // The writes to a strict table are on the disks of a majority already.
+        let tables = tables.filter(|table| !table.is_strict());
+        let wanted: Vec<_> =
+            tables.map(|table| (table, table.peek(|table| table.seen()))).collect();
+        let begun = current().steady();
+        loop {
+            let mut lacking = self.node.engine().driver().other_members();
+            lacking
+                .retain(|(peer, _)| wanted.iter().any(|(table, seen)| lacks(table, *peer, seen)));
+            let names = lacking.into_iter().map(|(_, name)| name);
+            let is_up = |name: &String| {
+                self.up.contains(name) || self.node.engine().mesh().named(name).is_some()
+            };
+            let (nodes, down): (Vec<_>, Vec<_>) = names.partition(is_up);
+            if nodes.is_empty() {
+                return Ok(down);
+            }
+            if current().steady() - begun >= CONFIRMED_WITHIN {
+                return Err(self.unconfirmed(targets, nodes));
+            }
+            timer::sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    /// Returns the error for `nodes` that are up, but have not confirmed the restore in time.
+    fn unconfirmed(&self, targets: &[Target], nodes: Vec<String>) -> RestoreError {
+        for table in self.node.status().tables {
+            let is_target = |target: &Target| target.report.name == table.name;
+            let blocked = table.pending_merges.iter().find(|held| nodes.contains(&held.peer));
+            if let Some(held) = blocked.filter(|_| targets.iter().any(is_target)) {
+                return RestoreError::MergeBlocked { table: table.name, node: held.peer.clone() };
+            }
+        }
+        RestoreError::Late { nodes }
+    }
+}
+
+/// Returns true if the keys of a table that was declared as `saved` mean the same in a table that
+/// is declared as `known`.
+///
+/// A backup has no siblings, so the policy hardly matters. For example, a table whose Lua library
+/// was edited after the backup has another digest, and must still be restored. Only two effects of
+/// a policy count: `per=` changes the keys of a bag's records, and collections need `newest`.
+fn takes_keys_of(known: &TableConfig, saved: &TableConfig, had_fragments: bool) -> bool {
+    let mut expected = saved.clone();
+    expected.evict = known.evict;
+    expected.max_memory = known.max_memory;
+    expected.merge = known.merge;
+    expected.policy = known.policy.clone();
+    // A table with fragments had only strings.
+    let may_have_collections = saved.takes_collections() && !had_fragments;
+    *known == expected
+        && known.policy.per() == saved.policy.per()
+        && (known.takes_collections() || !may_have_collections)
+}
+
+/// Returns true unless `peer` is known to have every write of a table that `seen` covers.
+fn lacks(table: &RawTable, peer: Incarnation, seen: &VersionVector) -> bool {
+    table.peek(|table| seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq })))
+}
+
+impl Node {
+    /// Starts to restore a [backup](crate::backup). Nothing is written until you call
+    /// [`Restore::feed`].
+    pub fn restore(&self, options: RestoreOptions) -> Restore {
+        Restore {
+            node: self.clone(),
+            options,
+            reader: Reader::new(Content::Backup),
+            header: None,
+            is_feeding: false,
+            targets: Vec::new(),
+            texts: RestoredTexts::default(),
+            reported_numbers: None,
+            spared_keys: Vec::new(),
+            up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Making a backup.
+
+use super::format::{self, Header};
+use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text};
+use crate::clock::{ClockOffset, now};
+use crate::debug_as;
+use crate::error::WriteError;
+use crate::node::Node;
+use crate::persistence::snapshot::{Content, Writer};
+use crate::table::{RawTable, capture_all};
+use std::collections::VecDeque;
+use tombolo_core::Millis;
+use tombolo_data::Value;
+use tombolo_data::saved::Saving;
+use tombolo_store::Capture;
+use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
+
+/// Number of keys after which the next table has its turn.
+const KEYS: usize = 512;
+
+/// A backup in progress, from [`Node::backup`]. Iterate over it to get the bytes of the backup
+/// file, in chunks.
+///
+/// A chunk has a few hundred KiB, unless a single value is larger, and may be empty. The iterator
+/// ends after an error. The time for one chunk does not depend on the size of a table or
+/// collection. In an async task, yield to the runtime after each chunk.
+///
+/// The file has all keys as readers saw them when the backup started, at the same moment in all
+/// tables. For a key in conflict, it has only the value that readers saw.
+///
+/// A backup does not block writes. Overwritten values stay in memory until they are saved. For each
+/// table, they may take at most 64 MiB or a quarter of its size, and less under a tight memory
+/// limit.
+pub struct Backup {
+    /// The container; `None` after its end.
+    writer: Option<Writer>,
+    /// The tables that have keys left. They take turns, so that none piles up replaced values.
+    sources: VecDeque<Source>,
+    out: Vec<u8>,
+}
+
+debug_as!(Backup, backup, unfinished: backup.sources.len());
+
+/// A table that is being saved.
+struct Source {
+    /// The number of the table in the file.
+    number: u32,
+    capture: TableCapture,
+    /// The rest of a large collection.
+    saving: Option<Saving>,
+}
+
+impl Source {
+    /// Saves some keys, or a piece of a large one. Returns false at the end of the table.
+    fn save(&mut self, writer: &mut Writer, out: &mut Vec<u8>) -> Result<bool, BackupError> {
+        let Source { number, capture, saving } = self;
+        if let Some(rest) = saving.take() {
+            format::begin_piece(writer.raw(), *number);
+            *saving = rest.go_on(writer.raw());
+            writer.settle(out);
+            return Ok(true);
+        }
+        for _ in 0..KEYS {
+            let has_more = capture.step(|key, value| {
+                format::begin_piece(writer.raw(), *number);
+                *saving = Saving::begin(key, value, writer.raw());
+                writer.settle(out);
+            })?;
+            if !has_more {
+                return Ok(false);
+            }
+            if saving.is_some() || !out.is_empty() {
+                break;
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Iterator for Backup {
+    type Item = Result<Vec<u8>, BackupError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut writer = self.writer.take()?;
+        let Some(mut source) = self.sources.pop_front() else {
+            writer.end(&mut self.out);
+            return Some(Ok(std::mem::take(&mut self.out)));
+        };
+        match source.save(&mut writer, &mut self.out) {
+            Ok(has_more) => self.sources.extend(has_more.then_some(source)),
+            Err(error) => {
+                self.sources.clear();
+                return Some(Err(error));
+            }
+        }
+        self.writer = Some(writer);
+        Some(Ok(std::mem::take(&mut self.out)))
+    }
+}
+
+impl Node {
+    /// Starts a [backup](crate::backup) of all tables, or only of the table `only`. The cluster
+    /// accepts writes during the backup. The call first waits for running transactions on these
+    /// tables.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
+        self.look_up(only).await.map_err(BackupError::TablesUnknown)?;
+        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
+        if let Some(table) = strict.filter(|_| only.is_none()) {
+            // The log may bring further tables.
+            self.confirm(&table).await?;
+        }
+        let mut tables = self.raw_tables();
+        tables.retain(|table| only.is_none_or(|only| table.name() == only));
+        let captures = self.capture(&tables).await?;
+        let source = |(number, capture)| Source { number, capture, saving: None };
+        let sources = (0..).zip(captures).map(source).collect();
+        let header = Header {
+            cluster: self.engine().admission().local().cluster().to_owned(),
+            node: self.name().to_owned(),
+            at: now().0,
+            has_all_tables: only.is_none(),
+        };
+        let mut out = Vec::new();
+        let mut writer = Writer::new(Content::Backup, &mut out);
+        writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
+        // The records of other tables that a single table needs.
+        let mut extras = Vec::new();
+        for table in &tables {
+            let declaration = table.declaration();
+            format::write_table(writer.raw(), table.name(), &declaration);
+            writer.settle(&mut out);
+            if only.is_some() {
+                extras.extend(saved_numbers(self, table.name()).map(|it| (DATABASE_NUMBERS, it)));
+                let text = saved_text(self, &declaration.policy);
+                extras.extend(text.map(|(texts, piece)| (FUNCTION_TEXTS, (texts, vec![piece]))));
+            }
+        }
+        for (name, (declaration, _)) in &extras {
+            format::write_table(writer.raw(), name, declaration);
+        }
+        for (number, (_, (_, pieces))) in (tables.len() as u32..).zip(extras) {
+            for piece in pieces {
+                format::begin_piece(writer.raw(), number);
+                writer.raw().extend(piece);
+                writer.settle(&mut out);
+            }
+        }
+        Ok(Backup { writer: Some(writer), sources, out })
+    }
+}
+
+// MERGED: Tables as they were at one moment, read while writers go on.
+
+/// An error that prevents or ends a backup.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// A table has not finished syncing on this node, so the backup would silently lack data. Wait,
+    /// or back up another node.
+    #[error(
+        "the node is not ready: table {table:?} is still syncing; wait, or back up from another \
+         node"
+    )]
+    NotReady {
+        /// Name of the table.
+        table: String,
+    },
+    /// The node has just started, and may not know all tables of its cluster yet. The message says
+    /// why.
+    #[error("no backup was made, because it could miss tables: {0}")]
+    TablesUnknown(String),
+    /// A table is [catching up](Node::catching_up) on this node, so it may contain part of a
+    /// transaction. Wait, or back up another node.
+    #[error("table {table:?} is catching up on this node; wait, or back up from another node")]
+    CatchingUp {
+        /// Name of the table.
+        table: String,
+    },
+    /// This node cannot confirm that it has all acknowledged writes of a strict table, for example
+    /// because it cannot reach a majority.
+    #[error(
+        "the strict table {table:?} cannot be backed up: {error}; other tables can be backed up \
+         one by one"
+    )]
+    Unconfirmed {
+        /// Name of the table.
+        table: String,
+        /// Why the confirmation failed.
+        error: Box<WriteError>,
+    },
+    /// The backup was cancelled, because the table changed faster than the backup was read. The
+    /// overwritten values, which the node must keep until they are saved, took too much memory.
+    #[error(
+        "the backup was cancelled, because table {table:?} changed faster than the backup was \
+         read; retry over a faster connection, or when there are fewer writes"
+    )]
+    TooSlow {
+        /// Name of the table.
+        table: String,
+    },
+}
+
+/// The keys of a table at one moment; from [`Node::capture`].
+///
+/// Writers do not wait. The values that they replace stay in memory until they are read, within the
+/// limits of a [`Backup`](crate::backup::Backup).
+pub struct TableCapture {
+    name: String,
+    capture: Capture,
+    /// The time of the table when the capture began.
+    at: Millis,
+    offset: ClockOffset,
+}
+
+debug_as!(TableCapture, capture, table: capture.name);
+
+impl TableCapture {
+    /// Passes the next few keys to `see`, or none, in no order. Returns false at the end.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::TooSlow`].
+    pub fn step(&mut self, see: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
+        let Some(captured) = self.capture.next() else { return Ok(false) };
+        let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
+        self.capture.show(captured, self.at, self.offset, see);
+        Ok(true)
+    }
+
+    /// Reads the table as the keys of a Redis database instead. Call this before any step.
+    pub fn into_export(self) -> TableExport {
+        TableExport { name: self.name, reader: self.capture.into_export(self.at, self.offset) }
+    }
+}
+
+/// The keys of a table at one moment, as Redis can store them; from [`TableCapture::into_export`].
+///
+/// Each key of a bag is a set, and a record with a lease expires at the end of the lease's term.
+pub struct TableExport {
+    name: String,
+    reader: ExportReader,
+}
+
+debug_as!(TableExport, export, table: export.name);
+
+impl TableExport {
+    /// Returns the name of the table.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Passes the next few keys to `see`, or none, each with its value and expiry. Returns false at
+    /// the end. One step of a bag sorts all its objects, so call this on a thread that may block.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::TooSlow`].
+    pub fn step(
+        &mut self,
+        see: impl FnMut(&[u8], ExportedValue<'_>, Option<std::time::SystemTime>),
+    ) -> Result<bool, BackupError> {
+        self.reader.step(see).map_err(|_| BackupError::TooSlow { table: self.name.clone() })
+    }
+
+    /// Returns what the keys so far do not express.
+    pub fn losses(&self) -> ExportLosses {
+        self.reader.losses()
+    }
+}
+
+impl Node {
+    /// Begins a capture of each of `tables`, in their order and all at one moment. The
+    /// call waits until no transaction holds one of the tables.
+    ///
+    /// The captures have every write to a strict table that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    ///
+    /// # Panics
+    ///
+    /// If a table is given twice.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn capture(&self, tables: &[RawTable]) -> Result<Vec<TableCapture>, BackupError> {
+        let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
+        assert_eq!(names.len(), tables.len(), "a table is given twice");
+        if let Some(table) = tables.iter().find(|table| !table.is_writable()) {
+            return Err(BackupError::NotReady { table: table.name().to_owned() });
+        }
+        for table in tables {
+            self.confirm(table).await?;
+        }
+        let (captures, now) = capture_all(tables)
+            .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
+        let begun = |(table, capture): (&RawTable, Capture)| {
+            let at = if table.is_strict() { table.now() } else { now };
+            TableCapture {
+                name: table.name().to_owned(),
+                capture,
+                at,
+                offset: table.clock_offset(),
+            }
+        };
+        Ok(tables.iter().zip(captures).map(begun).collect())
+    }
+
+    /// Waits until this node has every acknowledged write of a strict table.
+    pub(super) async fn confirm(&self, table: &RawTable) -> Result<(), BackupError> {
+        table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
+            table: table.name().to_owned(),
+            error: Box::new(error),
+        })
+    }
+}

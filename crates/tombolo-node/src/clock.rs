@@ -1,0 +1,81 @@
+//! Cluster time, and the clocks of the platform in the units of the core.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tombolo_core::{ClusterClock, Millis};
+use tombolo_platform::current;
+
+pub use tombolo_data::time::moment;
+pub(crate) use tombolo_data::time::{ClockOffset, after_epoch, millis_at};
+
+/// Returns the cluster time, in whole milliseconds. A record's expiry is compared with it. The
+/// cluster time does not follow a jump of this machine's clock, as long as a node of this process
+/// knows other nodes whose clocks are right.
+pub fn cluster_time() -> SystemTime {
+    moment(now())
+}
+
+/// Returns the cluster time; see [`ClusterClock`].
+#[inline]
+pub fn now() -> Millis {
+    now_and_nanos().0
+}
+
+/// Returns the cluster time, and the monotonic time in nanoseconds.
+#[inline]
+pub(crate) fn now_and_nanos() -> (Millis, u64) {
+    let platform = current();
+    let steady = platform.steady();
+    let now =
+        (steady.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
+    (Millis(now), steady.as_nanos() as u64)
+}
+
+/// Returns the time of this machine's wall clock, without correction by cluster time.
+pub(crate) fn wall() -> Millis {
+    Millis(since_epoch().as_millis() as u64)
+}
+
+/// Adopts the cluster time that a node has agreed on with its peers. All nodes of a process share
+/// it, because they share the machine's clock.
+pub(crate) fn follow(clock: &ClusterClock) {
+    current().correction().store(clock.ahead(), Relaxed);
+}
+
+/// Converts a `SystemTime` to the format of a process's start time. Times before 1970 become 0.
+pub(crate) fn micros_at(at: SystemTime) -> u64 {
+    let span = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Returns the time of [`steady`] for the status.
+pub(crate) fn steady_moment() -> SystemTime {
+    moment(steady())
+}
+
+/// Converts a duration to milliseconds. `u64::MAX` if it is longer.
+#[inline]
+pub fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
+/// and timeouts use it.
+pub(crate) fn steady() -> Millis {
+    Millis(current().steady().as_millis() as u64)
+}
+
+/// Returns the time of [`steady`] in microseconds.
+pub(crate) fn steady_micros() -> u64 {
+    current().steady().as_micros() as u64
+}
+
+/// Returns the time of this machine's clock in microseconds.
+pub(crate) fn unix_micros() -> u64 {
+    since_epoch().as_micros() as u64
+}
+
+fn since_epoch() -> Duration {
+    // A clock that shows a time before 1970 is wrong, but must not stop the node.
+    tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
+}

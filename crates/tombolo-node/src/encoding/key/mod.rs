@@ -1,0 +1,62 @@
+//! Keys of ordered tables as bytes that compare like the keys themselves.
+//!
+//! | type | bytes |
+//! |---|---|
+//! | `bool`, `u8` … `u128`, `char` | big-endian |
+//! | `i8` … `i128` | big-endian, with the sign bit flipped |
+//! | `f32`, `f64` | big-endian, in the order of `total_cmp` |
+//! | strings, bytes | a zero byte as `00 FF`, `00 00` at the end |
+//! | `Option` | `00`, or `01` and the value: `None` comes first |
+//! | sequences, maps | each item after `01`, `00` at the end: a prefix sorts first |
+//! | tuples, structs | their fields, one after the other |
+//! | enums | the number of the variant (one byte below 255, else `FF` and four), its fields |
+//! | `()`, a unit struct | nothing |
+//!
+//! So the bytes compare like the derived `Ord`. There are two exceptions: enums whose variants are
+//! declared in another order than their discriminants, and wrappers like `Reverse`, which serde
+//! does not see.
+//!
+//! No value is preceded by its length, and the end of each can be recognised. So a key is never a
+//! prefix of another key of the same type.
+//!
+//! These bytes do not tell their type: a `u64` would read as an `i64` of another value. So the
+//! shape follows, with the types of the numbers and the names of fields and variants. Keys
+//! differ before their shapes, which therefore do not affect the order.
+
+mod de;
+pub(crate) mod json;
+mod ser;
+
+use ser::Writer;
+use serde::Serialize;
+use serde::de::value::Error;
+use serde::de::{DeserializeOwned, Error as _};
+
+/// Appends the bytes of a key to `out`, and returns all bytes.
+pub fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Vec<u8>, Error> {
+    let Writer { mut out, shape } = Writer::write(out, key)?;
+    out.extend(shape.iter().rev());
+    Ok(out)
+}
+
+/// Returns the bytes with which the keys begin whose first fields are `prefix`.
+pub fn encode_prefix<P: Serialize + ?Sized>(prefix: &P) -> Result<Vec<u8>, Error> {
+    Ok(Writer::write(Vec::new(), prefix)?.out)
+}
+
+/// Decodes a key that takes up all of `bytes`.
+pub fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K, Error> {
+    let mut reader = de::Reader { rest: bytes };
+    let key = K::deserialize(&mut reader)?;
+    // Serde tells a reader less about the names than a writer, so the key is written again.
+    let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
+    if !reader.rest.iter().rev().eq(&shape) {
+        return Err(Error::custom(
+            "the key was written as another type, or with other field or variant names",
+        ));
+    }
+    Ok(key)
+}
+
+#[cfg(test)]
+mod tests;

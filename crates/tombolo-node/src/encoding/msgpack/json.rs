@@ -1,0 +1,231 @@
+//! MessagePack as JSON. Nothing panics on invalid bytes.
+
+use super::read::{Item, Reader};
+use super::{MAX_DEPTH, SOME};
+use rmp::Marker;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{from_str, to_string};
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+
+/// Returns a value as JSON, or a little more than the first `most` bytes of that. `None` if the
+/// bytes are not one value.
+pub fn show(value: &[u8], most: usize) -> Option<String> {
+    let reader = Reader { rest: value };
+    let mut showing = Showing { reader, out: String::new(), most, is_name: false };
+    let is_whole = showing.value(0).and_then(|()| showing.reader.at_end()).is_some();
+    (is_whole || showing.out.len() >= most).then_some(showing.out)
+}
+
+struct Showing<'v> {
+    reader: Reader<'v>,
+    out: String,
+    most: usize,
+    /// True within the key of a map.
+    is_name: bool,
+}
+
+impl Showing<'_> {
+    fn value(&mut self, depth: usize) -> Option<()> {
+        let room = self.most.checked_sub(self.out.len()).filter(|_| depth <= 2 * MAX_DEPTH)?;
+        let is_f32 = is_f32(self.reader.rest);
+        let text = match self.reader.item()? {
+            Item::Nil | Item::Extension(SOME, [_]) => to_string(&()),
+            Item::Extension(..) => return None,
+            Item::Bool(truth) => to_string(&truth),
+            Item::Integer(number) => to_string(&number),
+            // JSON has no such numbers.
+            Item::Float(number) if !number.is_finite() => to_string(&number.to_string()),
+            Item::Float(number) if is_f32 => to_string(&(number as f32)),
+            Item::Float(number) => to_string(&number),
+            Item::Text(text) if text.len() > room => {
+                self.out.push_str(&to_string(&String::from_utf8_lossy(&text[..room])).ok()?);
+                // Without its closing quote, the text does not pass for the whole.
+                self.out.pop();
+                return None;
+            }
+            Item::Text(text) => to_string(str::from_utf8(text).ok()?),
+            Item::Bytes(bytes) if bytes.len() > room => {
+                self.out.push_str(to_string(&bytes[..room]).ok()?.trim_end_matches(']'));
+                return None;
+            }
+            Item::Bytes(bytes) => to_string(bytes),
+            Item::Array(count) => return self.items(['[', ']'], count, depth, Self::value),
+            Item::Map(count) => return self.items(['{', '}'], count, depth, Self::entry),
+        };
+        self.out.push_str(&text.ok()?);
+        Some(())
+    }
+
+    fn items(
+        &mut self,
+        [open, close]: [char; 2],
+        count: usize,
+        depth: usize,
+        item: fn(&mut Self, usize) -> Option<()>,
+    ) -> Option<()> {
+        self.out.push(open);
+        for index in 0..count {
+            self.out.extend((index > 0).then_some(','));
+            item(self, depth + 1)?;
+        }
+        self.out.push(close);
+        Some(())
+    }
+
+    /// Shows an entry of a map. A key that is no text becomes a text with its JSON.
+    fn entry(&mut self, depth: usize) -> Option<()> {
+        if matches!(head(self.reader.rest)?, Item::Text(_)) {
+            self.value(depth)?;
+        } else if self.is_name {
+            // Each further level of quotes would double the length.
+            return None;
+        } else {
+            let start = self.out.len();
+            self.is_name = true;
+            self.value(depth)?;
+            self.is_name = false;
+            let name = self.out.split_off(start);
+            self.out.push_str(&to_string(&name).ok()?);
+        }
+        self.out.push(':');
+        self.value(depth)
+    }
+}
+
+/// Returns the key that `json` means, in the form of the key `example`. `None` if it does not fit,
+/// or if it could mean several keys without an example.
+pub(crate) fn write_key(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
+    Writing { is_key: true, depth: 0 }.value(json.get(), example)
+}
+
+/// Returns the value that `json` means. The value `example` decides what JSON leaves open: the size
+/// of floats, lists of bytes, and the keys of maps. `None` if it is nested too deeply.
+pub(crate) fn write_value(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
+    Writing { is_key: false, depth: 0 }.value(json.get(), example)
+}
+
+#[derive(Clone, Copy)]
+struct Writing {
+    /// True if the bytes must be exactly those that the program writes.
+    is_key: bool,
+    depth: usize,
+}
+
+impl Writing {
+    fn value(self, json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
+        let inner = Writing { depth: self.depth + 1, ..self };
+        let bytes = match json.bytes().next()? {
+            _ if self.depth > MAX_DEPTH => None,
+            b'[' => inner.list(json, example),
+            b'{' => inner.map(json, example),
+            _ => scalar(json, example),
+        }?;
+        let fits = match (head(&bytes)?, example.and_then(head)) {
+            (Item::Float(_) | Item::Map(_), None) => false,
+            (Item::Array(_), None) => from_str::<Vec<u8>>(json).is_err(),
+            (_, None) => true,
+            (Item::Array(one), Some(Item::Array(other))) => one == other,
+            (Item::Map(one), Some(Item::Map(other))) => one == other,
+            (Item::Bytes(one), Some(Item::Bytes(other))) => one.len() == other.len(),
+            (item, Some(other)) => discriminant(&item) == discriminant(&other),
+        };
+        (fits || !self.is_key).then_some(bytes)
+    }
+
+    fn list(self, json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
+        if let Some(Item::Bytes(_)) = example.and_then(head)
+            && let Ok(bytes) = from_str::<Vec<u8>>(json)
+        {
+            return bytes_of(&bytes);
+        }
+        let items: Vec<&RawValue> = from_str(json).ok()?;
+        let examples = match example.and_then(head) {
+            Some(Item::Array(_)) => children(example?, items.len()),
+            _ => Vec::new(),
+        };
+        let mut out = Vec::new();
+        rmp::encode::write_array_len(&mut out, items.len().try_into().ok()?).ok()?;
+        for (index, item) in items.iter().enumerate() {
+            out.extend(self.value(item.get(), examples.get(index).or(examples.last()).copied())?);
+        }
+        Some(out)
+    }
+
+    fn map(self, json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
+        let mut entries: BTreeMap<String, &RawValue> = from_str(json).ok()?;
+        let examples = match example.and_then(head) {
+            Some(Item::Map(_)) => children(example?, usize::MAX),
+            _ => Vec::new(),
+        };
+        let mut out = Vec::new();
+        rmp::encode::write_map_len(&mut out, entries.len().try_into().ok()?).ok()?;
+        // The entries that the example has come first, in its order.
+        for pair in examples.chunks_exact(2) {
+            let name = match head(pair[0])? {
+                Item::Text(name) => String::from_utf8_lossy(name).into_owned(),
+                _ => show(pair[0], usize::MAX).unwrap_or_default(),
+            };
+            if let Some(value) = entries.remove(&name) {
+                out.extend_from_slice(pair[0]);
+                out.extend(self.value(value.get(), Some(pair[1]))?);
+            }
+        }
+        if self.is_key && !entries.is_empty() {
+            return None;
+        }
+        // If the names are not those of fields, all entries are alike.
+        let alike =
+            examples.first_chunk().filter(|[key, _]| !matches!(head(key), Some(Item::Text(_))));
+        for (name, value) in entries {
+            out.extend(match alike.zip(from_str::<&RawValue>(&name).ok()) {
+                Some(([key, _], name)) => self.value(name.get(), Some(key))?,
+                None => bytes_of(&name)?,
+            });
+            out.extend(self.value(value.get(), alike.map(|[_, value]| *value))?);
+        }
+        Some(out)
+    }
+}
+
+fn scalar(json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
+    let float = |text: &str| match example.is_some_and(is_f32) {
+        true => bytes_of(&text.parse::<f32>().ok()?),
+        false => bytes_of(&text.parse::<f64>().ok()?),
+    };
+    match json {
+        "null" => bytes_of(&()),
+        "true" | "false" => bytes_of(&(json == "true")),
+        r#""NaN""# | r#""inf""# | r#""-inf""#
+            if matches!(example.and_then(head), Some(Item::Float(_))) =>
+        {
+            float(json.trim_matches('"'))
+        }
+        _ if json.starts_with('"') => bytes_of(&from_str::<String>(json).ok()?),
+        _ => match (json.parse::<i128>(), json.parse::<u128>()) {
+            (Ok(number), _) => bytes_of(&number),
+            (_, Ok(number)) => bytes_of(&number),
+            _ => float(json),
+        },
+    }
+}
+
+fn bytes_of(value: &impl Serialize) -> Option<Vec<u8>> {
+    super::encode(Vec::new(), value).ok()
+}
+
+fn head(value: &[u8]) -> Option<Item<'_>> {
+    Reader { rest: value }.item()
+}
+
+fn is_f32(value: &[u8]) -> bool {
+    value.first() == Some(&Marker::F32.to_u8())
+}
+
+/// Returns the first `most` items of an array, or keys and values of a map.
+fn children(value: &[u8], most: usize) -> Vec<&[u8]> {
+    let mut reader = Reader { rest: value };
+    reader.item();
+    std::iter::from_fn(|| reader.value()).take(most).collect()
+}

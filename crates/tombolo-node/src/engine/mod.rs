@@ -1,0 +1,407 @@
+//! Driver of the node machine: hands it events and carries out its effects.
+//!
+//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `driver`, `links`
+//! and `membership`. Each of those may only use the ones before it, and none knows the engine. The
+//! modules here do the work that needs several of them.
+
+pub(crate) mod connections;
+mod failure_detection;
+mod forwarding;
+mod leading;
+mod notices;
+mod reader;
+#[cfg(feature = "strict")]
+mod strict_tables;
+pub(crate) mod tasks;
+
+use crate::callback::Callbacks;
+use crate::clock::{self, steady};
+use crate::driver::Driver;
+use crate::error::StopReason;
+use crate::leader::Sequencer;
+use crate::leader::procedures::Procedures;
+use crate::lifecycle::Life;
+use crate::links::{Links, Unflushed};
+use crate::membership::admission::Admission;
+use crate::membership::discovery::DiscoveryState;
+use crate::membership::upgrade::Upgrade;
+use crate::membership::{Expected, Membership, Past};
+use crate::registry::{Host, Registry, Tables};
+use crate::table::{Common, RawTable};
+use crate::transport::Mesh;
+use crate::transport::flow_control::Throttle;
+use crate::transport::handshake::Local;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tombolo_core::{
+    DeclareError, Effect, Event, LivenessTimeouts, Millis, Node, NodeId, TableConfig,
+    TableConfigMismatch, TableId, TableView,
+};
+use tombolo_platform::task::Runtime;
+
+/// One node, as a composition of parts. A part may only use those above it.
+pub(crate) struct Engine {
+    life: Life,
+    callbacks: Callbacks,
+    tables: Tables,
+    driver: Driver,
+    links: Links,
+    admission: Admission,
+    upgrade: Upgrade,
+    discovery: Arc<DiscoveryState>,
+    membership: Membership,
+    sequencer: Sequencer<Engine>,
+}
+
+/// The settings of an engine, and the objects that its caller creates.
+pub(crate) struct Setup {
+    pub(crate) predecessor: Option<NodeId>,
+    pub(crate) local: Local,
+    pub(crate) common: Common,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) node: Node<Host>,
+    pub(crate) throttle: Option<Throttle>,
+    pub(crate) timeouts: LivenessTimeouts,
+    pub(crate) bootstrap_timeout: Option<Duration>,
+    pub(crate) expected: Expected,
+    pub(crate) past: Past,
+}
+
+/// Work that an engine hands to its tasks.
+pub(crate) struct Orders {
+    /// Addresses to dial. The node machine asks for one attempt at a time for each.
+    addresses: UnboundedReceiver<String>,
+}
+
+impl Engine {
+    pub(crate) fn new(setup: Setup, runtime: Runtime) -> (Arc<Engine>, Orders) {
+        let Setup { local, common, node, .. } = setup;
+        let me = local.id.clone();
+        assert_eq!(node.members().me().member.id, me, "machine and handshakes name one process");
+        let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
+        let membership = Membership::new(&local, setup.expected, setup.past);
+        let upgrade = Upgrade::new(&local);
+        let (admission, addresses) = Admission::new(local);
+        let overdue_after = setup.timeouts.overdue_after();
+        let procedures = Procedures::new(Arc::clone(&common.functions.tasks), overdue_after);
+        let engine = Engine {
+            life: Life::new(me, setup.predecessor, runtime, common.running.clone()),
+            callbacks: Callbacks::new(Arc::clone(&common.functions.tasks)),
+            tables: Tables::new(setup.registry, &common),
+            driver: Driver::new(node, common.lists.holds),
+            links,
+            admission,
+            upgrade,
+            discovery: Arc::new(DiscoveryState::new(setup.bootstrap_timeout)),
+            membership,
+            sequencer: Sequencer::new(Arc::new(procedures)),
+        };
+        (Arc::new(engine), Orders { addresses })
+    }
+
+    pub(crate) fn life(&self) -> &Life {
+        &self.life
+    }
+
+    pub(crate) fn callbacks(&self) -> &Callbacks {
+        &self.callbacks
+    }
+
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    pub(crate) fn driver(&self) -> &Driver {
+        &self.driver
+    }
+
+    pub(crate) fn links(&self) -> &Links {
+        &self.links
+    }
+
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
+    pub(crate) fn upgrade(&self) -> &Upgrade {
+        &self.upgrade
+    }
+
+    pub(crate) fn discovery(&self) -> &DiscoveryState {
+        &self.discovery
+    }
+
+    pub(crate) fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    pub(crate) fn procedures(&self) -> &Arc<Procedures> {
+        self.sequencer.procedures()
+    }
+
+    // Shortcuts for the most frequent uses of the parts.
+
+    pub(crate) fn me(&self) -> &NodeId {
+        self.life.me()
+    }
+
+    pub(crate) fn runtime(&self) -> &Runtime {
+        self.life.runtime()
+    }
+
+    pub(crate) fn mesh(&self) -> &Arc<Mesh> {
+        self.links.mesh()
+    }
+
+    pub(crate) fn table(&self, id: TableId) -> Option<RawTable> {
+        self.tables.get(id)
+    }
+
+    /// Runs a task until it ends or the node stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.life.spawn(task);
+    }
+
+    /// Runs a task whose panic stops the node. Without the task, the node would keep its links and
+    /// its leases, and do no work.
+    pub(crate) fn spawn_vital(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        let engine = Arc::clone(self);
+        let mut task = Box::pin(task);
+        self.spawn(poll_fn(move |context| {
+            catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(context))).unwrap_or_else(|_| {
+                engine.stop(StopReason::Panicked);
+                Poll::Ready(())
+            })
+        }));
+    }
+
+    /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if
+    /// it has stopped.
+    pub(crate) fn gives_up(&self) -> bool {
+        self.links.measure_memory(&self.tables);
+        if let Some(reason) = self.tables.lack_of_memory().filter(|_| !self.driver.has_joined()) {
+            self.stop(reason);
+        }
+        self.life.has_ended()
+    }
+
+    /// Stops the node. Only the first reason is kept.
+    pub(crate) fn stop(&self, reason: StopReason) {
+        self.life.note_stop(reason);
+        // Mark the mesh as ended first. Links close as soon as the tasks end, and without peers all
+        // writes would seem acknowledged.
+        self.mesh().end();
+        self.life.end();
+        self.sequencer.callers().end();
+        self.tables.release_all();
+        self.links.topics().end();
+    }
+}
+
+// MERGED: Steps of the node machine: events and commands go in, and their effects reach the parts.
+
+impl Engine {
+    /// Hands an event to the node machine, and carries out the effects in their order.
+    pub(crate) fn handle(self: &Arc<Self>, event: Event) {
+        let mut node = self.driver.lock_to_handle(&self.tables, &event);
+        self.handle_in(&mut node, event);
+    }
+
+    /// Handles an event with the node machine that the caller has locked.
+    pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<Host>, event: Event) {
+        trace_event(&event);
+        let effects = node.handle(steady(), event);
+        clock::follow(node.clock());
+        self.carry_out(node, effects);
+    }
+
+    /// Declares a table, and returns it. `None` if only the log of the strict
+    /// tables can create it, or if a table of that log is still in its way.
+    pub(crate) fn create(
+        self: &Arc<Self>,
+        name: &str,
+        declaration: TableConfig,
+    ) -> Result<Option<RawTable>, DeclareError> {
+        // The node machine may wait for a large transaction, and most tables are open already.
+        let is_same = |table: &RawTable| table.declaration() == declaration;
+        if let Some(table) = self.tables.named(name).filter(is_same) {
+            return Ok(Some(table));
+        }
+        let mut node = self.driver.lock();
+        let id = node.id_of(name);
+        if let Some(table) =
+            self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
+        {
+            if is_same(&table) || table.epochs().knew(&declaration) {
+                return Ok(Some(table));
+            }
+            let theirs = table.declaration();
+            let peer = self.me().name.clone();
+            let found = TableConfigMismatch { table: name.into(), peer, ours: declaration, theirs };
+            return Err(DeclareError::Mismatch(Box::new(found)));
+        }
+        if node.declared(id).is_none() && (declaration.is_strict() || self.table(id).is_some()) {
+            return Ok(None);
+        }
+        let (id, effects) = node.create(steady(), name, declaration)?;
+        self.carry_out(&node, effects);
+        Ok(self.table(id))
+    }
+
+    /// Returns the view of a table. `None` if the table is withdrawn.
+    pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
+        let node = self.driver.lock();
+        let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_logged(table));
+        (!table.is_withdrawn()).then(view)
+    }
+
+    /// Returns the view of a strict table, which all nodes have by their log.
+    pub(crate) fn view_of_logged(&self, table: &RawTable) -> TableView {
+        TableView {
+            id: table.id(),
+            name: table.name().to_owned(),
+            declaration: table.declaration(),
+            writable: table.is_writable(),
+            missing: Vec::new(),
+            merging: Vec::new(),
+            mismatches: Vec::new(),
+            held: Vec::new(),
+            epoch: table.epochs().current(),
+            carried_by: self.mesh().links().iter().map(|link| link.incarnation).collect(),
+            paused: false,
+        }
+    }
+
+    /// Runs a command on the node machine, and carries out the effects.
+    pub(crate) fn command<E>(
+        self: &Arc<Self>,
+        ask: impl FnOnce(&mut Node<Host>, Millis) -> Result<Vec<Effect>, E>,
+    ) -> Result<(), E> {
+        let mut node = self.driver.lock();
+        let effects = ask(&mut node, steady())?;
+        self.carry_out(&node, effects);
+        Ok(())
+    }
+
+    /// Carries out effects of `node`, which stays locked, so that the effects of two events do not
+    /// mix.
+    pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<Host>, effects: Vec<Effect>) {
+        let mut unflushed = Unflushed::default();
+        for effect in effects {
+            trace_effect(&effect);
+            match effect {
+                Effect::Send { to, message } => {
+                    self.links.send(&self.tables, to, &message, &mut unflushed)
+                }
+                Effect::Attach { table, to } => {
+                    if let (Some(table), Some(link)) = (self.table(table), self.mesh().link(to)) {
+                        table.attach(&link);
+                        unflushed.note_data();
+                    }
+                }
+                Effect::Dial { address } => self.admission.dial(address),
+                Effect::CloseLink { peer, failure } => {
+                    self.mesh().link(peer).inspect(|link| link.fail(failure));
+                }
+                Effect::PathsChanged => self.route_topics(node),
+                Effect::Writable { table } => {
+                    if let Some(table) = self.table(table) {
+                        table.open();
+                        // A site can restart during a partition only from snapshots. So it must
+                        // have them even if its power fails before the first interval has passed.
+                        if !self.admission.local().profile.site().is_empty() {
+                            self.tables.save_soon(table.name());
+                        }
+                        tracing::info!(table = table.name(), "the table accepts writes");
+                    }
+                }
+                Effect::Adopt { table, declaration, epochs } => {
+                    if let Some(table) = self.table(table) {
+                        table.adopt(&declaration, epochs);
+                    }
+                }
+                Effect::Judge { table, rank } => {
+                    self.tables.judge(&self.life, &self.callbacks, table, rank)
+                }
+                Effect::Override { table, exclusive } => {
+                    if let Some(table) = self.table(table) {
+                        table.with_writer(|writer| writer.override_writes(&exclusive));
+                        unflushed.note_data();
+                    }
+                }
+                Effect::Evict { table, bytes } => {
+                    if let Some(table) = self.table(table) {
+                        table.with_writer(|writer| writer.evict_for_sync(bytes));
+                        unflushed.note_data();
+                    }
+                }
+                Effect::Serve { table, to, request } => self.serve(table, to, request),
+                Effect::Answered { id, reply, asked } => {
+                    self.sequencer.callers().answer(id, reply, asked)
+                }
+                Effect::Notice(notice) => self.notice(node, notice),
+            }
+        }
+        self.links.flush(unflushed);
+        self.driver.wake_tasks(node);
+    }
+
+    /// Gives pub/sub the failure detector's paths, and the peers that subscriptions skip.
+    fn route_topics(&self, node: &Node<Host>) {
+        let sites = self.membership.sites();
+        let own = sites.get(&self.me().name).map_or("", String::as_str);
+        // The site of a member that this node has never been linked with is unknown.
+        let is_remote = |name: &str| sites.get(name).map_or(!own.is_empty(), |site| site != own);
+        let members = node.members().others().map(|known| &known.member.id);
+        let remote = members.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
+        self.links.topics().set_paths(node.liveness().paths(), &remote);
+        self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
+    }
+
+    /// Tells the peers that this node is leaving.
+    pub(crate) fn say_goodbye(self: &Arc<Self>) {
+        let mut node = self.driver.lock();
+        let effects = node.leave();
+        self.carry_out(&node, effects);
+    }
+}
+
+// MERGED: Trace of what enters and leaves the node machine.
+//
+// Together with the messages, which links trace as they pass, it shows a sync as the dialogue of
+// `docs/internals/replication.md`. Keys and values are left out: a log is read by more people than
+// a table.
+
+/// Traces an event.
+fn trace_event(event: &Event) {
+    match event {
+        // The link has already traced received messages, and the other events repeat many times
+        // a second.
+        Event::Received { .. }
+        | Event::Arriving { .. }
+        | Event::LinksSampled(_)
+        | Event::Tick { .. } => {}
+        Event::Answered { id, attempt, .. } => tracing::trace!("event: Answered {id:?}, {attempt}"),
+        event => tracing::trace!("event: {event:?}"),
+    }
+}
+
+/// Traces an effect.
+fn trace_effect(effect: &Effect) {
+    match effect {
+        // The link traces the message.
+        Effect::Send { .. } => {}
+        Effect::Override { table, exclusive } => {
+            tracing::trace!("effect: Override {table:?}, {} keys", exclusive.len());
+        }
+        Effect::Serve { table, to, request } => {
+            tracing::trace!("effect: Serve {table:?} to {to:?}, {:?}", request.id);
+        }
+        Effect::Answered { id, .. } => tracing::trace!("effect: Answered {id:?}"),
+        effect => tracing::trace!("effect: {effect:?}"),
+    }
+}

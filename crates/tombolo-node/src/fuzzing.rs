@@ -1,0 +1,147 @@
+//! Decoders of this crate, for `fuzz/`. They exist only in builds of cargo-fuzz.
+
+use crate::backup::RestoreOptions;
+use crate::encoding::field::Path;
+use crate::encoding::key;
+use crate::encoding::msgpack::{decode as decode_value, encode as encode_value};
+use crate::node::Node;
+use crate::persistence::snapshot::{Content, Reader, Writer, message};
+use crate::transport::handshake::{self, Local, TIME_LIMIT};
+use std::sync::LazyLock;
+use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+use tokio::runtime::{Builder, Runtime};
+use tombolo_core::{
+    BTreeStore, Epochs, Incarnation, Limits, Message, Millis, NodeId, Table, TableConfig,
+};
+use tombolo_wire::hello::{Lane, MAGIC, Secret};
+
+/// Reads `bytes` as a snapshot and as a backup, with and without a valid container around them.
+pub fn file(bytes: &[u8]) {
+    for content in [Content::Snapshot, Content::Backup] {
+        let mut reader = Reader::new(content);
+        reader.push(bytes);
+        while let Ok(Some(block)) = reader.next() {
+            replay(&block);
+        }
+        let _ = reader.end();
+    }
+    // Random bytes hardly ever have a valid checksum, so the content is also read directly.
+    replay(bytes);
+    restore(bytes);
+}
+
+/// Fills a table from the block of a snapshot.
+fn replay(mut block: &[u8]) {
+    let store = BTreeStore::default();
+    let declaration = TableConfig::last_writer_wins();
+    let mut table =
+        Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
+    while let Ok(Some((piece, rest))) = message(block) {
+        if let Message::Sync { body, .. } = piece {
+            table.replay(Millis(1), body);
+        }
+        block = rest;
+    }
+}
+
+/// Does a dry run of the restore of a backup with one block.
+fn restore(block: &[u8]) {
+    static NODE: LazyLock<(Runtime, Node)> = LazyLock::new(|| {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap());
+        let node = runtime.block_on(node.start()).unwrap();
+        (runtime, node)
+    });
+    let mut backup = Vec::new();
+    let mut writer = Writer::new(Content::Backup, &mut backup);
+    writer.raw().extend_from_slice(block);
+    writer.end(&mut backup);
+    let (runtime, node) = &*NODE;
+    let mut restore = node.restore(RestoreOptions { dry_run: true, ..RestoreOptions::default() });
+    if runtime.block_on(restore.feed(&backup)).is_ok() {
+        let _ = runtime.block_on(restore.finish());
+    }
+}
+
+/// Decodes keys of both kinds of tables, and values. A key or value that is accepted must be the
+/// same after it was encoded and decoded again.
+pub fn record(bytes: &[u8]) {
+    type Record = (String, Option<i64>, Vec<u8>, Result<bool, char>);
+    if let Ok(key) = key::decode::<Record>(bytes) {
+        let again = key::encode(Vec::new(), &key).expect("a key that was read can be written");
+        assert_eq!(key::decode::<Record>(&again).ok(), Some(key));
+    }
+    if let Ok(value) = decode_value::<Record>(bytes) {
+        let again = encode_value(Vec::new(), &value).expect("a value that was read can be written");
+        assert_eq!(decode_value::<Record>(&again).ok(), Some(value));
+    }
+    let _ = decode_value::<serde_json::Value>(bytes);
+    for kind in [tombolo_core::Kind::Set, tombolo_core::Kind::OrderedSet] {
+        let shown = crate::encoding::json::show_key(kind, bytes);
+        if let Some(Ok(json)) = shown.as_deref().map(serde_json::from_str) {
+            let _ = crate::encoding::json::write_key(kind, json, Some(bytes));
+        }
+    }
+}
+
+/// Looks for fields in JSON and MessagePack.
+pub fn field(value: &[u8]) {
+    for path in ["/a/0", "msgpack:/a/0"] {
+        if let Ok(path) = Path::parse(path) {
+            let _ = path.find(value);
+        }
+    }
+}
+
+/// Runs both sides of the handshake against a stranger that sends `input`. Neither side may link
+/// without the secret.
+pub fn handshake(input: &[u8]) {
+    let runtime = Builder::new_current_thread().enable_time().build().unwrap();
+    let local = Local {
+        level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
+        profile: Default::default(),
+        speaks: tombolo_wire::hello::PROTOCOLS,
+        id: NodeId { name: "here".to_owned(), started: 1 },
+        clusters: vec!["tombolo".to_owned()],
+        address: "here:1".to_owned(),
+        secrets: vec![Secret::from("hush")],
+        #[cfg(feature = "tls")]
+        certificate: None,
+        encrypts: true,
+        max_drift: u64::MAX,
+        clock: || Millis(1),
+    };
+    runtime.block_on(async {
+        let (_far, mut near) = said(input).await;
+        let accepted =
+            handshake::accept(TIME_LIMIT, &mut near, &local, |_| panic!("a stranger is admitted"));
+        assert!(accepted.await.is_err());
+        let (_far, mut near) = said(input).await;
+        assert!(
+            handshake::dial(TIME_LIMIT, &mut near, &local, Lane::Data, 1, || Ok(Vec::new()))
+                .await
+                .is_err()
+        );
+    });
+}
+
+/// Returns both ends of a connection. The far end has already sent messages, with the checksums
+/// that random bytes lack. In `input`, each message begins with its length.
+async fn said(mut input: &[u8]) -> (DuplexStream, DuplexStream) {
+    let (mut far, near) = duplex(1 << 20);
+    let mut message = MAGIC.to_vec();
+    while let Some((length, rest)) = input.split_first_chunk() {
+        let length = usize::from(u16::from_le_bytes(*length)).min(rest.len());
+        let (frame, rest) = rest.split_at(length);
+        message.extend_from_slice(&(length as u32).to_le_bytes());
+        message.extend_from_slice(frame);
+        let sum = tombolo_wire::checksum(&message);
+        message.extend_from_slice(&sum.to_le_bytes());
+        // The other end may have refused already, and reads no more.
+        _ = far.write_all(&message).await;
+        message.clear();
+        input = rest;
+    }
+    _ = far.shutdown().await;
+    (far, near)
+}

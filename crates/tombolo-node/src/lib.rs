@@ -1,0 +1,115 @@
+//! The runtime of a Tombolo node: it replicates tables of bytes over links to the other nodes.
+//!
+//! **Applications should use the crate [`tombolo`](https://docs.rs/tombolo),** which adds typed
+//! tables and has a stable API. Any release may change this crate. The server and the command line
+//! are built directly on it.
+//!
+//! Start a [`Node`] with [`Node::builder`], and open a [`RawTable`] with [`Node::raw_table_with`].
+//! A table stores times in whole milliseconds, and rounds an expiry down to them.
+//!
+//! # Modules
+//!
+//! The replication rules are pure state machines in `tombolo-core`. This crate gives them sockets,
+//! clocks, threads and files. Each group of modules builds on those before it:
+//!
+//! | Modules | Subject |
+//! |---|---|
+//! | `encoding`, `memory`, `callback` | stored formats, memory limits, the application's hooks |
+//! | `transport` | encrypted connections to a peer, send queues, flow control |
+//! | `table` | [`RawTable`]: reads, the write path, watches |
+//! | `leader`, `pubsub` | the order of requests on a leader; publish and subscribe |
+//! | `registry`, `driver`, `links`, `membership` | the state that the engine owns |
+//! | `engine` | the tasks that feed events to the state machines and carry out their effects |
+//! | `persistence`, `strict`, `status_report` | snapshots, tables on Raft, the node's [`Status`] |
+//! | `node`, `backup`, `builder` | [`Node`] and its operations |
+#![deny(missing_docs)]
+#![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod backup;
+mod blocking;
+mod builder;
+mod callback;
+pub mod clock;
+mod debug;
+mod driver;
+pub mod encoding;
+mod engine;
+mod error;
+#[cfg(fuzzing)]
+pub mod fuzzing;
+mod handle;
+mod leader;
+mod lifecycle;
+mod links;
+mod membership;
+mod memory;
+mod node;
+mod persistence;
+#[cfg(test)]
+mod protocol_tests;
+mod pubsub;
+mod receipt;
+mod registry;
+mod schedule;
+mod status_report;
+#[cfg_attr(not(feature = "strict"), path = "strict/disabled.rs")]
+mod strict;
+mod table;
+mod transport;
+
+pub use backup::format::Tally;
+pub use backup::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS};
+pub use backup::save::{TableCapture, TableExport};
+pub use blocking::{aside, has_stayed_busy, runtime};
+pub use builder::NodeBuilder;
+pub use callback::events::{EventStream, NodeEvent};
+pub use clock::cluster_time;
+pub use encoding::error::{DecodeError, EncodeError};
+pub use error::{ReadError, StartError, StopReason, WriteError};
+pub use memory::Account;
+pub use node::down_hooks::NodeDownEvent;
+pub use node::health::{NotReady, PingError};
+pub use node::orphans::remove_orphans;
+pub use node::{CreateError, Node};
+pub use persistence::data_dir::check_data_dir;
+pub use pubsub::{LocalTopics, PublishError, Published, SubscribeError, Subscriber};
+pub use receipt::{Ack, AckTimeout, Acked, Receipt};
+#[cfg(feature = "strict")]
+pub use strict::Reservation;
+pub use table::access::Route;
+pub use table::conflict::Choice;
+pub use table::leases::GrantedLease;
+pub use table::read::RawRecord;
+pub use table::replication::{Digest, DumpError, Stale};
+pub use table::watch::keys::KeyWatch;
+pub use table::watch::{Cursor, Filter, Watch, WatchEvent, decode_event};
+pub use table::write::{
+    Call, Committed, ForwardReason, LocalOutcome, RawBatch, TransactionBatch, WriteRequest,
+};
+pub use table::{PauseGuard, RawTable, TableInfo, Value};
+pub use tombolo_core::{
+    Consistency, Encoding, Evict, Kind, LeaseId, Merge, OwnerDown, Policy, Refused, TableConfig,
+    TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
+};
+pub use tombolo_data::{
+    AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
+    StreamId, StringsOnly, Transaction, TransactionError,
+};
+pub use tombolo_discovery as discovery;
+pub use tombolo_status as status;
+#[doc(no_inline)]
+pub use tombolo_status::{FailoverScope, Status};
+pub use tombolo_store::{CountedSystem, ExportLosses, ExportedValue};
+pub use transport::FlushClaim;
+
+/// Administrative operations, such as altering a table or removing a node. See [`Node::admin`].
+pub mod admin {
+    pub use crate::node::admin::Admin;
+    pub use tombolo_core::AdminError;
+}
+
+/// Types for resolving conflicts between concurrent writes to one key.
+pub mod conflict {
+    pub use crate::callback::functions::{Resolution, Resolver, Sibling, Version};
+    pub use crate::table::conflict::ResolveError;
+}

@@ -1,0 +1,279 @@
+//! Administrative operations.
+
+use super::{Node, check_fields};
+use crate::callback::policy::registered_name;
+use crate::error::{Unchanged, WriteError};
+use crate::persistence::snapshot::CatchingUp;
+use crate::table::RawTable;
+use std::convert::Infallible;
+use tombolo_core::{AdminError, Encoding, OwnerDown, Policy, TableConfig};
+use tombolo_data::Records;
+use tombolo_status::Latencies;
+
+/// The administrative operations of a node. Applications use them through `tombolo::admin::Admin`,
+/// which has the full documentation of the methods that both types share.
+#[derive(Clone, Copy, Debug)]
+pub struct Admin<'n> {
+    pub(super) node: &'n Node,
+}
+
+impl<'n> Admin<'n> {
+    /// Changes the configuration of a table on all nodes, while the cluster runs. The kind, the
+    /// encoding and a bag's secondary key cannot change, and a table cannot change to or from
+    /// `strict`.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a strict table may or may not have been altered.
+    pub async fn alter(self, name: &str, declaration: TableConfig) -> Result<(), AdminError> {
+        self.alter_with(name, |_| declaration.clone()).await
+    }
+
+    /// Alters a table as [`Admin::alter`] does, to the declaration that `change` makes of its
+    /// present one. For a strict table it is called again if another alteration comes first.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::alter`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have altered a strict table.
+    pub async fn alter_with(
+        self,
+        name: &str,
+        change: impl Fn(TableConfig) -> TableConfig,
+    ) -> Result<(), AdminError> {
+        loop {
+            let table = self.latest(name).await?;
+            // Read first: an alteration in between must be noticed.
+            let epochs = table.epochs();
+            let old = table.declaration();
+            let mut new = change(old.clone());
+            check_fields(&new).map_err(AdminError::Field)?;
+            // A program declares its typed tables without naming their encoding.
+            if table.is_typed() {
+                new.encoding = Encoding::Typed;
+            }
+            let restricts_collections = old.takes_collections() && !new.takes_collections();
+            if restricts_collections && !table.records().collections().is_empty() {
+                return Err(AdminError::Collections(name.to_owned()));
+            }
+            if new.owner_down != old.owner_down && table.with(|it| it.has_leases()) {
+                return Err(AdminError::Leases(name.to_owned()));
+            }
+            if old.owner_down == OwnerDown::Keep && new.owner_down == OwnerDown::Hide {
+                old.check_alteration(name, &new)?;
+                self.check_owners_are_up(&table)?;
+            }
+            if !table.is_strict() {
+                let name = table.declared_name();
+                return self.node.engine().command(|node, now| node.alter(now, name, new));
+            }
+            old.check_alteration(name, &new)?;
+            if old == new {
+                return Ok(());
+            }
+            let epochs = epochs.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
+            if self.node.handle.strict.alter(&table, new, epochs, self.node.ack.1).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Fails if a record of the table belongs to a process that is not up.
+    ///
+    /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
+    /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
+    fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
+        let up = self.node.engine().driver().lock().liveness().up();
+        match table.peek(|machine| machine.records_of_absent_owners(&up)) {
+            0 => Ok(()),
+            records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
+        }
+    }
+
+    /// Returns the name of the resolver or version function of a policy, if no member that this
+    /// node has met has registered it.
+    pub fn missing_function(self, policy: &Policy) -> Option<&str> {
+        let engine = self.node.engine();
+        let name = registered_name(policy)?;
+        // A definition brings its function, and declares its table with it.
+        let is_in_use = |table: &RawTable| {
+            registered_name(&table.declaration().policy) == Some(name)
+                && !table.judging().is_function_missing()
+        };
+        let is_known =
+            engine.membership().has_function(name) || self.node.raw_tables().iter().any(is_in_use);
+        (!is_known).then_some(name)
+    }
+
+    /// Looks up a table. A strict one has all changes that were acknowledged before.
+    async fn latest(self, name: &str) -> Result<RawTable, AdminError> {
+        self.node.look_up(Some(name)).await.map_err(AdminError::NoMajority)?;
+        loop {
+            let table =
+                self.node.raw_table(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
+            match table.barrier(self.node.ack.1).await {
+                Err(WriteError::TableDropped) => {}
+                passed => return passed.map(|()| table).map_err(|it| Unchanged::from(it).into()),
+            }
+        }
+    }
+
+    /// Returns the name by which the node machine knows a table.
+    fn declared_name(self, name: &str) -> String {
+        let table = self.node.raw_table(name);
+        table.as_ref().map_or(name, |table| table.declared_name()).to_owned()
+    }
+
+    /// Tells the node how many bytes the system grants to its process. Long calls that remove data
+    /// may then borrow what the memory limit leaves of them. By default nothing is borrowed.
+    pub fn set_granted_memory(self, bytes: u64) {
+        self.node.engine().tables().memory().set_granted(bytes);
+    }
+
+    /// Makes this node the preferred leader of its tables, until it stops. It takes precedence over
+    /// all nodes that have not called this method, regardless of their names. Use it if only some
+    /// nodes can execute all requests. For example, servers with a Redis port do this, because
+    /// embedded nodes cannot execute Redis commands.
+    pub fn prefer_as_leader(self) {
+        let prefer = |node: &mut tombolo_core::Node<_>, now| Ok(node.prefer_as_leader(now));
+        let Ok::<_, Infallible>(()) = self.node.engine().command(prefer);
+    }
+
+    /// Makes this node [ready](Node::wait_for_ready) only once it serves the table `name`, which
+    /// need not exist yet. Without this, a table that is created after the node has joined does not
+    /// count. Call it before a health check can ask.
+    pub fn require_table(self, name: &str) {
+        self.node.engine().tables().require(name);
+    }
+
+    /// Undoes [`Admin::require_table`], for a table that will not be created after all.
+    pub fn waive_table(self, name: &str) {
+        self.node.engine().tables().waive(name);
+    }
+
+    /// Drops a table with all its records, on every node.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a strict table may or may not have been dropped.
+    pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
+        let table = self.latest(name).await?;
+        if !table.is_strict() {
+            let name = table.declared_name();
+            return self.node.engine().command(|node, _| node.drop_table(name));
+        }
+        match self.node.handle.strict.drop_table(&table, self.node.ack.1).await? {
+            true => Ok(()),
+            false => Err(AdminError::NoTable(name.to_owned())),
+        }
+    }
+
+    /// Approves a blocked merge of `table`, so that the writes of both sides of a network partition
+    /// are merged. This applies to all connected nodes. One call on either side is enough.
+    pub fn approve(self, table: &str) -> Result<(), AdminError> {
+        self.node.engine().command(|node, now| node.approve(now, &self.declared_name(table)))
+    }
+
+    /// Ends a blocked merge of `table` by keeping the data of this node's side of the network
+    /// partition. **The changes that only the other side made are discarded.**
+    pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
+        if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
+            let keys = raw.peek(|machine| machine.keys_with_siblings());
+            if let Some(key) =
+                keys.iter().find(|it| raw.records().conflict(it, raw.now()).is_some())
+            {
+                return Err(AdminError::Siblings(raw.key_text(key)));
+            }
+        }
+        self.node.engine().command(|node, now| node.choose(now, &self.declared_name(table)))
+    }
+
+    /// Tells the cluster to stop waiting for a node that is down and will not come back. The node
+    /// is removed from every node's list, and the writes that it has replicated stay. This happens
+    /// automatically after [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after).
+    pub fn forget(self, name: &str) -> Result<(), AdminError> {
+        let forgotten = self.node.engine().command(|node, _| node.forget(name));
+        // A voter outlasts the member that the time has forgotten.
+        let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::UnknownNode { .. }));
+        if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
+    }
+
+    /// Removes another node from the cluster permanently. Returns false if no node has this name.
+    /// Takes at most 25 s.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the node may already be leaving. Call the method again to finish.
+    pub async fn remove(self, name: &str) -> Result<bool, AdminError> {
+        self.node.remove_other(name).await
+    }
+
+    /// Finishes a rolling upgrade, by raising the cluster's protocol version to the highest that
+    /// the new release supports. **Afterwards no node can go back to the old release.**
+    pub fn finish_upgrade(self) -> Result<u16, AdminError> {
+        let engine = self.node.engine();
+        engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)
+    }
+
+    /// Makes the strict tables available again after a majority of their voters is permanently
+    /// lost. **Acknowledged writes that are missing from this node's Raft log are lost.** Do not
+    /// use this method if the voters may still be running on the other side of a network partition.
+    ///
+    /// # Cancel safety
+    ///
+    /// The operation continues if the future is dropped.
+    pub async fn recover(self) -> Result<String, AdminError> {
+        self.node.handle.strict.recover().await.map_err(AdminError::Cluster)
+    }
+
+    /// Writes a snapshot of `table` to the data directory now. Does nothing if the node has no data
+    /// directory, or if the table has not changed. A table that is [catching up](Node::catching_up)
+    /// is saved as readers currently see it.
+    ///
+    /// # Cancel safety
+    ///
+    /// The operation continues if the future is dropped.
+    pub async fn save(self, table: &str) -> std::io::Result<()> {
+        let Some(keeper) = &self.node.snapshots else { return Ok(()) };
+        let table = table.to_owned();
+        keeper
+            .save_if(self.node.engine(), CatchingUp::Save, move |found| found.name() == table)
+            .await
+    }
+
+    /// Blocks all merges after a network partition while `on` is true, regardless of the tables'
+    /// configuration. Use this to preview the merges in the [`Status`](crate::Status) before they
+    /// happen.
+    pub fn rehearse(self, on: bool) {
+        let rehearse = |node: &mut tombolo_core::Node<_>, now| Ok(node.rehearse(now, on));
+        let Ok::<_, Infallible>(()) = self.node.engine().command(rehearse);
+    }
+
+    /// Simulates a network fault: closes the connection to the node `peer`, and refuses new
+    /// connections with it until [`Admin::heal`].
+    pub fn cut(self, peer: &str) -> Result<(), AdminError> {
+        let known = self.node.other_members(|_| true);
+        if !known.iter().any(|name| name == peer) {
+            return Err(AdminError::UnknownNode { name: peer.to_owned(), known });
+        }
+        self.node.engine().cut(peer);
+        Ok(())
+    }
+
+    /// Returns the latencies of applying remote writes, from their arrival until local readers see
+    /// them. Writes that arrived together are counted once.
+    pub fn apply_latencies(self) -> &'n Latencies {
+        self.node.engine().links().applied()
+    }
+
+    /// Ends all network faults that [`Admin::cut`] has simulated. Also tries to reconnect to all
+    /// disconnected nodes, regardless of [`NodeBuilder::reconnect`](crate::NodeBuilder::reconnect).
+    pub fn heal(self) {
+        let engine = self.node.engine();
+        engine.admission().gate().heal();
+        let Ok(()) = engine.command(|node, now| Ok::<_, Infallible>(node.reconnect(now)));
+    }
+}

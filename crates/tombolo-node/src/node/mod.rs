@@ -1,0 +1,497 @@
+//! The handle of a node.
+
+pub(crate) mod admin;
+#[cfg(feature = "strict")]
+pub(crate) mod database_numbers;
+pub(crate) mod down_hooks;
+pub(crate) mod garbage_collection;
+pub(crate) mod health;
+pub(crate) mod orphans;
+pub(crate) mod shutdown;
+
+use crate::callback::events::EventStream;
+use crate::clock::{millis, steady};
+use crate::debug_as;
+use crate::encoding::field::Path;
+use crate::engine::Engine;
+use crate::error::{Unchanged, WriteError};
+use crate::handle::Handle;
+use crate::memory::Account;
+use crate::persistence::snapshot::Keeper;
+use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
+use crate::receipt::Ack;
+use crate::status_report::{self, readiness, risks};
+use crate::table::RawTable;
+use admin::Admin;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo_core::{
+    DeclareError, Kind, Millis, TableConfig, TableConfigError, TableConfigMismatch,
+};
+use tombolo_data::Transaction;
+use tombolo_platform::timer;
+use tombolo_status::{MemoryStatus, Status};
+
+/// Interval at which a table that waits for the node or for a log is tried again.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// A handle to a running node. Clones share the node. Applications use it through `tombolo::Node`,
+/// which has the full documentation of the methods that both types share.
+#[derive(Clone)]
+pub struct Node {
+    pub(crate) handle: Arc<Handle>,
+    /// Acknowledgement that writes of typed tables wait for, and their timeout.
+    pub(crate) ack: (Ack, Duration),
+    pub(crate) snapshots: Option<Arc<Keeper>>,
+}
+
+debug_as!(Node, node, name: node.name());
+
+/// An error from `Node::open`.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CreateError {
+    /// The table already exists with a different configuration. Nothing was changed.
+    /// [`Admin::alter`] can change the configuration on every node, except for the table's kind and
+    /// a bag's secondary key.
+    #[error(transparent)]
+    Mismatch(Box<TableConfigMismatch>),
+    /// The table configuration is invalid.
+    #[error(transparent)]
+    Invalid(TableConfigError),
+    /// A bag was opened as a `Table`, or a table as a `Bag`. Contains
+    /// the name and the kind of the table. Nothing was changed.
+    #[error(
+        "table {0:?} has kind={1}, which does not match the handle type: open kind=bag as a Bag, \
+         and the other kinds as a Table"
+    )]
+    Kind(String, Kind),
+    /// The definition of a `Database` has a setting that databases do not
+    /// support: a TTL, a conflict policy, sorted keys or hidden records. Nothing was changed.
+    #[error(
+        "the definition of database {0:?} cannot use `.ttl()`, `.policy()`, `.sorted()` or \
+         `.owner_down()`; remove that call"
+    )]
+    Database(String),
+    /// The table's keys or values have other types than the definition. Nothing was changed.
+    #[error("{0}; open the table with the types that it was created with, or drop it")]
+    Types(String),
+    /// The conflict policy names a field by a path, and that path is invalid.
+    #[error("{0}")]
+    Field(String),
+    /// The table name is empty, is longer than 255 bytes, or contains control characters.
+    #[error("{0:?} is not a valid table name: a name has 1 to 255 bytes and no control characters")]
+    Name(String),
+    /// The cluster has reached its limit on the number of tables. Nothing was changed.
+    #[error("{0}")]
+    TooMany(String),
+    /// The node can neither join a cluster nor bootstrap a new one. It keeps trying, so a later
+    /// call may succeed.
+    ///
+    /// A wrong secret, cluster name or protocol version is reported after 2 s. Other rejections,
+    /// and failures of discovery, are reported after the
+    /// [`bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
+    #[error("the node cannot join its cluster: {0}")]
+    CannotJoin(String),
+    /// A strict table cannot be created in this cluster. The message says why, and how to fix it.
+    #[error("{0}")]
+    Strict(String),
+    /// Opening this strict table needs a majority of the voters, and this node could not reach one
+    /// within its [`ack_timeout`](crate::NodeBuilder::ack_timeout). The message says why, and how
+    /// to fix it. Nothing was changed, and the request will not take effect later.
+    #[error("nothing was done: {0}")]
+    NoMajority(String),
+    /// The request to create a strict table was sent to the named leader, which did not reply. The
+    /// table may or may not be created. It is safe to repeat the call.
+    #[error("no reply from {0}; the table may or may not have been created; repeat the call")]
+    Uncertain(String),
+    /// The node stopped before the table could be used.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
+impl From<DeclareError> for CreateError {
+    fn from(error: DeclareError) -> CreateError {
+        match error {
+            DeclareError::Invalid(error) => CreateError::Invalid(error),
+            DeclareError::Mismatch(error) => CreateError::Mismatch(error),
+            DeclareError::TooMany(_) => CreateError::TooMany(error.to_string()),
+            DeclareError::Dropped(_) => unreachable!("only tables of a snapshot can be dropped"),
+        }
+    }
+}
+
+impl From<Unchanged> for CreateError {
+    fn from(error: Unchanged) -> CreateError {
+        match error {
+            Unchanged::NoMajority(why) => CreateError::NoMajority(why),
+            Unchanged::Uncertain(asked) => CreateError::Uncertain(asked),
+            Unchanged::Refused(why) => CreateError::Strict(why),
+            Unchanged::Declared(error) => error.into(),
+            Unchanged::Stopped => CreateError::Stopped,
+        }
+    }
+}
+
+impl Node {
+    /// The versions of the protocol between nodes that this release supports. A node can join a
+    /// cluster whose [protocol version](crate::Status::protocol_version) is in this range.
+    pub const PROTOCOLS: std::ops::RangeInclusive<u16> = tombolo_wire::hello::PROTOCOLS;
+
+    /// Returns which acknowledgements a write waits for by default, and for how long.
+    pub fn default_ack(&self) -> (Ack, Duration) {
+        self.ack
+    }
+
+    /// For tests: cuts the link to `peer` until [`Admin::heal`], also if `peer` is still unknown.
+    pub fn simulate_partition(&self, peer: &str) {
+        self.engine().cut(peer);
+    }
+
+    /// For tests: stops the node at once, without telling its peers.
+    pub fn simulate_crash(&self) {
+        self.engine().stop(crate::error::StopReason::Left);
+    }
+
+    pub(crate) fn engine(&self) -> &Arc<Engine> {
+        &self.handle.engine
+    }
+
+    /// Returns the node's name.
+    pub fn name(&self) -> &str {
+        &self.engine().me().name
+    }
+
+    /// Sets the procedure with this name, which [`RawTable::call`](crate::RawTable::call) runs
+    /// on the leader of a table. It gets a transaction and the argument of the call, and returns
+    /// the answer. Set the same one on every node of the program, right after the start. Names that
+    /// begin with `tombolo.` are reserved.
+    ///
+    /// The other requests of the table wait for the procedure. If another writer changes a key that
+    /// it has read, or if it cannot edit its keys in place, it runs again with a new transaction.
+    /// So it must have no effects besides its writes. If it panics, nothing is written.
+    ///
+    /// Do not keep a [`Node`] or a table in the procedure: the node would never end. Nor use one,
+    /// because the procedure may run under their locks.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
+    /// # use tombolo_node::{Ack, TableConfig, Node};
+    /// use tombolo_node::{Call, Transaction, TransactionError};
+    ///
+    /// /// Swaps the values of two keys.
+    /// fn swap(seats: &mut Transaction) -> Result<(), TransactionError> {
+    ///     let a = seats.get(b"a")?.unwrap_or_default();
+    ///     let b = seats.get(b"b")?.unwrap_or_default();
+    ///     seats.put(b"a", &b, None)?;
+    ///     seats.put(b"b", &a, None)
+    /// }
+    ///
+    /// let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
+    /// node.set_procedure("swap", |seats, _argument| match seats.attempt(swap) {
+    ///     Ok(()) => b"swapped".to_vec(),
+    ///     Err(error) => error.to_string().into_bytes(),
+    /// });
+    /// let seats = node.raw_table_with("seats", TableConfig::default()).await?;
+    /// seats.insert(b"a", b"ada", None)?;
+    /// seats.insert(b"b", b"bob", None)?;
+    /// let call = Call { procedure: "swap", ..Call::default() };
+    /// let (_, answer) = seats.call(call, Ack::All, Duration::from_secs(5)).await?;
+    /// assert_eq!(*answer, *b"swapped");
+    /// assert_eq!(*seats.get(b"a").ok_or("taken")?, *b"bob");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn set_procedure(
+        &self,
+        name: &str,
+        procedure: impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync + 'static,
+    ) {
+        self.engine().procedures().set(name, &(Arc::new(procedure) as _));
+    }
+
+    /// Lets this node decide the conflicts of tables with [`Policy::Lua`](crate::Policy::Lua).
+    /// Without an interpreter it shows their newest values, and refuses writes that depend on them.
+    pub fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
+        self.engine().tables().functions.set_interpreter(Arc::new(interpreter));
+    }
+
+    /// Opens or creates a table of bytes, and waits until it takes writes.
+    ///
+    /// Before a new table opens, each linked node has 1.5 s to report its declaration of the table,
+    /// unless it falls silent.
+    /// If two nodes create it differently at the same time, one declaration holds on every node,
+    /// and the other caller gets [`CreateError::Mismatch`]. A strict table is created by an entry
+    /// of the log, which takes a majority.
+    ///
+    /// # Errors
+    ///
+    /// As `Node::open`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
+    pub async fn raw_table_with(
+        &self,
+        name: &str,
+        declaration: TableConfig,
+    ) -> Result<RawTable, CreateError> {
+        check_table(name, &declaration)?;
+        loop {
+            if self.raw_table(name).is_none() {
+                self.handle.strict.look_up(name, self.ack.1).await?;
+            }
+            if declaration.is_strict() && self.raw_table(name).is_none() {
+                self.prepare_strict().await?;
+                if self.raw_table(name).is_none() {
+                    self.handle.strict.create(name, &declaration, None, self.ack.1).await?;
+                }
+            }
+            let Some(table) = self.engine().create(name, declaration.clone())? else {
+                timer::sleep(LOOK).await;
+                continue;
+            };
+            let table = table.with_node(Arc::clone(&self.handle));
+            if table.is_writable() {
+                return Ok(table);
+            }
+            let opened = tokio::select! {
+                biased;
+                opened = table.writable() => opened,
+                why = readiness::shut_out(self.engine()) => {
+                    return Err(CreateError::CannotJoin(why));
+                }
+            };
+            if opened == Err(WriteError::Stopped) {
+                return Err(CreateError::Stopped);
+            }
+            // Loop to compare the declarations again: a peer's may have replaced this node's
+            // meanwhile.
+        }
+    }
+
+    /// Waits until this node knows the tables of its cluster, and checks that the
+    /// cluster can have strict tables.
+    async fn prepare_strict(&self) -> Result<(), CreateError> {
+        let engine = self.engine();
+        let joined = async {
+            while !engine.driver().has_joined() {
+                timer::sleep(LOOK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
+            why = readiness::shut_out(engine) => return Err(CreateError::CannotJoin(why)),
+        }
+        self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
+    }
+
+    /// Returns a handle for administrative operations, such as altering or dropping a table,
+    /// approving a blocked merge, removing a node, or simulating a network partition.
+    pub fn admin(&self) -> Admin<'_> {
+        Admin { node: self }
+    }
+
+    /// Returns a stream of the node's events, starting now. For example, there is an event when
+    /// another node goes down, or when a key has an unresolved conflict.
+    pub fn events(&self) -> EventStream {
+        let engine = self.engine();
+        engine.callbacks().events(engine.life())
+    }
+
+    /// Returns the table `name` as a table of bytes; `None` if the node does not have it.
+    pub fn raw_table(&self, name: &str) -> Option<RawTable> {
+        let table = self.engine().tables().named(name)?;
+        Some(table.with_node(Arc::clone(&self.handle)))
+    }
+
+    /// Returns all tables of the node, sorted by name.
+    pub fn raw_tables(&self) -> Vec<RawTable> {
+        let mut all = self.engine().tables().all_named();
+        all.sort_by(|one, other| one.name().cmp(other.name()));
+        all.iter().map(|table| table.with_node(Arc::clone(&self.handle))).collect()
+    }
+
+    /// Returns the current status of this node, the cluster and the tables, as this node sees them.
+    pub fn status(&self) -> Status {
+        let strict = self.handle.strict.status();
+        let mut status = status_report::of(
+            self.engine(),
+            strict,
+            (self.missing(), self.lacks_majority()),
+            self.snapshots.as_deref(),
+        );
+        status.risks = risks::of(&status, &self.engine().membership().profiles());
+        status.risks.extend(risks::hidden_collections(&self.raw_tables()));
+        status
+    }
+
+    /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`
+    /// if the node keeps none.
+    pub fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
+        self.snapshots.as_deref().map(Keeper::status)
+    }
+
+    /// Returns the number of writes of records that this node has in no snapshot. Those of strict
+    /// tables do not count, because their log has them. Takes the lock of each table.
+    pub fn unsaved_writes(&self) -> u64 {
+        let tables = self.engine().tables().all();
+        let merging = tables.iter().filter(|table| !table.is_strict());
+        merging
+            .map(|it| crate::persistence::snapshot::unsaved_writes(self.snapshots.as_deref(), it))
+            .sum()
+    }
+
+    /// Sets this node's memory limit in bytes, as
+    /// [`NodeBuilder::max_memory`](crate::NodeBuilder::max_memory) does. `None` removes the limit.
+    pub fn set_max_memory(&self, bytes: Option<u64>) {
+        self.engine().tables().memory().set_limit(bytes);
+    }
+
+    /// Returns the memory in use and its limit. Much cheaper than [`Node::status`].
+    pub fn memory(&self) -> MemoryStatus {
+        self.engine().tables().memory_status()
+    }
+
+    /// Opens an account for the memory that a client of a server makes this node hold. `on_close`
+    /// is called, by any thread, if the account is closed; it must make the client free its memory.
+    pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
+        Account::open(self.engine().tables().memory(), on_close)
+    }
+}
+
+fn check_table(name: &str, declaration: &TableConfig) -> Result<(), CreateError> {
+    if !tombolo_core::is_table_name(name) {
+        return Err(CreateError::Name(name.to_owned()));
+    }
+    check_fields(declaration).map_err(CreateError::Field)?;
+    declaration.check().map_err(CreateError::Invalid)
+}
+
+/// Checks the fields that the policy names. A field that is written like a path must be a valid
+/// one; any other name is that of a registered function. The second key of a bag must be a path.
+fn check_fields(declaration: &TableConfig) -> Result<(), String> {
+    let is_path = |field: &str| field.starts_with('/') || field.contains(':');
+    let policy = &declaration.policy;
+    let paths = policy.field().filter(|field| is_path(field)).into_iter().chain(policy.per());
+    paths.map(Path::parse).try_for_each(|path| path.map(drop).map_err(|error| error.to_string()))
+}
+
+// MERGED: Publishing and subscribing.
+
+/// Default limit on a subscriber's unread messages, in bytes.
+const UNREAD: usize = 32 << 20;
+
+impl Node {
+    /// Publishes a message to the subscribers of `topic`, like `PUBLISH` in Redis. The message goes
+    /// to all nodes that this node can reach, directly or through other nodes. Returns the number
+    /// of subscribers on these nodes.
+    pub fn publish(
+        &self,
+        topic: impl AsRef<[u8]>,
+        message: impl AsRef<[u8]>,
+    ) -> Result<usize, PublishError> {
+        self.engine().links().topics().publish(topic.as_ref(), message.as_ref())
+    }
+
+    /// Publishes a message to the subscribers on this node only. Returns their number.
+    pub fn publish_here(&self, topic: impl AsRef<[u8]>, message: impl AsRef<[u8]>) -> usize {
+        self.engine().links().topics().publish_here(topic.as_ref(), message.as_ref())
+    }
+
+    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
+    /// a caller of [`Node::publish_here`] that has left out messages.
+    pub fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
+        self.engine().links().topics().interrupt(prefix.as_ref());
+    }
+
+    /// Subscribes to `topic`, like `SUBSCRIBE` in Redis, and waits until the other nodes [know of
+    /// the subscription](Subscriber::settled).
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled call leaves no subscription.
+    pub async fn subscribe(&self, topic: impl AsRef<[u8]>) -> Result<Subscriber, SubscribeError> {
+        let mut subscriber = self.subscriber(UNREAD);
+        subscriber.subscribe(topic)?;
+        subscriber.settled().await;
+        Ok(subscriber)
+    }
+
+    /// Creates a [`Subscriber`] that has no subscriptions yet. It is disconnected if its unread
+    /// messages exceed `limit` bytes.
+    pub fn subscriber(&self, limit: usize) -> Subscriber {
+        Subscriber::new(self.engine().links().topics(), limit)
+    }
+
+    /// Returns the number of subscribers to `topic` on all nodes that this node can reach. Pattern
+    /// subscriptions are not counted.
+    pub fn subscribers(&self, topic: impl AsRef<[u8]>) -> usize {
+        self.engine().links().topics().subscribers(topic.as_ref())
+    }
+
+    /// Returns every topic that has subscribers on any node that this node can reach, with its
+    /// number of subscribers. Pattern subscriptions are not included.
+    pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census(false)
+    }
+
+    /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
+    /// that are in reach only through others.
+    pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census_of_linked(prefix.as_ref())
+    }
+
+    /// Returns each pattern that is subscribed to, on any node in reach, with its number of
+    /// subscribers.
+    pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
+        self.engine().links().topics().census(true)
+    }
+
+    /// Returns a new set of topics that stay within this process.
+    pub fn local_topics(&self) -> LocalTopics {
+        LocalTopics::beside(self.engine().links().topics())
+    }
+}
+
+// MERGED: Pauses of the process, for servers that answer clients from this node's copies.
+
+impl Node {
+    /// Waits while the node is behind after a pause of its process, such as the migration of its
+    /// virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
+    /// lack writes that were acknowledged. Reads of tables never wait for this by themselves.
+    ///
+    /// It usually takes a round trip. A peer without a link is given up after the
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout), and a sync after five of them.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn wait_while_behind(&self) {
+        let pauses = self.engine().mesh().pauses();
+        loop {
+            // Register first, so that an end right after the test is not missed.
+            let caught_up = pauses.caught_up();
+            if !pauses.is_behind(steady()) {
+                return;
+            }
+            caught_up.await;
+        }
+    }
+
+    /// Returns true if a request that was `found` at that time may have waited through a pause of
+    /// the process, as of `now`. A server should then call [`Node::wait_while_behind`], and drop
+    /// the request if its client has left. Both times are readings of the steady clock of
+    /// `tombolo-platform`. Takes no lock.
+    #[inline]
+    pub fn may_have_delayed(&self, found: Duration, now: Duration) -> bool {
+        self.engine().mesh().pauses().may_have_delayed(Millis(millis(found)), Millis(millis(now)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

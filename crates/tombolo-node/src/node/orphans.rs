@@ -1,0 +1,263 @@
+//! Removing orphans: the records that belong to a process which is down or has ended.
+//!
+//! A record names only a node. It is an orphan if this node had it while no process of that name
+//! was up. A running process knows best when it began, so it removes the orphans of its own name.
+
+use crate::clock::now;
+use crate::engine::Engine;
+use crate::error::WriteError;
+use crate::membership::{self, LOOK};
+use crate::receipt::Ack;
+use crate::table::RawTable;
+use crate::table::read::record;
+use crate::table::write::WriteRequest;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, PeerState, VersionVector};
+use tombolo_data::{Order, Records, Transaction};
+use tombolo_platform::timer::sleep;
+use tombolo_store::Kept;
+
+/// Number of records of one step of a search.
+const PAGE: usize = 1_024;
+
+/// Factor by which the rest after a search is longer than the search, if only running nodes write.
+const REST: u32 = 100;
+
+/// Number of looks for which a majority must last if this node was not in it before. While a split
+/// heals, a majority is linked before the rest.
+const HEALING: u32 = 10;
+
+/// Returns true if a key and its value belong to one of the named nodes.
+type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
+
+/// Keys of records, each with the writes that it held.
+type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
+
+/// Removes the orphans of a table until it is dropped, or the node ends.
+pub fn remove_orphans(
+    raw: &RawTable,
+    belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
+) {
+    let cleaner = Cleaner { raw: raw.lend(), belongs: Arc::new(belongs) };
+    let running = raw.access().running().clone();
+    raw.engine().runtime().spawn(running.run_until_cancelled_owned(cleaner.run()));
+}
+
+/// The writes of a table, and the state of the processes just afterwards.
+#[derive(Default)]
+struct Look {
+    seen: Arc<VersionVector>,
+    presence: BTreeMap<NodeId, PeerState>,
+}
+
+/// The writes that cannot be meant for a running process of one name.
+enum Old {
+    /// The writes that this node had while the process was not up.
+    Seen(Arc<VersionVector>),
+    /// The writes that this node had before it knew a successor, and all of the ended process.
+    Replaced { seen: Arc<VersionVector>, ended: Incarnation, by: Incarnation },
+    /// The writes before this time of the table, at which this process began.
+    Before(Millis),
+}
+
+impl Old {
+    fn has(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
+        let is_by = |process| entry.owner() == process || entry.dot.origin == process;
+        // A renewal keeps the owner of its value, whoever has asked for it.
+        let is_value_of = |process| entry.owner() == process && entry.mark.original.is_none();
+        match self {
+            Old::Seen(seen) => seen.covers(entry.dot),
+            Old::Replaced { seen, ended, by } => {
+                is_value_of(*ended) || seen.covers(entry.dot) && !is_by(*by)
+            }
+            Old::Before(start) => {
+                // The clock may have been set back between the two processes.
+                engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
+                    || entry.stamp.millis() < *start && !is_by(engine.me().incarnation())
+            }
+        }
+    }
+}
+
+/// The names to clean up after.
+type Plan = BTreeMap<String, Old>;
+
+/// Makes plans from consecutive looks.
+#[derive(Default)]
+struct Planner {
+    before: Look,
+    /// For each silent process, the number of looks for which a majority must still last.
+    doubts: BTreeMap<NodeId, u32>,
+}
+
+impl Planner {
+    /// A process must be away at two looks. The links of a split do not all end at one moment, and
+    /// the writes of a new process may arrive before the news of it.
+    fn plan(&mut self, engine: &Engine, look: Look) -> Plan {
+        let mut plan = Plan::new();
+        self.doubts.retain(|id, _| look.presence.get(id).is_some_and(|it| !it.is_up()));
+        for (id, before) in &self.before.presence {
+            let seen = Arc::clone(&self.before.seen);
+            let old = match (before, look.presence.get(id)) {
+                (_, None) => look.presence.keys().find(|next| next.supersedes(id)).map(|next| {
+                    Old::Replaced { seen, ended: id.incarnation(), by: next.incarnation() }
+                }),
+                (before, Some(now)) if before.is_up() || now.is_up() => None,
+                (_, Some(PeerState::Ended)) => Some(Old::Seen(seen)),
+                (_, Some(_)) => {
+                    let doubt = self.doubts.entry(id.clone()).or_default();
+                    *doubt = if is_majority(engine) { doubt.saturating_sub(1) } else { HEALING };
+                    (*doubt == 0).then_some(Old::Seen(seen))
+                }
+            };
+            plan.extend(old.map(|old| (id.name.clone(), old)));
+        }
+        self.before = look;
+        plan
+    }
+}
+
+/// Returns true if this node is linked with a majority of the members.
+fn is_majority(engine: &Engine) -> bool {
+    // A node that has stopped no longer tells its failure detector that links end.
+    !engine.mesh().has_ended()
+        && engine.driver().lock().liveness().is_linked_with_majority(&engine.me().name)
+}
+
+/// The clean-up of one table.
+#[derive(Clone)]
+struct Cleaner {
+    raw: RawTable,
+    belongs: Arc<Belongs>,
+}
+
+impl Cleaner {
+    async fn run(self) {
+        let engine = self.raw.engine();
+        let mut planner = Planner::default();
+        let mut start = Millis(u64::MAX);
+        let mut last_cause = None;
+        let mut searched = Arc::default();
+        let mut rested = Instant::now();
+        loop {
+            let seen = Arc::clone(&planner.before.seen);
+            let mut plan = planner.plan(engine, self.look());
+            let began = Millis(now().0.saturating_sub(engine.life().age()));
+            // A clock that is set ahead must not make later writes look older than this process.
+            start = start.min(self.raw.clock_offset().to_table(began));
+            plan.insert(engine.me().name.clone(), Old::Before(start));
+            let cause = Some(self.cause(&plan, &planner.before, &seen));
+            if cause != last_cause || seen != searched && rested <= Instant::now() {
+                let work = self.sweep(Arc::new(plan)).await;
+                rested = Instant::now() + REST * work;
+                last_cause = cause;
+                searched = seen;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    fn look(&self) -> Look {
+        let engine = self.raw.engine();
+        let seen = Arc::new(self.raw.peek(|table| table.seen()));
+        Look { seen, presence: membership::of(&engine.driver().lock(), engine.me()) }
+    }
+
+    /// Returns the state whose change calls for a search at once: the names of the plan, and the
+    /// writes of processes that are not up.
+    fn cause(
+        &self,
+        plan: &Plan,
+        look: &Look,
+        seen: &VersionVector,
+    ) -> (Vec<String>, VersionVector) {
+        let up = look.presence.iter().filter(|(_, presence)| presence.is_up());
+        let running: BTreeSet<_> =
+            up.map(|(id, _)| id.incarnation()).chain([self.raw.me(), Incarnation::LOG]).collect();
+        let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
+        (plan.keys().cloned().collect(), others.collect())
+    }
+
+    /// Removes all orphans. Returns the time of the search, without that of the removals.
+    async fn sweep(&self, plan: Arc<Plan>) -> Duration {
+        let mut cursor = 0;
+        let mut work = Duration::ZERO;
+        loop {
+            let cleaner = self.clone();
+            let plan = Arc::clone(&plan);
+            let begun = Instant::now();
+            let search =
+                self.raw.engine().runtime().spawn_blocking(move || cleaner.search(&plan, cursor));
+            let Ok((orphans, next)) = search.await else { return work };
+            work += begun.elapsed();
+            let orphans = Arc::new(orphans);
+            // The table may be paused, or have no leader yet.
+            while !orphans.is_empty() && self.delete(&orphans).await.is_err() {
+                sleep(LOOK).await;
+            }
+            if next == 0 {
+                return work;
+            }
+            cursor = next;
+        }
+    }
+
+    /// Returns the orphans among the records from `cursor` on, and the next cursor.
+    fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
+        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        let see = &mut |key: &[u8], has_string: bool| keys.extend(has_string.then(|| key.into()));
+        let next = self.raw.records().scan_keys(cursor, PAGE, self.raw.now(), see);
+        let orphans = keys.into_iter().filter_map(|key| {
+            let siblings = self.raw.records().siblings(&key, self.raw.now());
+            let is_orphan = self.is_orphan(plan, &key, &siblings);
+            is_orphan.then(|| (key, dots(&siblings)))
+        });
+        (orphans.collect(), next)
+    }
+
+    fn is_orphan(&self, plan: &Plan, stored: &[u8], siblings: &[Kept]) -> bool {
+        let engine = self.raw.engine();
+        let gone =
+            plan.iter().filter(|(_, old)| siblings.iter().all(|it| old.has(engine, &it.entry())));
+        let names: Vec<&str> = gone.map(|(name, _)| &name[..]).collect();
+        if names.is_empty() {
+            return false;
+        }
+        let shown = match self.raw.records().conflict(stored, self.raw.now()) {
+            // An unresolved key stays.
+            Some(all) => self.raw.records().decide(stored, &all).unwrap_or(None),
+            None => self.raw.get_record(stored).map(|kept| kept.entry().to_entry()),
+        };
+        let offset = self.raw.clock_offset();
+        let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref(), offset)) else {
+            return false;
+        };
+        let (key, value) =
+            self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
+        let belongs = || (self.belongs)(&names, &key, value);
+        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.name()), belongs)
+            == Ok(true)
+    }
+
+    /// Deletes the orphans that were not written again since the search.
+    async fn delete(&self, orphans: &Arc<Orphans>) -> Result<(), WriteError> {
+        let delete = |at: &mut Transaction<'_>| {
+            let table = self.raw.clone();
+            let found = Arc::clone(orphans);
+            at.spare(move |key| {
+                found.get(key) != Some(&dots(&table.records().siblings(key, table.now())))
+            });
+            let deleted = orphans.keys().try_for_each(|key| at.delete_stored(key).map(drop));
+            deleted.map_err(WriteError::from)
+        };
+        let request = WriteRequest::closure(Order::Table, delete);
+        self.raw.submit(request, Ack::Local, LOOK).await.map(drop)
+    }
+}
+
+fn dots(siblings: &[Kept]) -> Vec<Dot> {
+    siblings.iter().map(|kept| kept.entry().dot).collect()
+}

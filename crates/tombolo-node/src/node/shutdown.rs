@@ -1,0 +1,248 @@
+//! The end of a node.
+
+use super::{LOOK, Node};
+use crate::clock::steady;
+use crate::engine::Engine;
+use crate::error::{StartError, StopReason};
+use crate::table::take::is_putting_back;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{AdminError, NodeId};
+use tombolo_platform::{disk, timer};
+
+/// Time that a leaving node spends at most on handing over writes that no other node has.
+const HAND_OVER: Duration = Duration::from_secs(15);
+
+/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Shuts the node down cleanly. Call this before the process exits, for example on `SIGTERM`.
+    ///
+    /// # Cancel safety
+    ///
+    /// The node continues to leave if the future is dropped. Call the method again to wait for the
+    /// end.
+    pub async fn leave(&self) {
+        self.leave_for(StopReason::Left).await;
+    }
+
+    pub(super) async fn leave_for(&self, reason: StopReason) {
+        let left = CancellationToken::new();
+        // Set before the task begins, which may stop the node at once: `stopped` must then wait.
+        if self.handle.left.set(left.clone()).is_ok() {
+            let done = left.drop_guard();
+            let node = self.clone();
+            self.engine().runtime().spawn(async move {
+                node.depart(reason).await;
+                drop((node, done));
+            });
+        }
+        self.handle.left.wait().cancelled().await;
+        // The task has not run if the program has ended the node's runtime.
+        self.engine().stop(StopReason::Left);
+    }
+
+    async fn depart(&self, reason: StopReason) {
+        let engine = self.engine();
+        if engine.life().has_ended() {
+            return;
+        }
+        self.handle.strays.abandon_takers();
+        if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
+            tracing::error!(
+                "this node is shutting down before it could put back the elements that cancelled \
+                 pops had removed; these elements may be lost"
+            );
+        }
+        self.handle.strict.hand_over().await;
+        let begun = tokio::time::Instant::now();
+        self.hand_over().await;
+        // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
+        let left = HAND_OVER.saturating_sub(begun.elapsed());
+        if self.flush_while(left, || engine.links().topics().is_delivering()).await {
+            tracing::warn!(
+                "this node is shutting down before its published messages were delivered; \
+                 subscribers may miss them"
+            );
+        }
+        self.lead_until_peers_answer(HAND_OVER.saturating_sub(begun.elapsed())).await;
+        let linked = engine.mesh().links();
+        engine.say_goodbye();
+        // A request that this node took along would be uncertain.
+        self.flush_while(CATCH_UP, || !engine.driver().lock().is_released()).await;
+        if self.snapshots.is_none() {
+            report(engine, linked.iter().map(|link| &link.peer));
+        }
+        engine.stop(reason);
+        // The runtime that owns the port may be blocked.
+        let _ = timer::timeout(CATCH_UP, engine.life().port_freed()).await;
+        if let Some(snapshots) = &self.snapshots {
+            let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
+            snapshots.finish(engine).await;
+        }
+    }
+
+    /// Keeps leading until each peer has answered or its link has ended, for at most `limit`.
+    ///
+    /// The next election may need every peer. For example, A leaves while B is suspended. C alone
+    /// is no majority without B, so its clients would wait until the link to B has timed out.
+    async fn lead_until_peers_answer(&self, limit: Duration) {
+        let engine = self.engine();
+        let leads = engine.driver().lock().leads_any_table();
+        if leads {
+            let since = steady();
+            self.flush_while(limit, || engine.probe_peers_unseen_since(since)).await;
+        }
+    }
+
+    /// Waits, for a limited time, until the peers have all of this node's writes.
+    async fn hand_over(&self) {
+        let engine = self.engine();
+        let mut unshared = engine.driver().lock().unshared();
+        let mut is_alone_with_writes = || {
+            engine.driver().lock().drop_shared(&mut unshared);
+            !unshared.is_empty()
+        };
+        let is_ahead = || engine.tables().all().iter().any(|table| table.is_ahead());
+        self.flush_while(CATCH_UP, || is_alone_with_writes() || is_ahead()).await;
+        if !is_alone_with_writes() {
+            return;
+        }
+        tracing::info!("before shutting down, sending the writes that no other node has yet");
+        if let Some(snapshots) = &self.snapshots {
+            // Save first: a supervisor may kill the process before the peers have all writes.
+            snapshots.save(engine).await;
+        }
+        if self.flush_while(HAND_OVER, is_alone_with_writes).await {
+            tracing::warn!(
+                "this node is shutting down with writes that no other node has; unless it has \
+                 saved them in its data directory, they are lost"
+            );
+        }
+    }
+
+    /// Flushes the queues to the peers while `lasts` returns true, for at most `limit`. Returns
+    /// true if the limit was reached.
+    async fn flush_while(&self, limit: Duration, mut lasts: impl FnMut() -> bool) -> bool {
+        let engine = self.engine();
+        let begun = tokio::time::Instant::now();
+        // A stopped node has no links left to flush.
+        while !engine.life().has_ended() && lasts() {
+            if begun.elapsed() >= limit {
+                return true;
+            }
+            engine.mesh().flush();
+            timer::sleep(Duration::from_millis(5)).await;
+        }
+        false
+    }
+
+    /// Waits until the node has stopped, and returns the reason. If the node is
+    /// [leaving](Node::leave), this includes the wait for its last snapshots.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn stopped(&self) -> StopReason {
+        let reason = self.engine().life().stopped().await;
+        if let Some(left) = self.handle.left.get() {
+            left.cancelled().await;
+        }
+        reason
+    }
+}
+
+// MERGED: The removal of a node for good: on the node that an operator asks, and on the one that
+// goes.
+
+/// Name of the file that marks the data directory of a node that was removed.
+const FILE: &str = "removed";
+
+/// Time in which a node must have left, once it has lost its vote.
+const LEAVES_WITHIN: Duration = Duration::from_secs(10);
+
+/// Refuses the data directory of a node that was removed.
+pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
+    let file = dir.join(FILE);
+    if !disk::exists(&file) {
+        return Ok(());
+    }
+    let reason =
+        "this node was removed from its cluster. To add it again, empty its data directory";
+    Err(StartError::Unreadable { file, reason: reason.to_owned() })
+}
+
+impl Node {
+    /// Makes the node leave once it learns that it was removed. `dir` is its data directory.
+    pub(crate) fn leave_when_removed(&self, dir: Option<PathBuf>) {
+        let node = Node { handle: self.handle.lend(None), ..self.clone() };
+        self.engine().spawn(async move {
+            node.handle.strict.removed().await;
+            tracing::warn!("an operator has removed this node: it leaves its cluster permanently");
+            let mark = move || dir.map_or(Ok(()), |dir| disk::save(&dir.join(FILE), &[]));
+            // A disk that hangs must not keep the node in its cluster.
+            let marked =
+                timer::timeout(LEAVES_WITHIN / 4, node.engine().runtime().spawn_blocking(mark));
+            if !matches!(marked.await, Ok(Ok(Ok(())))) {
+                tracing::error!(
+                    "cannot mark the data directory as that of a removed node; do not start a \
+                     node with this directory"
+                );
+            }
+            node.leave_for(StopReason::Removed).await;
+        });
+    }
+
+    /// See [`Admin::remove`](crate::admin::Admin::remove).
+    pub(super) async fn remove_other(&self, name: &str) -> Result<bool, AdminError> {
+        if name == self.name() {
+            let text =
+                format!("{name} is this node; send the request to another node to remove it");
+            return Err(AdminError::Cluster(text));
+        }
+        let is_member = self.status().nodes.iter().any(|member| member.name == name);
+        let had_seat = self.handle.strict.retire(name).await?;
+        let forgotten = async {
+            let mut told = None;
+            while let Err(AdminError::Up(_)) = self.admin().forget(name) {
+                let link = self.engine().mesh().named(name);
+                let is_new = |link: &_| told.as_ref().is_none_or(|it| !Arc::ptr_eq(it, link));
+                if let Some(link) = link.filter(is_new) {
+                    self.handle.strict.send_away(&link)?;
+                    told = Some(link);
+                }
+                timer::sleep(LOOK).await;
+            }
+            Ok::<_, AdminError>(is_member || had_seat)
+        };
+        timer::timeout(LEAVES_WITHIN, forgotten).await.unwrap_or_else(|_| {
+            let text = format!(
+                "{name} is no longer a voter, but is still running; stop it, and remove it again"
+            );
+            Err(AdminError::Cluster(text))
+        })
+    }
+}
+
+// MERGED: The last words of a node that takes its data with it.
+
+/// Logs an error if a node without a data directory has records, and none of the peers stays that
+/// were `linked` before its goodbye.
+pub(super) fn report<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
+    let stays = |peer: &NodeId| {
+        let node = engine.driver().lock();
+        node.members().named(&peer.name).is_some_and(|known| !known.member.left)
+    };
+    let tables = engine.tables().all();
+    if linked.any(stays) || tables.iter().all(|table| table.peek(|it| it.is_empty())) {
+        return;
+    }
+    tracing::error!(
+        "DATA IS LOST: this node is stopping with what may be the only copy of its tables. It has \
+         no data directory, and no linked node keeps running. To keep the data next time, set \
+         `data-dir`, or run `tombolo backup` first"
+    );
+}

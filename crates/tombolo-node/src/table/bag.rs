@@ -1,0 +1,169 @@
+//! Bags: any number of distinct objects under one key (rule 11).
+
+use super::RawTable;
+use super::read::RawRecord;
+use crate::clock::now;
+use crate::error::WriteError;
+use crate::receipt::Receipt;
+use std::borrow::Cow;
+use std::ops::{Bound, ControlFlow};
+use std::time::SystemTime;
+use tombolo_core::Kind;
+use tombolo_data::encoding::composite;
+
+impl RawTable {
+    /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
+    /// exists is still a write, so that a concurrent delete on another node does not remove it.
+    ///
+    /// If the policy names a second key (`last_version(FIELD,per=FIELD)`), objects that agree in
+    /// that field are versions of one object, and the bag keeps one of them. If one writer had seen
+    /// the other's version, the later write stays. If the writes were concurrent, the greater
+    /// version stays.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]; nothing is changed then.
+    pub fn insert_object(
+        &self,
+        key: &[u8],
+        object: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<Receipt, WriteError> {
+        self.must_be_bag()?;
+        self.check_encoding(key, object)?;
+        let (composite, value) = self.place(key, object);
+        self.put_record(&composite, value, expires)
+    }
+
+    /// Adds several objects in their order, with few acquisitions of the lock. If one cannot be
+    /// added, none is.
+    pub fn add_many<'o>(
+        &self,
+        objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
+        expires: Option<SystemTime>,
+    ) -> Result<Option<Receipt>, WriteError> {
+        self.must_be_bag()?;
+        let placed: Vec<_> = objects.map(|(key, object)| self.place(key, object)).collect();
+        let records: Vec<_> = placed.iter().map(|(key, value)| (&key[..], *value)).collect();
+        self.put_records(&records, expires)
+    }
+
+    /// Deletes one object of a bag. Returns `None`, and sends nothing, if the object is not there.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]; nothing is changed then.
+    pub fn remove_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
+        self.batch().remove_object(key, object).write()
+    }
+
+    /// Deletes all objects of a key that this node holds. Returns the receipt of the last delete.
+    pub(crate) fn remove_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
+        let composites = self.composites(key);
+        if composites.is_empty() {
+            return Ok(None);
+        }
+        self.put_strings(composites.iter().map(|composite| (&composite[..], None)), None)
+    }
+
+    /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their
+    /// second key. It takes no lock. Does nothing if the table is not a bag.
+    pub fn for_objects(&self, key: &[u8], mut see: impl FnMut(&[u8])) {
+        let second = self.has_second_key();
+        self.walk_key(key, |composite, value| {
+            if let Some((_, identity)) = composite::decode(composite) {
+                see(if second { value } else { identity });
+            }
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// Returns the size of an object's record in bytes, key and value together.
+    #[inline]
+    pub fn object_size(&self, key: &[u8], object: &[u8]) -> usize {
+        let (composite, value) = self.place(key, object);
+        composite.len() + value.len()
+    }
+
+    /// Returns the number of visible objects under the key of a bag.
+    #[inline]
+    pub fn count_objects(&self, key: &[u8]) -> usize {
+        let bag = tombolo_data::Records::bag(self.records(), &mut |_| true);
+        bag.and_then(|bag| bag.objects(key, now())).map_or(0, |objects| objects.count())
+    }
+
+    /// Returns the expiry of an object of a bag. `None` if the object is not there or does not
+    /// expire.
+    #[inline]
+    pub fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<SystemTime> {
+        let (composite, value) = self.place(key, object);
+        self.read(&composite, |held| held.filter(|held| held.value == value)?.expires)
+    }
+
+    /// True if the policy names a second key. Objects are then identified by that field, not by all
+    /// their bytes.
+    #[inline]
+    pub fn has_second_key(&self) -> bool {
+        self.judge().objects.0.is_some()
+    }
+
+    /// Returns the objects of a key of a bag.
+    pub fn objects(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        let mut objects = Vec::new();
+        self.for_objects(key, |object| objects.push(object.to_vec()));
+        objects
+    }
+
+    /// True if the key of a bag has the object.
+    pub fn contains_object(&self, key: &[u8], object: &[u8]) -> bool {
+        let (composite, value) = self.place(key, object);
+        self.kind() == Kind::Bag
+            && self.records().read(&composite, now, |entry| {
+                entry.is_some_and(|entry| entry.value == Some(value))
+            })
+    }
+
+    /// Splits a record of a bag, as [`scan`](RawTable::scan) shows it, into its key and its object.
+    /// Returns `None` if the table is not a bag.
+    pub fn object_at<'r>(
+        &self,
+        stored_key: &'r [u8],
+        record: RawRecord<'r>,
+    ) -> Option<(Cow<'r, [u8]>, &'r [u8])> {
+        if self.kind() != Kind::Bag {
+            return None;
+        }
+        let (key, identity) = composite::decode(stored_key)?;
+        Some((key, if self.has_second_key() { record.value } else { identity }))
+    }
+
+    /// Returns the composite key under which an object is kept, and the value that is stored there.
+    pub fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
+        self.judge().objects.place(key, object)
+    }
+
+    /// Returns the composite keys of all objects of a key, in order.
+    pub(crate) fn composites(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        let mut composites = Vec::new();
+        self.walk_key(key, |composite, _| {
+            composites.push(composite.to_vec());
+            ControlFlow::Continue(())
+        });
+        composites
+    }
+
+    /// Calls `see` with the composite key and the value of each object of a key, until `see`
+    /// returns `Break`.
+    fn walk_key(&self, key: &[u8], mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+        if self.kind() != Kind::Bag {
+            return;
+        }
+        let mut prefix = Vec::with_capacity(key.len() + 2);
+        composite::prefix(&mut prefix, key);
+        let upper = composite::upper(&prefix);
+        let to = upper.as_ref().map(Vec::as_slice);
+        self.in_order(Bound::Included(&prefix), to, false, |composite, record| {
+            see(composite, record.value)
+        });
+    }
+}

@@ -1,0 +1,404 @@
+//! The conflict ledger, and the operations that resolve a conflict or undo a merge.
+
+use super::RawTable;
+use super::write::WriteRequest;
+use crate::callback::policy::common_expiry;
+use crate::clock::moment;
+use crate::encoding::field::Scalar;
+use crate::error::WriteError;
+use crate::receipt::{Ack, Acked};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
+use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
+use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
+
+/// Bytes of values at which a list of unresolved keys ends. They are copied under the table's lock.
+const UNDECIDED_BYTES: usize = 16 << 20;
+
+/// Decision about a key in conflict, for [`RawTable::resolve`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Choice<'a> {
+    /// Keep the sibling with this dot; see [`KeyEvent::dot`].
+    Take(&'a str),
+    /// Write this value. It gets the latest expiry of the values that it replaces, or none if one
+    /// of them has none.
+    Value(&'a [u8]),
+    /// Delete the key.
+    Delete,
+}
+
+/// An error from `Table::resolve` or `Table::undo`.
+/// Nothing was changed, unless it contains a [`WriteError`] for which [`WriteError::is_undone`] is
+/// false.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ResolveError {
+    /// None of the key's conflicting values comes from the write with the given id.
+    #[error("no value of the key comes from the write {wanted:?}: {}", writes(known))]
+    NoSibling {
+        /// The id of the write that was requested.
+        wanted: String,
+        /// The ids of the writes whose values the key has.
+        known: Vec<String>,
+    },
+    /// The conflict log has no entry with this id. Old entries are dropped when the log is full.
+    #[error(
+        "the conflict log of table {table:?} has no entry {id:?}; older entries are dropped when \
+         the log is full"
+    )]
+    NoEntry {
+        /// Name of the table.
+        table: String,
+        /// The id of the requested entry.
+        id: String,
+    },
+    /// The merge left the conflict unresolved, so there is nothing to undo. Use
+    /// `Table::resolve` instead.
+    #[error("key {0:?} has no resolution that could be undone; resolve it instead")]
+    NothingDecided(String),
+    /// The key was written after the merge, and undoing the merge would overwrite that write.
+    #[error(
+        "key {0:?} was written after the conflict, and undoing the resolution would overwrite \
+         that write; resolve the key with a value instead"
+    )]
+    Changed(String),
+    /// The key's values changed after they were read. Read them again, and retry.
+    #[error(
+        "the values of key {0:?} have changed meanwhile; read its siblings, and resolve it again"
+    )]
+    OtherSiblings(String),
+    /// The key does not exist.
+    #[error("key {0:?} does not exist, so there is no conflict to resolve; nothing was changed")]
+    Nothing(String),
+    /// The write has a TTL or a lease. These cannot be set while resolving a conflict.
+    #[error(
+        "a resolution keeps the expiry and the owner of its values; change them with a separate \
+         write"
+    )]
+    Options,
+    /// The write failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+fn writes(known: &[String]) -> String {
+    if known.is_empty() {
+        return "it does not exist".to_owned();
+    }
+    format!("its values come from {}", known.join(", "))
+}
+
+/// Returns false if two islands gave a member the same value, and only its position has lost, or
+/// if both have read with one group of a stream.
+fn has_lost(conflict: &CoreConflict) -> bool {
+    let subject = Subject::of(&conflict.key);
+    if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
+        return false;
+    }
+    let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {
+        return true;
+    };
+    let is_moved = |lost: &[u8]| lost != kept && subject.value(lost) == subject.value(kept);
+    let mut lost = conflict.lost.iter().map(|lost| lost.value.as_deref());
+    conflict.lost.is_empty() || !lost.all(|lost| lost.is_some_and(is_moved))
+}
+
+/// Names of all members, by incarnation.
+struct Writers<'t> {
+    names: BTreeMap<Incarnation, String>,
+    table: &'t RawTable,
+}
+
+impl Writers<'_> {
+    fn dot(&self, entry: &Entry) -> String {
+        self.name(entry.dot)
+    }
+
+    fn name(&self, Dot { origin, seq }: Dot) -> String {
+        match self.names.get(&origin) {
+            // Each process of a node counts its writes from 1.
+            Some(node) => format!("{node}:{seq}@{:08x}", origin.0 >> 32),
+            None => format!("{:016x}:{seq}", origin.0),
+        }
+    }
+
+    fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
+        let subject = Subject::of(record);
+        let value = entry.value.as_deref().map(|value| subject.value(value));
+        let fields = value
+            .and_then(|value| StreamEntry::of(subject, value))
+            .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
+        let value = fields.as_deref().or(value);
+        let offset = self.table.clock_offset();
+        KeyEvent {
+            dot: self.dot(entry),
+            written: offset.shown(entry.as_ref().original().stamp.millis()),
+            value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
+            value: value.map(<[u8]>::to_vec),
+            expires: entry.expires.map(|at| offset.shown(at)),
+            outcome: entry.mark.outcome,
+        }
+    }
+}
+
+impl RawTable {
+    /// Returns the ledger of this node, oldest entry first: the values that merges discarded, and
+    /// the keys that they could not decide.
+    pub fn conflicts(&self) -> Vec<Conflict> {
+        // Get the names before locking a table: the lock order puts the node's lock first.
+        let writers = self.writers();
+        let mut all: Vec<Conflict> = self.with(|machine| {
+            let lost = machine.ledger().iter().filter(|conflict| has_lost(conflict));
+            lost.map(|conflict| self.shown(conflict, &writers)).collect()
+        });
+        all.sort_by_key(|conflict| conflict.at);
+        all
+    }
+
+    /// Returns at most `most` of the keys that the policy leaves unresolved. They wait for a write
+    /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
+    pub fn unresolved(&self, most: usize) -> Vec<Unresolved> {
+        self.unresolved_among(&self.unresolved_keys(&[], most))
+    }
+
+    /// Returns at most `most` unresolved keys in ascending order, starting at the key `from`.
+    pub fn unresolved_keys(&self, from: &[u8], most: usize) -> Vec<Box<[u8]>> {
+        let unresolved = self.peek(|machine| machine.unresolved(from, most));
+        unresolved.into_iter().map(|open| open.key).collect()
+    }
+
+    /// Returns the details of those `keys` that are still unresolved. The list ends with the key at
+    /// which it has 16 MiB of values.
+    pub fn unresolved_among(&self, keys: &[Box<[u8]>]) -> Vec<Unresolved> {
+        let writers = self.writers();
+        let mut all: Vec<Unresolved> = Vec::new();
+        let mut bytes = 0;
+        self.with(|machine| {
+            for open in keys.iter().filter_map(|key| machine.unresolved_key(key)) {
+                if bytes >= UNDECIDED_BYTES {
+                    return;
+                }
+                let siblings = machine.visible(&open.key, self.now());
+                bytes += siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
+                all.push(Unresolved {
+                    table: self.name().to_owned(),
+                    key_text: self.key_text(&open.key),
+                    since: moment(open.since),
+                    cause: open.cause.into(),
+                    siblings: siblings.iter().map(|it| writers.event(&open.key, it)).collect(),
+                    key: open.key.into(),
+                });
+            }
+        });
+        all
+    }
+
+    /// Returns the visible values of a key, newest last. There are several if they were written
+    /// concurrently.
+    pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
+        let writers = self.writers();
+        let entries = self.with(|machine| machine.visible(key, self.now()));
+        entries.iter().map(|entry| writers.event(key, entry)).collect()
+    }
+
+    /// Returns size and counters of the conflict ledger.
+    pub fn ledger(&self) -> ConflictLogStatus {
+        self.with(|machine| ledger_status(machine))
+    }
+
+    /// Resolves a key with an ordinary write. The write replaces all values of the key that this
+    /// node sees, and ends the alarm on every node. A sibling that is kept keeps its owner; see
+    /// [`OwnerDown`](crate::OwnerDown).
+    ///
+    /// With `seen`, the [dots](KeyEvent::dot) of the siblings that the decision was made for, the
+    /// leader writes only if the key has exactly these. So one of several rivals succeeds.
+    ///
+    /// # Errors
+    ///
+    /// [`ResolveError`], which says whether the write was made.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
+    pub async fn resolve(
+        &self,
+        key: &[u8],
+        choice: Choice<'_>,
+        seen: Option<&[&str]>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, ResolveError> {
+        let writers = self.writers();
+        let check = || {
+            let Some(seen) = seen else { return Ok(()) };
+            let held = self.records().siblings(key, self.now());
+            let held: BTreeSet<_> = held.iter().map(|it| writers.name(it.entry().dot)).collect();
+            let is_same = held == seen.iter().map(|dot| (*dot).to_owned()).collect();
+            if is_same { Ok(()) } else { Err(ResolveError::OtherSiblings(self.key_text(key))) }
+        };
+        let order = if seen.is_some() { Order::Leader } else { Order::Table };
+        if seen.is_some() && check().is_err() {
+            // The caller may have seen them on a node that is ahead of this one.
+            let read = |at: &mut Transaction<'_>| {
+                stored::depend_on(at, key);
+                check()
+            };
+            self.submit(WriteRequest::optimistic(read), ack, timeout).await?;
+        }
+        let siblings = self.peek(|machine| machine.visible(key, self.now()));
+        let (value, chosen) = match choice {
+            Choice::Value(value) => {
+                // In a bag the key of a record identifies its object, so another value would not
+                // match it.
+                self.must_not_be_bag()?;
+                self.check_encoding(key, value)?;
+                (Some(value), None)
+            }
+            Choice::Delete if siblings.is_empty() => {
+                return Err(ResolveError::Nothing(self.key_text(key)));
+            }
+            Choice::Delete => (None, None),
+            Choice::Take(dot) => {
+                check()?;
+                let Some(entry) = siblings.iter().find(|it| writers.dot(it) == dot) else {
+                    let known = siblings.iter().map(|entry| writers.dot(entry)).collect();
+                    return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
+                };
+                (entry.value.as_deref(), Some(entry))
+            }
+        };
+        self.rewrite(key, value, chosen, (order, check), ack, timeout).await
+    }
+
+    /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of
+    /// `original`, if there is one.
+    async fn rewrite(
+        &self,
+        record: &[u8],
+        value: Option<&[u8]>,
+        original: Option<&Entry>,
+        (order, check): (Order, impl Fn() -> Result<(), ResolveError>),
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, ResolveError> {
+        let expires = || match original {
+            Some(entry) => entry.expires,
+            None => {
+                let replaced = self.records().siblings(record, self.now());
+                common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
+            }
+        };
+        // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
+        let owner = original.and_then(|entry| self.peek(|machine| machine.owner_of_copy(entry)));
+        let write = |transaction: &mut Transaction<'_>| {
+            stored::rewrite(transaction, record, value, expires, owner)
+                .map_err(WriteError::from)?;
+            check()
+        };
+        Ok(self.submit(WriteRequest::closure(order, write), ack, timeout).await?.acknowledged()?.0)
+    }
+
+    /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
+    /// merge discarded. If the newest discarded event was a delete, it deletes the key again.
+    ///
+    /// # Errors
+    ///
+    /// [`ResolveError`], which says whether the write was made.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
+    pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
+        let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
+        let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
+        let conflict = self.with(|machine| machine.ledger().find(number ^ self.id().0).cloned());
+        let conflict = conflict.ok_or_else(missing)?;
+        if conflict.outcome == Outcome::Unresolved {
+            return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
+        }
+        let key = &conflict.key;
+        // Only the values that the merge itself left may be replaced.
+        let is_unchanged = || {
+            let held = self.records().siblings(key, self.now());
+            let kept = conflict.kept.iter().map(|entry| entry.dot);
+            let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
+            if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
+        };
+        let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().recency());
+        let value = newest.and_then(|entry| entry.value.as_deref());
+        self.rewrite(key, value, newest, (Order::Table, is_unchanged), ack, timeout).await
+    }
+
+    fn writers(&self) -> Writers<'_> {
+        let node = self.engine().driver().lock();
+        let members = node.members();
+        let all = std::iter::once(members.me()).chain(members.others());
+        let named = all.map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
+        Writers { names: named.collect(), table: self }
+    }
+
+    fn shown(&self, conflict: &CoreConflict, writers: &Writers<'_>) -> Conflict {
+        Conflict {
+            // Ids derive from dots, and every table counts its dots from 1. The table's id
+            // makes them unique on the node.
+            id: format!("{:016x}", conflict.id ^ self.id().0),
+            at: moment(conflict.at),
+            table: self.name().to_owned(),
+            key: conflict.key.to_vec(),
+            key_text: self.key_text(&conflict.key),
+            policy: conflict.policy.to_string(),
+            outcome: conflict.outcome,
+            kept: conflict.kept.as_ref().map(|entry| writers.event(&conflict.key, entry)),
+            lost: conflict.lost.iter().map(|entry| writers.event(&conflict.key, entry)).collect(),
+            settled: conflict.settled.map(moment),
+        }
+    }
+
+    /// Returns a key as readable text. The text includes a bag's object or second key, or the name
+    /// of a collection's member.
+    pub fn key_text(&self, key: &[u8]) -> String {
+        let subject = Subject::of(key);
+        if let Some(StreamPart::Entry(id)) = subject.stream_part() {
+            return format!("{} {id}", text(subject.key));
+        }
+        match subject.aspect {
+            Aspect::String => {}
+            Aspect::Lifetime | Aspect::Cleared => return text(subject.key),
+            Aspect::Member(_, name) | Aspect::Increments(_, name) => {
+                return format!("{} {}", text(subject.key), text(name));
+            }
+        }
+        match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
+            Some((key, identity)) if self.has_second_key() => {
+                // A value without the field is identified by a 0 byte and its own bytes.
+                let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);
+                let secondary_key = Scalar::show_bytes(identity).unwrap_or_else(value);
+                format!("{} {secondary_key}", self.show_key(&key))
+            }
+            Some((key, identity)) => {
+                format!("{} {}", self.show_key(&key), self.show_value(identity, usize::MAX))
+            }
+            None => self.show_key(key),
+        }
+    }
+}
+
+pub(crate) fn ledger_status<S: tombolo_core::Store>(
+    machine: &tombolo_core::Table<S>,
+) -> ConflictLogStatus {
+    let ledger = machine.ledger();
+    let (bytes, limit) = ledger.bytes();
+    ConflictLogStatus {
+        noted: ledger.noted(),
+        kept: ledger.len(),
+        dropped: ledger.dropped(),
+        bytes,
+        limit,
+        unresolved: machine.alarms(),
+    }
+}
+
+fn text(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
+}

@@ -1,0 +1,739 @@
+//! A table and its peers: their ops, and their copies of its writes.
+
+use super::state::Machine;
+use super::{RawTable, Value};
+use crate::blocking::give_way;
+use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::transport::FlushClaim;
+use crate::transport::link::Link;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+use tombolo_core::{
+    Arrival, Cursor, Incarnation, Kind, Message, OpRef, Store, Table, TableId, VersionVector,
+    fingerprint_of, part_of,
+};
+use tombolo_data::encoding::composite;
+use tombolo_platform::timer::{self, sleep};
+use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
+use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
+
+impl RawTable {
+    /// Number of a peer's records that are applied under one hold of the lock. Only a single
+    /// transaction may have more.
+    pub(crate) const RECORDS_PER_HOLD: usize = 64;
+
+    /// Applies `transactions` of `origin` that the peer `from` has sent, and passes them on if that
+    /// is due. Readers see all of a transaction or nothing. Returns [`Arrival::InOrder`] only if
+    /// every transaction followed the one before it.
+    ///
+    /// All of that happens under one hold of the lock, so the caller passes at most
+    /// [`Self::RECORDS_PER_HOLD`] records, or one transaction.
+    pub(crate) fn take_in(
+        &self,
+        (origin, from): (Incarnation, Incarnation),
+        transactions: &[&[OpRef<'_>]],
+    ) -> Arrival {
+        // Load the records into the CPU cache first, all at once and without the lock. This makes
+        // the time under the lock a third shorter. More records would displace each other.
+        let records = transactions.iter().copied().flatten();
+        self.records().touch(records.take(Self::RECORDS_PER_HOLD).map(|record| record.key));
+        let mut writes = 0;
+        let mut bytes = 0;
+        for record in transactions.iter().filter(|records| records.len() > 1).copied().flatten() {
+            writes += 1;
+            bytes += record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
+        }
+        self.hold(writes, bytes, || {
+            // Within the hold, or the node machine would wait for these steps with its lock held.
+            if writes > 0 && !self.records().collections().is_empty() {
+                let make_room = |done: usize| {
+                    self.peek(|table| {
+                        table.make_room_for_ops(from, Self::RECORDS_PER_HOLD.min(writes - done))
+                    })
+                };
+                _ = (0..writes).step_by(Self::RECORDS_PER_HOLD).all(make_room);
+            }
+            self.lock_and_apply((origin, from), transactions)
+        })
+    }
+
+    fn lock_and_apply(
+        &self,
+        (origin, from): (Incarnation, Incarnation),
+        transactions: &[&[OpRef<'_>]],
+    ) -> Arrival {
+        let mut machine = self.state.machine.lock();
+        self.set_clock(machine.table_mut());
+        let mut worst = Arrival::InOrder;
+        let mut passed = Vec::new();
+        for records in transactions {
+            // The resolution of a conflict is a commit of its own.
+            if records[0].entry.mark.outcome {
+                self.state.declared.judging().yield_to_peer();
+            }
+            let (arrival, is_passed) = machine.take_in((origin, from), records);
+            passed.extend(is_passed.then_some(*records));
+            if arrival != Arrival::InOrder {
+                worst = arrival;
+            }
+        }
+        if !passed.is_empty() {
+            machine.pass_on((origin, from), &passed);
+            self.mesh().schedule_flush();
+        }
+        worst
+    }
+
+    /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they
+    /// start.
+    pub(crate) fn attach(&self, link: &Arc<Link>) {
+        let mut machine = self.state.machine.lock();
+        link.send(&Message::Attach { table: self.id(), seq: machine.attach(link) });
+        self.acks().forget_confirmed();
+    }
+
+    /// Resumes the ops on a link whose queue has dropped some of them. Tells the peer where the ops
+    /// continue, and repeats the last acknowledgement.
+    pub(crate) fn resume(&self, link: &Arc<Link>) {
+        let mut machine = self.state.machine.lock();
+        if machine.table().is_attached(link.incarnation) {
+            // The ops in between were dropped with the queue. The peer sees the gap, and asks for a
+            // sync.
+            let seq = machine.table_mut().resume();
+            link.send(&Message::Attach { table: self.id(), seq });
+            if let Some(seq) = machine.table_mut().ack_for(link.incarnation) {
+                link.send(&Message::Ack { table: self.id(), seq });
+            }
+        }
+    }
+
+    /// Takes in the acknowledgement by `peer` of this node's ops up to `seq`.
+    pub(crate) fn on_ack(&self, peer: Incarnation, seq: u64) {
+        self.with(|table| table.on_ack(peer, seq));
+    }
+
+    /// Returns true if every member is known to have a write (rule 6).
+    pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
+        self.state.machine.lock().table().stable(receipt.origin) >= receipt.seq
+    }
+
+    /// Does [`RawTable::acked_by`] for a write whose wait has just ended. Of the writers that one
+    /// acknowledgement has released, only the first takes the table's lock.
+    #[inline]
+    pub(crate) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
+        if receipt.origin != self.me() {
+            return self.acked_by(receipt);
+        }
+        let acks = self.acks();
+        if let Some(names) = acks.confirmed_by(receipt.seq) {
+            return names;
+        }
+        let last = self.receipt(acks.acked());
+        if last.seq > receipt.seq {
+            let machine = self.state.machine.lock();
+            if let Some(names) = all_peers_if_they_have(&machine, last) {
+                acks.confirm(last.seq, Arc::clone(&names));
+                return names;
+            }
+        }
+        self.acked_by(receipt)
+    }
+
+    /// Returns the names of the linked peers that are known to have a write.
+    pub(crate) fn acked_by(&self, receipt: Receipt) -> Arc<[String]> {
+        if let Some(names) = all_peers_if_they_have(&self.state.machine.lock(), receipt) {
+            return names;
+        }
+        let copies = self.copies(receipt).into_iter();
+        copies.filter(|(_, has)| *has).map(|(name, _)| name).collect()
+    }
+
+    /// Returns true if every linked peer that writers wait for is known to have a write.
+    pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
+        let machine = self.state.machine.lock();
+        let table = machine.table();
+        let peers = table.contacts().map(|(peer, _)| peer);
+        let mut awaited = peers.filter(|peer| table.is_awaited(*peer));
+        awaited.all(|peer| table.peer_has(peer, receipt.dot()))
+    }
+
+    /// Returns true if some linked peer has not acknowledged all writes of this node.
+    pub(crate) fn is_ahead(&self) -> bool {
+        let machine = self.state.machine.lock();
+        let written = machine.table().last_written();
+        machine.table().contacts().any(|(_, contact)| contact.acked() < written)
+    }
+
+    /// Returns the names of the linked peers, each with true if the peer is known to have a write.
+    pub(crate) fn copies(&self, receipt: Receipt) -> Vec<(String, bool)> {
+        let machine = self.state.machine.lock();
+        let table = machine.table();
+        let has = |link: &Arc<Link>| table.peer_has(link.incarnation, receipt.dot());
+        machine.peers().links().iter().map(|link| (link.peer.name.clone(), has(link))).collect()
+    }
+}
+
+/// Returns the names of all linked peers, if each is known to have a write.
+fn all_peers_if_they_have(machine: &Machine, receipt: Receipt) -> Option<Arc<[String]>> {
+    let table = machine.table();
+    let all_have = table.contacts().all(|(peer, _)| table.peer_has(peer, receipt.dot()));
+    all_have.then(|| machine.peers().names())
+}
+
+// MERGED: Waiting for the acknowledgements of a write.
+
+/// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
+/// in each turn.
+const LOCAL_WORK: usize = 16;
+
+impl RawTable {
+    /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
+    /// to the table. A timeout of 200 ms or more may be exceeded by up to 100
+    /// ms, because the clock is only read once the wait has lasted for some time.
+    ///
+    /// # Errors
+    ///
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
+    /// on replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn acknowledged(
+        &self,
+        receipt: Receipt,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        // A writer that never waits would keep the other tasks of its thread from running: other
+        // writers, and perhaps the node's links. So it yields after eight writes.
+        let work = if ack == Ack::Local { LOCAL_WORK } else { 1 };
+        for _ in 0..work {
+            tokio::task::coop::consume_budget().await;
+        }
+        // The receipt of a strict table is given only once a majority has the write.
+        if ack == Ack::Local || self.is_strict() {
+            self.mesh().pace(self.id()).await;
+            return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
+        }
+        let is_acknowledged = Acknowledged::new(self, receipt, ack, timeout).await;
+        self.mesh().delegation().wake_others();
+        if is_acknowledged {
+            return Ok(Acked { by: self.just_acked_by(receipt), receipt: Some(receipt) });
+        }
+        let (by, missing): (Vec<_>, Vec<_>) =
+            self.copies(receipt).into_iter().partition(|(_, has)| *has);
+        let names = |peers: Vec<(String, bool)>| peers.into_iter().map(|(name, _)| name).collect();
+        Err(AckTimeout {
+            wanted: ack,
+            by: names(by),
+            missing: names(missing),
+            ended: self.mesh().has_ended(),
+            receipt: Some(receipt),
+        })
+    }
+
+    /// Claims the next flush for a writer that is about to write, and then to wait for `ack`. Pass
+    /// the claim to [`RawTable::all_acknowledged`]. `mesh/delegation.rs` explains the purpose.
+    #[inline]
+    pub fn claim_flush(&self, ack: Ack) -> Option<FlushClaim<'_>> {
+        // A writer that waits for nobody would pay for the system calls that the node can make.
+        if ack == Ack::Local { None } else { self.mesh().claim_flush() }
+    }
+
+    /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
+    pub async fn all_acknowledged(
+        &self,
+        last: Option<Receipt>,
+        claim: Option<FlushClaim<'_>>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        let Some(receipt) = last else { return Ok(Acked::default()) };
+        if let Some(claim) = claim.filter(|_| !self.state.acks.is_alone(receipt.seq)) {
+            claim.flush_with_others().await;
+        }
+        self.acknowledged(receipt, ack, timeout).await
+    }
+
+    /// Returns the names of the peers that are known to have a write.
+    pub fn acknowledged_by(&self, receipt: Receipt) -> Vec<String> {
+        self.acked_by(receipt).to_vec()
+    }
+}
+
+/// Timeout below which the timer is set at once.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Future that resolves to true once enough nodes have the write. It resolves to false after the
+/// timeout, or if the node has ended before.
+struct Acknowledged<'a> {
+    table: &'a RawTable,
+    receipt: Receipt,
+    ack: Ack,
+    polled: bool,
+    timeout: Duration,
+    /// Timer of the timeout. Most writes are acknowledged within microseconds, and a timer costs
+    /// more than the write. So it is set only if the wait lasts (`Waiters::nudge`), and a long
+    /// timeout ends up to 100 ms late.
+    timer: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>>,
+}
+
+impl<'a> Acknowledged<'a> {
+    fn new(table: &'a RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Self {
+        Acknowledged { table, receipt, ack, polled: false, timeout, timer: None }
+    }
+
+    fn set_timer(&mut self) {
+        let mesh = self.table.mesh();
+        let timeout = sleep(self.timeout);
+        self.timer = Some(Box::pin(async move {
+            timeout.await;
+            mesh.overdue(Instant::now()).await;
+        }));
+    }
+
+    fn outcome(&self) -> Option<bool> {
+        let satisfied = self.is_satisfied();
+        (satisfied || self.table.mesh().has_ended()).then_some(satisfied)
+    }
+
+    fn is_ours(&self) -> bool {
+        self.receipt.origin == self.table.me()
+    }
+
+    fn is_satisfied(&self) -> bool {
+        match self.ack {
+            Ack::Local => true,
+            Ack::All if self.is_ours() => self.table.acks().acked() >= self.receipt.seq,
+            Ack::All => self.table.all_have(self.receipt),
+            Ack::Stable => self.table.is_stable(self.receipt),
+            Ack::Count(count) => {
+                let copies = self.table.copies(self.receipt);
+                // The 1 stands for this node.
+                1 + copies.iter().filter(|(_, has)| *has).count() >= count
+            }
+        }
+    }
+}
+
+impl Future for Acknowledged<'_> {
+    type Output = bool;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<bool> {
+        if let Some(outcome) = self.outcome() {
+            return Poll::Ready(outcome);
+        }
+        if !std::mem::replace(&mut self.polled, true) {
+            if self.timeout < SHORT_TIMEOUT {
+                self.set_timer();
+            }
+            if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
+                // No other writer would share the flush.
+                self.table.mesh().flush();
+            }
+        } else if self.timer.is_none() {
+            // A second poll means that the wait is long, or that only some peers have acknowledged.
+            // Set the timer now.
+            self.set_timer();
+        }
+        if let Some(timer) = &mut self.timer
+            && timer.as_mut().poll(context).is_ready()
+        {
+            return Poll::Ready(false);
+        }
+        let is_for_all = self.ack == Ack::All && self.is_ours();
+        let is_timed = self.timer.is_some();
+        let crowd =
+            self.table.state.acks.register(self.receipt.seq, is_for_all, context.waker(), is_timed);
+        self.table.mesh().batching().note(crowd);
+        // The acknowledgement may have come between the first check and the registration.
+        self.outcome().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+// MERGED: Age of a table's local copy.
+
+/// An error from `Table::fresh_within`: the local copy may be older
+/// than the caller allows. Retry later, or read anyway if stale data is acceptable.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("this node cannot confirm that its data is at most {} ms old: \
+         {freshness}", .bound.as_millis())]
+#[non_exhaustive]
+pub struct Stale {
+    /// Maximum age that the caller allowed.
+    pub bound: Duration,
+    /// Upper bounds on the actual age of the copy.
+    pub freshness: Freshness,
+}
+
+impl RawTable {
+    /// Returns upper bounds on the age of this node's copy of the table. It briefly locks the node
+    /// and the table, so do not call it for every read. The age of a strict table is not known:
+    /// use [`RawTable::barrier`].
+    pub fn freshness(&self) -> Freshness {
+        let engine = self.engine();
+        engine.membership().watch_freshness(
+            engine.driver(),
+            engine.links(),
+            std::slice::from_ref(self),
+        )
+    }
+
+    /// Returns `Ok` if this node's copy is known to have everything that any member had written
+    /// `bound` ago. A subsequent read sees at least those writes.
+    ///
+    /// A member that is down counts, because it may be alive on the other side of a split, until it
+    /// says goodbye or a newer process of its name comes. Where that is too strict, compare with
+    /// [`Freshness::reachable`]. In a healthy cluster, a bound below 300 ms is missed now and then,
+    /// and one below 1.3 s may be missed by the first call in 10 s. In an idle cluster of more than
+    /// nine nodes, that call may miss a bound of many seconds: see [`Freshness`].
+    ///
+    /// # Errors
+    ///
+    /// [`Stale`], with the upper bound on the age of the copy.
+    pub fn fresh_within(&self, bound: Duration) -> Result<(), Stale> {
+        let freshness = self.freshness();
+        let is_fresh = freshness.age().is_some_and(|age| age <= bound);
+        if is_fresh { Ok(()) } else { Err(Stale { bound, freshness }) }
+    }
+}
+
+// MERGED: Comparison of a table between nodes: convergence, and the keys that differ.
+
+/// State of a table at one moment, for comparison with other nodes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Digest {
+    /// Number of writes applied from each process, as pairs of process id and count.
+    pub seen: Vec<(u64, u64)>,
+    /// Sum of hashes over all live records: dot, key, value and expiry of each.
+    pub fingerprint: u64,
+    /// Fingerprint of each part of the keys. Records that expire before the moment given to
+    /// [`RawTable::digest`] are left out.
+    pub parts: Vec<u64>,
+    /// True if nothing was written while `parts` was computed. Otherwise `parts` may mix several
+    /// states of the table.
+    pub at_rest: bool,
+}
+
+impl Digest {
+    /// Number of parts in a digest.
+    pub const PARTS: u32 = 256;
+}
+
+impl RawTable {
+    /// Compares this table with that of every other member, by the last report of each.
+    ///
+    /// For a strict table it compares the positions in the log, which all strict tables share.
+    pub fn converged(&self) -> Convergence {
+        let others = self.engine().driver().other_members();
+        let start = |(_, node): &(Incarnation, String)| {
+            let node = node.clone();
+            NodeConvergence { node, known: true, lacks: 0, ahead: 0, differs: false }
+        };
+        let mut members: Vec<NodeConvergence> = others.iter().map(start).collect();
+        if self.is_strict() {
+            let group = self.node().strict.status().unwrap_or_default();
+            // Before its group is founded, the table is empty on all nodes.
+            for standing in members.iter_mut().filter(|_| group.bootstrapped) {
+                stand_in_log(&group, &self.engine().me().name, standing);
+            }
+        } else {
+            self.with(|table| {
+                let seen = table.seen();
+                for ((peer, _), standing) in others.iter().zip(&mut members) {
+                    stand(table, &seen, *peer, standing);
+                }
+            });
+        }
+        let equal = |member: &NodeConvergence| {
+            member.known && member.lacks == 0 && member.ahead == 0 && !member.differs
+        };
+        Convergence { converged: members.iter().all(equal), nodes: members }
+    }
+
+    /// Returns a digest of the table in 256 parts. It walks the whole table, and releases the lock
+    /// after each short step.
+    ///
+    /// Records that expire before `lasting` are left out of the parts. Nodes sweep expired records
+    /// at different times, so compare parts only for a moment in the future. `UNIX_EPOCH` leaves
+    /// nothing out.
+    pub fn digest(&self, lasting: SystemTime) -> Digest {
+        let before = self.state();
+        let mut parts = vec![0u64; Digest::PARTS as usize];
+        self.walk(lasting, |key, print| {
+            let part = &mut parts[part_of(key, Digest::PARTS) as usize];
+            *part = part.wrapping_add(print);
+        });
+        let after = self.state();
+        // Equal version vectors mean that no write happened during the walk.
+        let at_rest = before.0 == after.0;
+        let (seen, fingerprint) = after;
+        Digest { seen, fingerprint, parts, at_rest }
+    }
+
+    /// Returns the keys of one part of a digest in their order, each with the fingerprint of its
+    /// values. See [`RawTable::digest`] for `lasting`.
+    pub fn digest_part(&self, part: u32, lasting: SystemTime) -> Vec<(Vec<u8>, u64)> {
+        let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+        self.walk(lasting, |key, print| {
+            if part_of(key, Digest::PARTS) == part {
+                let sum = keys.entry(key.to_vec()).or_default();
+                *sum = sum.wrapping_add(print);
+            }
+        });
+        keys.into_iter().collect()
+    }
+
+    /// Returns the number of writes taken in from each process, and the fingerprint of the table.
+    fn state(&self) -> (Vec<(u64, u64)>, u64) {
+        self.with(|table| {
+            let seen = table.seen().iter().map(|(origin, seq)| (origin.0, seq)).collect();
+            (seen, table.fingerprint())
+        })
+    }
+
+    /// Calls `see` with the key and fingerprint of every live value that does not expire before
+    /// `lasting`. Hidden values are included.
+    fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
+        let lasting = self.clock_offset().stored(lasting);
+        let mut next = Some(Cursor::START);
+        while let Some(from) = next {
+            next = self.peek(|table| {
+                table.store().walk(&from, &mut |key, entry| {
+                    let lasts = entry.expires.is_none_or(|at| at >= lasting);
+                    if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
+                        see(key, print);
+                    }
+                })
+            });
+            // The table may be large: let other threads run between two steps.
+            std::thread::yield_now();
+        }
+    }
+}
+
+/// Compares the table with the copy of `peer`, and stores the result in `standing`.
+fn stand<S: Store>(
+    table: &Table<S>,
+    seen: &VersionVector,
+    peer: Incarnation,
+    standing: &mut NodeConvergence,
+) {
+    let Some((theirs, fingerprint)) = table.reported(peer) else {
+        standing.known = false;
+        return;
+    };
+    let beyond = |one: &VersionVector, other: &VersionVector| {
+        let missing = one.iter().map(|(origin, seq)| seq.saturating_sub(other.reach(origin)));
+        missing.fold(0, u64::saturating_add)
+    };
+    let lacks = beyond(seen, &theirs);
+    let ahead = beyond(&theirs, seen);
+    // Only replicas that have seen the same writes must have equal fingerprints.
+    standing.differs = lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
+    standing.lacks = lacks;
+    standing.ahead = ahead;
+}
+
+/// Compares the position of a member in the log of the strict tables with that of the node `me`.
+fn stand_in_log(group: &StrictStatus, me: &str, standing: &mut NodeConvergence) {
+    let lag = |name: &str| group.nodes.iter().find(|it| it.name == name && it.up)?.lag;
+    let Some((ours, theirs)) = lag(me).zip(lag(&standing.node)) else {
+        standing.known = false;
+        return;
+    };
+    standing.lacks = theirs.saturating_sub(ours);
+    standing.ahead = ours.saturating_sub(theirs);
+}
+
+// MERGED: Another node's copy of a table, read over the link part by part.
+
+/// Number of this node's own records that are copied before other tasks get a turn.
+const COPIED: usize = 1_024;
+
+/// An error from `Table::remote_dump`. It is safe to retry.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DumpError {
+    /// No node with this name is connected: it is down, or does not exist. Wait until it
+    /// reconnects, or use another node.
+    #[error("no node called {node:?} is linked; the linked nodes are {linked:?}")]
+    NotLinked {
+        /// The name of the node whose copy was requested.
+        node: String,
+        /// The names of the connected nodes.
+        linked: Vec<String>,
+    },
+    /// The node is connected, but does not have the table yet, because the table was just created.
+    /// Retry shortly.
+    #[error("node {node:?} does not have the table {table:?} yet; try again shortly")]
+    UnknownTable {
+        /// The name of the node whose copy was requested.
+        node: String,
+        /// Name of the table.
+        table: String,
+    },
+    /// The connection closed before all records had arrived. The partial result is discarded.
+    #[error(
+        "the link to {node:?} broke before everything was read; try again once the node is linked"
+    )]
+    Lost {
+        /// The name of the node whose copy was requested.
+        node: String,
+    },
+    /// The next part of the records did not arrive in time. The partial result is discarded. A
+    /// timeout of zero always gives this error.
+    #[error("node {node:?} did not send the next part in time; try again with a longer timeout")]
+    Timeout {
+        /// The name of the node whose copy was requested.
+        node: String,
+    },
+    /// A record does not match the types that the table was opened with.
+    #[error(transparent)]
+    Decode(#[from] crate::encoding::error::DecodeError),
+}
+
+impl RawTable {
+    /// Returns every record of the table as readers on the linked node `node` see it: keys and
+    /// values, or keys and objects of a bag. With this node's own name it returns the local copy.
+    ///
+    /// A record that exists during the whole call is returned exactly once. The copy is read in
+    /// parts of 256 KiB. `timeout` is the limit for each part, not for the whole call; zero is
+    /// always too short for another node. All records are held in memory until the call returns.
+    ///
+    /// # Errors
+    ///
+    /// [`DumpError`]; each variant says what to do.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
+    /// # use tombolo_node::{Ack, TableConfig, Node};
+    /// let any = "127.0.0.1:0".parse()?;
+    /// let a = Node::builder().name("a").listen(any).start().await?;
+    /// let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
+    /// let pages = b.raw_table_with("pages", TableConfig::default()).await?;
+    /// let receipt = pages.insert(b"/", b"<h1>", None)?;
+    /// pages.acknowledged(receipt, Ack::All, Duration::from_secs(5)).await?;
+    /// let of_a = pages.remote_dump("a", Duration::from_secs(5)).await?;
+    /// assert_eq!((&of_a[0].0[..], &*of_a[0].1), (&b"/"[..], &b"<h1>"[..]));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn remote_dump(
+        &self,
+        node: &str,
+        timeout: Duration,
+    ) -> Result<Vec<(Vec<u8>, Value)>, DumpError> {
+        let engine = self.engine();
+        let mut records = Vec::new();
+        // There is no link to this node itself, so its own records are read directly.
+        if node == engine.me().name {
+            let mut next = Some(Cursor::START);
+            while let Some(from) = next {
+                let mut left = COPIED;
+                next = self.records().resume(&from, self.now(), |stored, entry| {
+                    self.fold(stored, entry, |key, entry| {
+                        let bytes = entry.value.unwrap_or_default().into();
+                        let expires = entry.expires.map(|at| self.clock_offset().shown(at));
+                        records.push((key.to_vec(), Value::new(bytes, expires)));
+                    });
+                    left = left.saturating_sub(1);
+                    if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                });
+                // Other tasks of the thread run between two steps.
+                give_way().await;
+            }
+        } else {
+            let linked = engine.mesh().named(node);
+            let link = linked.ok_or_else(|| DumpError::NotLinked {
+                node: node.to_owned(),
+                linked: engine.mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
+            })?;
+            self.dump_from(&link, self.id(), timeout, &mut records).await?;
+        }
+        Ok(match self.kind() {
+            Kind::Bag => records.into_iter().filter_map(|kept| self.object_of(kept)).collect(),
+            Kind::Set | Kind::OrderedSet => records,
+        })
+    }
+
+    async fn dump_from(
+        &self,
+        link: &Link,
+        table: TableId,
+        timeout: Duration,
+        records: &mut Vec<(Vec<u8>, Value)>,
+    ) -> Result<(), DumpError> {
+        let mut cursor = 0;
+        loop {
+            let page = self.dump_part(link, table, cursor, timeout).await?;
+            let page = page.ok_or_else(|| DumpError::UnknownTable {
+                node: link.peer.name.clone(),
+                table: self.name().to_owned(),
+            })?;
+            records.extend(page.records.into_iter().map(|DumpRecord { key, value, expires }| {
+                let expires = expires.map(|at| self.clock_offset().shown(at));
+                (key.into_vec(), Value::new(value.into(), expires))
+            }));
+            // The last page has the cursor 0. A cursor that does not advance would repeat pages for
+            // ever.
+            if page.next <= cursor {
+                return Ok(());
+            }
+            cursor = page.next;
+        }
+    }
+
+    /// Reads the part of the peer's copy of a table that begins at `cursor`. `None` if the peer has
+    /// no such table.
+    async fn dump_part(
+        &self,
+        link: &Link,
+        table: TableId,
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<Option<DumpPage>, DumpError> {
+        let node = || link.peer.name.clone();
+        let begun = Instant::now();
+        let asking = link.dumps.ask(|call| {
+            let ask = DumpAsk { table, call, cursor };
+            link.data.push_message(|out| tombolo_wire::encode_dump_ask(out, &ask));
+            // Flush now, because there may be no later write to flush the request.
+            self.engine().mesh().flush_data(link);
+        });
+        tokio::select! {
+            answered = timer::timeout(timeout, asking) => match answered {
+                // A late answer can arrive before the coarse timer fires, so check the elapsed
+                // time.
+                Ok(Some(part)) if begun.elapsed() < timeout => Ok(part.page),
+                Ok(None) => Err(DumpError::Lost { node: node() }),
+                Ok(Some(_)) | Err(_) => Err(DumpError::Timeout { node: node() }),
+            },
+            // Other tasks may keep a closed link alive, so the request would not fail by itself.
+            () = link.closed.cancelled() => Err(DumpError::Lost { node: node() }),
+        }
+    }
+
+    /// Returns the key and the object of a bag's record.
+    fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
+        let (key, identity) = composite::decode(&composite)?;
+        let object = match self.has_second_key() {
+            true => value,
+            false => Value::new(identity.into(), value.expires()),
+        };
+        Some((key.into_owned(), object))
+    }
+}

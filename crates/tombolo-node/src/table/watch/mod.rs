@@ -1,0 +1,961 @@
+//! Watching a table: a stream of the changes of its keys.
+
+pub(crate) mod filter;
+pub(crate) mod hub;
+pub(crate) mod keys;
+
+pub use filter::Filter;
+
+use super::RawTable;
+use crate::clock::{ClockOffset, steady};
+use crate::debug_as;
+use filter::Span;
+use futures_core::Stream;
+use hub::{BATCH, Found, Inbox};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::fmt;
+use std::future::Future;
+use std::ops::{Bound, ControlFlow};
+use std::pin::Pin;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+use tokio::time::{Instant, Sleep};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use tombolo_core::{
+    BacklogReader, ChangeKind, EntryRef, Incarnation, KeyChange, Kind, Millis, TableId, TooOld,
+    UnknownWord,
+};
+use tombolo_data::encoding::composite;
+use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, stored};
+use tombolo_platform::timer::{self, sleep};
+use tombolo_store::Kept;
+
+/// An event of a `TableWatch`.
+///
+/// You can use the events to mirror the table: store the value of each event under its key, and
+/// remove the key on [`Delete`](WatchEvent::Delete) and [`Hidden`](WatchEvent::Hidden). In a bag,
+/// each event adds or removes one of the key's values, and leaves the others alone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
+    /// A key was added, or is part of the initial content.
+    Insert {
+        /// The key.
+        key: K,
+        /// The value.
+        value: V,
+        /// The time at which the value expires, or `None` if it has no TTL.
+        expires: Option<SystemTime>,
+    },
+    /// A key was overwritten. The new value may equal the old one.
+    Update {
+        /// The key.
+        key: K,
+        /// The value.
+        value: V,
+        /// The time at which the value expires, or `None` if it has no TTL.
+        expires: Option<SystemTime>,
+    },
+    /// A key was deleted, or expired a few seconds ago. This event may also follow
+    /// [`Hidden`](WatchEvent::Hidden).
+    Delete {
+        /// The key.
+        key: K,
+        /// Last value of the key.
+        value: V,
+        /// The expiry time that the value had. A time in the past means that the value expired, and
+        /// was not deleted by a write.
+        expires: Option<SystemTime>,
+    },
+    /// A value is hidden from readers, because the node that wrote it is down. This occurs in
+    /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide).
+    ///
+    /// With the feature `raw`, a watch of a database also gets this event for each element of a
+    /// large collection, shortly after the collection was deleted.
+    Hidden {
+        /// The key.
+        key: K,
+        /// The value that is now hidden.
+        value: V,
+    },
+    /// A hidden value is visible again, because the node that wrote it is up.
+    ///
+    /// With the feature `raw`, a watch of a database gets this event only when a collection has
+    /// expired, for the internal record that stores its TTL.
+    Shown {
+        /// The key.
+        key: K,
+        /// The value.
+        value: V,
+        /// The time at which the value expires, or `None` if it has no TTL.
+        expires: Option<SystemTime>,
+    },
+    /// A key has a conflict: another node concurrently wrote a different value. The conflict policy
+    /// decides which value readers see, until a write replaces all conflicting values.
+    Conflict {
+        /// The key.
+        key: K,
+        /// The value that readers now see.
+        value: V,
+        /// The time at which the value expires, or `None` if it has no TTL.
+        expires: Option<SystemTime>,
+    },
+    /// The watch fell behind, and missed changes that are no longer buffered. Clear your mirror of
+    /// the table. The table's full content follows, and ends with [`Current`](WatchEvent::Current).
+    ///
+    /// This event is also sent if the cluster's time is set back, because expired values may then
+    /// be visible again.
+    Reset,
+    /// The initial content is complete. All following events are changes.
+    Current,
+}
+
+/// Time between two looks for expiries.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// Time that such a look waits for the time of a strict table's leader.
+const BARRIER: Duration = Duration::from_secs(1);
+
+/// Milliseconds by which the deadline of a collection may have passed when it reaches a node.
+const LATE: u64 = 100;
+
+impl RawTable {
+    /// Watches the keys of a filter, as `Table::watch` watches all.
+    pub fn watch(&self, filter: Filter) -> Watch {
+        Watch::new(self, filter, Start::Content)
+    }
+
+    /// Continues a watch with the same filter, as `Table::watch_from`.
+    pub fn watch_from(&self, filter: Filter, cursor: &Cursor) -> Watch {
+        Watch::new(self, filter, Start::After(cursor))
+    }
+
+    /// Watches the changes from now on, without the content of the table. After a
+    /// [`WatchEvent::Reset`], which signals that changes were missed, the next changes follow.
+    pub fn watch_changes(&self, filter: Filter) -> Watch {
+        Watch::new(self, filter, Start::Now)
+    }
+
+    /// Tells all watches of the table of each expiry within 50 milliseconds, as long as the future
+    /// runs. The table then keeps up to 16 MiB of the keys that expire in the next minute.
+    /// After a pause of the process, expiries wait until the node has the renewals that it missed.
+    ///
+    /// The future does not keep the node running. It ends with the node, or when the table is
+    /// dropped. If it is dropped before, later expiries are told by the sweep.
+    pub fn tell_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
+        let table = self.without_node();
+        let strict = Arc::downgrade(&self.node().strict);
+        let running = table.access().running().clone();
+        let telling = async move {
+            let mut told = table.now();
+            loop {
+                let deadline = table.next_deadline(Some(&(told, Box::default())));
+                let next = [table.peek(|table| table.next_expiry()), deadline];
+                let is_due = |at| at <= table.clock_offset().to_table(crate::clock::now());
+                // The time of a strict table moves only when somebody asks for it.
+                if table.is_strict()
+                    && next.into_iter().flatten().any(is_due)
+                    && let Some(strict) = strict.upgrade()
+                {
+                    let _ = Box::pin(strict.request(&table, None, BARRIER)).await;
+                }
+                told = table.tell_expiries_after(told).await;
+                timer::sleep(LOOK).await;
+            }
+        };
+        async move { _ = running.run_until_cancelled(telling).await }
+    }
+
+    /// Tells the watches of the expiries after the time `told`. Returns the time up to which they
+    /// are told now, which is `told` again if the node has to catch up first.
+    async fn tell_expiries_after(&self, told: Millis) -> Millis {
+        let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
+        let began = self.now();
+        loop {
+            // After a short pause of the process, the renewals in its sockets are read meanwhile.
+            if self.may_lack_renewals(steady()) {
+                timer::sleep(LOOK).await;
+            }
+            self.note_expiry_check();
+            let has_more = self.with_writer(|writer| {
+                (!writer.table.defers_expiries()).then(|| writer.tell_expiries(&mut after))
+            });
+            match has_more {
+                Some(true) => tokio::task::yield_now().await,
+                Some(false) => return began,
+                None => return told,
+            }
+        }
+    }
+
+    /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
+    /// of what readers do not see as nothing. Or stops that.
+    pub fn announce_upkeep(&self, announces: bool) {
+        self.with_writer(|writer| writer.keyspace.announce_upkeep(announces));
+    }
+
+    /// Returns the number of times that this node may have skipped writes. A node that was behind
+    /// gets only the last value of each key, and so do its watches. Takes the table's lock.
+    pub fn skips(&self) -> u64 {
+        self.peek(|table| table.skips())
+    }
+}
+
+// MERGED: A single watch. It emits the content of the table, and then changes from its inbox or
+// from the feed.
+
+/// Stream of the changes of a table's keys; see [`RawTable::watch`].
+///
+/// The watch also implements [`Stream`]. It does not keep the node running, and ends with the
+/// node or when the table is dropped.
+pub struct Watch {
+    span: Span,
+    table: RawTable,
+    inbox: Arc<Inbox>,
+    /// Number of the last change that was read from the inbox or the feed.
+    read: u64,
+    /// Number of the last change that was emitted.
+    emitted: u64,
+
+    shape: Shape,
+    /// Events that are ready to be emitted.
+    told: VecDeque<WatchEvent>,
+    /// True if the watch emits the table's content before the changes.
+    tells_content: bool,
+    tells_announcements: bool,
+    /// `Some` for a watch [without payloads](Watch::without_payloads).
+    backlog: Option<BacklogReader>,
+    /// Position in the table's content; `None` once all of it has been read.
+    content: Option<Content>,
+    /// Changes to emit after the events in `told`.
+    changes: VecDeque<Arc<KeyChange>>,
+    deadlines: Option<Deadlines>,
+    ended: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+debug_as!(Watch, watch, span: watch.span);
+
+/// Layout of the table's records: plain values, or objects of a bag.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Values,
+    /// Keys are composite: a key and an object.
+    Objects,
+    /// Keys are composite: a key and the second key of an object. The value is the object.
+    Versions,
+}
+
+/// Position at which a watch begins.
+pub(crate) enum Start<'c> {
+    /// Begin with the current content of the table.
+    Content,
+    /// Begin with the next change.
+    Now,
+    /// Begin with the first change after a cursor.
+    After(&'c Cursor),
+}
+
+/// Result of checking for new changes.
+enum Looked {
+    Progress,
+    Idle,
+    TooOld,
+}
+
+impl Watch {
+    pub(crate) fn new(raw: &RawTable, filter: Filter, start: Start<'_>) -> Watch {
+        let engine = raw.engine();
+        let shape = match (raw.kind(), raw.has_second_key()) {
+            (Kind::Bag, false) => Shape::Objects,
+            (Kind::Bag, true) => Shape::Versions,
+            _ => Shape::Values,
+        };
+        let span = Span::new(filter, shape != Shape::Values);
+        let table = raw.without_node();
+        let inbox = table.hub().register(&table, &span, engine.runtime());
+        let mut watch = Watch {
+            table,
+            inbox,
+            read: 0,
+            emitted: 0,
+            span,
+            shape,
+            told: VecDeque::new(),
+            tells_content: !matches!(start, Start::Now),
+            tells_announcements: false,
+            backlog: None,
+            content: None,
+            changes: VecDeque::new(),
+            deadlines: None,
+            ended: Box::pin(raw.access().running().clone().cancelled_owned()),
+        };
+        match start {
+            Start::Content | Start::Now => watch.begin(),
+            Start::After(cursor) if watch.goes_on_from(cursor) => {}
+            // The cursor is unusable. A reset tells the program to drop its old copy.
+            Start::After(_) => watch.reset(),
+        }
+        watch
+    }
+
+    /// Makes the watch emit [`WatchEvent::Delete`] at the moment a value expires, instead of
+    /// seconds later. This covers the values that the watch emits from now on. The watch keeps a
+    /// copy of each one that has an expiry.
+    #[must_use]
+    pub fn with_prompt_expiry(mut self) -> Watch {
+        self.deadlines.get_or_insert_with(Deadlines::new);
+        self
+    }
+
+    /// Makes the watch also emit the changes of [`Announcement::RECORD`]. A [`WatchEvent::Shown`]
+    /// of it says that the next change is an expiry, and no write of the transaction. A
+    /// [`WatchEvent::Hidden`] of it has the announcements of fields that have expired, whose
+    /// deletes the watch then omits.
+    #[must_use]
+    pub fn with_announcements(mut self) -> Watch {
+        self.tells_announcements = true;
+        self
+    }
+
+    /// Lets the watch emit changes with an empty value, and with a shortened field or member, so
+    /// that neither a large value nor a large transaction causes a [`WatchEvent::Reset`]. This is
+    /// for programs that only need to know which keys have changed, and how.
+    ///
+    /// The table then keeps up to 64 MiB of unread changes for the watch, and one transaction of
+    /// any size besides. Dropping such a watch takes the table's lock.
+    #[must_use]
+    pub fn without_payloads(mut self) -> Watch {
+        let Watch { backlog, table, read, .. } = &mut self;
+        backlog.get_or_insert_with(|| {
+            table.peek(|table| table.add_backlog_reader(*read, Subject::strip_payload))
+        });
+        self
+    }
+
+    /// Returns the next event, or `None` once the node has ended or the table was dropped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call takes nothing out of the stream.
+    pub async fn next(&mut self) -> Option<WatchEvent> {
+        std::future::poll_fn(|context| self.poll(context)).await
+    }
+
+    /// Polls for the next event, and is pending only if all changes until now were emitted.
+    /// [`Watch::next`] gets a change a moment after its write, from another task.
+    pub fn poll_latest(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
+        if let Poll::Ready(event) = self.poll(context) {
+            return Poll::Ready(event);
+        }
+        // Skip the changes that the filter left out, because the feed may have dropped them.
+        self.read = self.table.hub().reach(&self.inbox, self.read);
+        self.inbox.fall_behind();
+        self.poll(context)
+    }
+
+    /// Returns the position after the events that were taken so far, for [`RawTable::watch_from`].
+    /// It also moves past changes that the filter leaves out. Before the first
+    /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there emits
+    /// [`WatchEvent::Reset`] first.
+    pub fn cursor(&self) -> Cursor {
+        let number = (self.content.is_none() && self.told.is_empty()).then(|| self.reach());
+        Cursor { process: self.table.me(), table: self.table.id(), number }
+    }
+
+    /// Returns an upper bound of the events that the table's changes so far will still cause. Takes
+    /// the table's lock.
+    pub fn pending_events(&self) -> u64 {
+        self.table.start_feed().saturating_sub(self.reach()) + self.told.len() as u64
+    }
+
+    /// Returns the bytes of the keys and values that the watch keeps until they are taken.
+    pub fn held(&self) -> usize {
+        let told = self.told.iter().map(|event| match event {
+            WatchEvent::Insert { key, value, .. } => key.len() + value.len(),
+            // Only the table's content waits here.
+            _ => 0,
+        });
+        let changes = self.changes.iter().map(|it| it.key.len() + it.value.len());
+        told.chain(changes).sum::<usize>() + self.inbox.held()
+    }
+
+    fn reach(&self) -> u64 {
+        if !self.changes.is_empty() {
+            // Changes that were read and not taken yet must come again after the cursor.
+            return self.emitted;
+        }
+        self.table.hub().reach(&self.inbox, self.read)
+    }
+
+    fn goes_on_from(&mut self, cursor: &Cursor) -> bool {
+        let mine = cursor.process == self.table.me() && cursor.table == self.table.id();
+        // A cursor from before the first `Current` has no number.
+        let Some(number) = cursor.number.filter(|_| mine) else { return false };
+        self.read = number;
+        self.emitted = number;
+        // A read of zero changes fails if the feed has dropped changes after the cursor.
+        self.table.changes_since(number, 0).is_ok()
+    }
+
+    /// Begins with the content of the table, or with the next change.
+    fn begin(&mut self) {
+        self.changes.clear();
+        self.deadlines.iter_mut().for_each(Deadlines::clear);
+        self.inbox.give_up();
+        // Note the feed's position before reading the content, so that no change is missed.
+        self.read = self.table.start_feed();
+        self.emitted = self.read;
+        self.content = self.tells_content.then(Content::default);
+    }
+
+    fn reset(&mut self) {
+        self.told.clear();
+        self.told.push_back(WatchEvent::Reset);
+        self.begin();
+    }
+
+    /// Polls for the next event, as [`Watch::next`] awaits it.
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
+        loop {
+            if let Some(event) = self.told.pop_front() {
+                return Poll::Ready(Some(event));
+            }
+            if self.content.is_some() {
+                self.read_content();
+                if self.told.is_empty() {
+                    // The filter let nothing through in this step. Yield, so that other tasks can
+                    // run while a large table is read.
+                    context.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                continue;
+            }
+            if let Some(mut change) = self.changes.pop_front() {
+                let mut last = change.number;
+                // A write of a number deletes its sums too, and is still one event.
+                while let Some(next) = self.changes.front()
+                    && is_one_write(&change, next)
+                    && let Some(next) = self.changes.pop_front()
+                {
+                    last = next.number;
+                    if counted_key(&next.key).is_none() {
+                        change = next;
+                    }
+                }
+                self.emitted = last;
+                let is_announcement =
+                    *change.key == *Announcement::RECORD && self.table.rules().has_collections;
+                let is_omitted =
+                    if self.tells_announcements { change.is_announced } else { is_announcement };
+                if is_omitted || is_silent(&self.table, &change) {
+                    continue;
+                }
+                let offset = self.table.clock_offset();
+                // A number that is back by now has an announcement of its own.
+                let has_expired = self.tells_announcements && is_expiry(&self.table, &change);
+                let counted = (!has_expired).then(|| counted(&self.table, &change, offset));
+                let event = (counted.flatten())
+                    .unwrap_or_else(|| shown(&self.table, &change, self.shape, offset));
+                let record = counted_key(&change.key).unwrap_or(&change.key);
+                self.told.extend(follow(&mut self.deadlines, record, event, offset));
+                continue;
+            }
+            // The hub stops delivering when the node or table ends. The remaining changes are in
+            // the feed.
+            let is_over = self.ended.as_mut().poll(context).is_ready();
+            if is_over {
+                self.inbox.fall_behind();
+            }
+            match self.look(context, is_over) {
+                Looked::Progress => {}
+                Looked::Idle if is_over => return Poll::Ready(None),
+                Looked::Idle => return self.poll_expired(context).map(Some),
+                Looked::TooOld => self.reset(),
+            }
+        }
+    }
+
+    fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
+        let Watch { deadlines: Some(deadlines), table, .. } = self else { return Poll::Pending };
+        let shows = |record: &[u8]| table.get_record(record).is_some();
+        deadlines.next_due(context, table, shows).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    fn read_content(&mut self) {
+        let Watch { content, table, span, told, shape, deadlines, .. } = self;
+        let Some(reading) = content else { return };
+        let offset = table.clock_offset();
+        let all = reading.step(table, span, |record, entry| {
+            if let Some(value) = entry.value {
+                let (key, value) = named(&record.into(), value.into(), *shape);
+                let expires = entry.expires.map(|at| offset.shown(at));
+                let event = WatchEvent::Insert { key, value, expires };
+                told.extend(follow(deadlines, record, event, offset));
+            }
+        });
+        if all {
+            *content = None;
+            // From here on the watch continues with the changes.
+            told.push_back(WatchEvent::Current);
+        }
+    }
+
+    /// Looks for changes in the inbox, or in the feed if the inbox had overflowed.
+    /// `is_over` says that no further changes will come.
+    fn look(&mut self, context: &Context<'_>, is_over: bool) -> Looked {
+        match self.inbox.take(context) {
+            Found::Nothing => return Looked::Idle,
+            Found::Changes(found) => {
+                self.read = found.back().map_or(self.read, |change| change.number);
+                self.changes.extend(found);
+                // The backlog need not keep what has come through the inbox.
+                if self.backlog.is_some() {
+                    let _ = self.read_feed(0);
+                }
+            }
+            Found::Behind => {
+                let Ok(found) = self.read_feed(BATCH) else { return Looked::TooOld };
+                if is_over && found.is_empty() {
+                    return Looked::Idle;
+                }
+                self.read = found.last().map_or(self.read, |change| change.number);
+                // Unlike the inbox, the feed has the changes of all keys.
+                self.changes.extend(found.into_iter().filter(|change| self.span.has(&change.key)));
+                self.table.hub().join(&self.inbox, self.read);
+            }
+        }
+        Looked::Progress
+    }
+
+    /// Returns at most `most` of the changes that follow `read`.
+    fn read_feed(&self, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        let Some(reader) = self.backlog else { return self.table.changes_since(self.read, most) };
+        self.table.peek(|table| table.changes_with_backlog(reader, self.read, most))
+    }
+}
+
+impl Stream for Watch {
+    type Item = WatchEvent;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
+        self.poll(context)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.table.hub().remove(&self.span, &self.inbox);
+        if let Some(reader) = self.backlog {
+            self.table.peek(|table| table.remove_backlog_reader(reader));
+        }
+        self.table.hub().free_unused_feed(&self.table);
+    }
+}
+
+fn follow(
+    deadlines: &mut Option<Deadlines>,
+    record: &[u8],
+    event: WatchEvent,
+    offset: ClockOffset,
+) -> Option<WatchEvent> {
+    match deadlines {
+        Some(deadlines) => deadlines.follow(record, event, offset),
+        None => Some(event),
+    }
+}
+
+/// Converts a change into the event that the watch emits.
+fn shown(table: &RawTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
+    let mut seen = Some((Arc::clone(&change.value), change.expires));
+    if change.contested {
+        // The key has siblings. The policy is asked here, where a slow resolver delays only this
+        // watch.
+        seen = table.records().read(
+            &change.key,
+            || table.now(),
+            |entry| entry.and_then(|entry| Some((entry.value?.into(), entry.expires))),
+        );
+    }
+    let Some((value, expires)) = seen else {
+        let (key, value) = named(&change.key, Arc::clone(&change.value), shape);
+        return WatchEvent::Delete { key, value, expires: None };
+    };
+    let (key, value) = named(&change.key, value, shape);
+    let expires = expires.map(|at| offset.shown(at));
+    match change.kind {
+        ChangeKind::Insert => WatchEvent::Insert { key, value, expires },
+        ChangeKind::Update => WatchEvent::Update { key, value, expires },
+        ChangeKind::Shown => WatchEvent::Shown { key, value, expires },
+        ChangeKind::Conflict => WatchEvent::Conflict { key, value, expires },
+        ChangeKind::Delete => WatchEvent::Delete { key, value, expires },
+        ChangeKind::Hidden => WatchEvent::Hidden { key, value },
+    }
+}
+
+fn is_expiry(table: &RawTable, change: &KeyChange) -> bool {
+    change.kind == ChangeKind::Delete && change.expires.is_some_and(|at| at <= table.now())
+}
+
+/// Returns the event for a change of a number with increments. `None` for other changes.
+fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
+    let increments_of = counted_key(&change.key);
+    let key = increments_of.unwrap_or(&change.key);
+    let sums = table.records().collection(key, table.now());
+    let sums = sums.filter(|found| found.of() == Some(CollectionType::Counter));
+    // A change of an increment record yields an event even if the number no longer exists.
+    if sums.is_none() && increments_of.is_none() {
+        return None;
+    }
+    let found = table.get_record(key);
+    let entry = found.as_ref().map(Kept::entry);
+    let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
+    // A number is new if one record alone holds all its increments, and nobody has set it.
+    let is_new = change.kind == ChangeKind::Insert
+        && sums.is_some_and(|sums| sums.count() == 1)
+        && table.records().get(key, || table.now()).is_none();
+    let key = key.into();
+    Some(match entry.and_then(|entry| entry.value).map(Arc::from) {
+        Some(value) if is_new => WatchEvent::Insert { key, value, expires },
+        Some(value) => WatchEvent::Update { key, value, expires },
+        None => WatchEvent::Delete { key, value: Arc::default(), expires: None },
+    })
+}
+
+/// Returns true if one of two changes in a row deletes a sum of the number that the other has set
+/// or deleted.
+fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
+    let deletes_sum_of = |change: &KeyChange, key: &[u8]| {
+        change.kind == ChangeKind::Delete && counted_key(&change.key) == Some(key)
+    };
+    deletes_sum_of(next, &first.key)
+        || next.kind == ChangeKind::Delete && deletes_sum_of(first, &next.key)
+}
+
+/// Returns true for changes that readers of a number do not see: a fold of its sums, and the delete
+/// of a sum whose increments were all taken away before.
+fn is_silent(table: &RawTable, change: &KeyChange) -> bool {
+    let Some(key) = counted_key(&change.key) else { return false };
+    let subject = Subject::of(&change.key);
+    let is_delete = change.kind == ChangeKind::Delete;
+    if subject.is_fold(&change.value) {
+        // A sealed sum is also deleted when its number has expired, and may be new to this node.
+        return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
+    }
+    is_delete && subject.is_removal(&change.value)
+}
+
+/// Returns the key of the number whose increments a record holds. `None` for other records.
+fn counted_key(record: &[u8]) -> Option<&[u8]> {
+    let Subject { key, aspect } = Subject::of(record);
+    matches!(aspect, Aspect::Increments(CollectionType::Counter, _)).then_some(key)
+}
+
+/// Returns the key and value as the program knows them: those of a bag are a key and an object.
+fn named(key: &Arc<[u8]>, value: Arc<[u8]>, shape: Shape) -> (Arc<[u8]>, Arc<[u8]>) {
+    if shape == Shape::Values {
+        return (Arc::clone(key), value);
+    }
+    match composite::decode(key) {
+        Some((key, object)) if shape == Shape::Objects => (key[..].into(), object.into()),
+        Some((key, _)) => (key[..].into(), value),
+        None => (Arc::clone(key), value),
+    }
+}
+
+// MERGED: Positions from which a watch can continue later.
+
+/// A position in the changes of a table on one node, from
+/// `TableWatch::cursor`. It is valid until the node's process ends.
+///
+/// You can store a cursor as a string. `Table::watch_from` resumes from
+/// it without a gap, if the later changes are still buffered.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Cursor {
+    pub(crate) process: Incarnation,
+    pub(crate) table: TableId,
+    /// Number of the last change; `None` until the watch has emitted the whole content.
+    pub(crate) number: Option<u64>,
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}-{:016x}", self.process.0, self.table.0)?;
+        self.number.iter().try_for_each(|number| write!(f, "-{number}"))
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = UnknownWord;
+
+    fn from_str(text: &str) -> Result<Cursor, UnknownWord> {
+        let parse = || {
+            let mut parts = text.splitn(3, '-');
+            let process = Incarnation(u64::from_str_radix(parts.next()?, 16).ok()?);
+            let table = TableId(u64::from_str_radix(parts.next()?, 16).ok()?);
+            let number = parts.next().map(str::parse).transpose().ok()?;
+            Some(Cursor { process, table, number })
+        };
+        parse().ok_or_else(|| {
+            let known = "use the text of a cursor that a watch has returned".to_owned();
+            UnknownWord { word: text.to_owned(), what: "cursor of a watch", known }
+        })
+    }
+}
+
+// MERGED: Reads the records of a table in bounded steps.
+
+/// Number of records that a step reads.
+const STEP: usize = 256;
+
+/// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
+/// takes them, and a stalled client never does.
+const STEP_BYTES: usize = 256 << 10;
+
+/// Numbers of records and bytes that the current step has read.
+#[derive(Default)]
+struct Read {
+    records: usize,
+    bytes: usize,
+}
+
+impl Read {
+    /// Counts a record. Breaks if the step has read enough.
+    fn count(&mut self, key: &[u8], entry: EntryRef<'_>) -> ControlFlow<()> {
+        self.records += 1;
+        self.bytes += key.len() + entry.value.map_or(0, <[u8]>::len);
+        let has_room = self.records < STEP && self.bytes < STEP_BYTES;
+        if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+}
+
+/// Position up to which a watch has read the table's content.
+#[derive(Default)]
+pub(crate) struct Content {
+    at: At,
+}
+
+#[derive(Default)]
+enum At {
+    #[default]
+    Start,
+    /// Continue after this key, in an ordered table.
+    After(Vec<u8>),
+    /// Continue at this scan cursor.
+    Cursor(tombolo_core::Cursor),
+}
+
+impl Content {
+    /// Calls `see` with the next records that lie in `span`. A step may read many records and pass
+    /// on none. Returns true once everything has been read.
+    pub(crate) fn step(
+        &mut self,
+        table: &RawTable,
+        span: &Span,
+        mut see: impl FnMut(&[u8], EntryRef<'_>),
+    ) -> bool {
+        // A watch of one key must not read the whole table.
+        let next = if let Some(only) = span.only() {
+            table.read_entry(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
+            let members = stored::members(table.records(), only, table.now());
+            members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
+            None
+        } else if table.records().ordered().is_some() {
+            self.range(table, span, &mut see)
+        } else {
+            self.scan(table, span, &mut see)
+        };
+        let Some(at) = next else { return true };
+        self.at = at;
+        false
+    }
+
+    fn range(
+        &self,
+        table: &RawTable,
+        span: &Span,
+        see: &mut impl FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<At> {
+        let from = match &self.at {
+            At::After(key) => Bound::Excluded(&key[..]),
+            _ => Bound::Included(&span.from[..]),
+        };
+        let to = span.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut read = Read::default();
+        let mut last = None;
+        table.records().ordered()?.range(from, to, table.now(), |key, entry| {
+            see(key, entry);
+            if read.count(key, entry).is_continue() {
+                return ControlFlow::Continue(());
+            }
+            // The next step continues after this key, even if it is deleted by then.
+            last = Some(At::After(key.to_vec()));
+            ControlFlow::Break(())
+        });
+        last
+    }
+
+    fn scan(
+        &self,
+        table: &RawTable,
+        span: &Span,
+        see: &mut impl FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<At> {
+        let from =
+            if let At::Cursor(cursor) = &self.at { cursor } else { &tombolo_core::Cursor::START };
+        // A scan is not in key order, so any span requires reading the whole table.
+        let mut read = Read::default();
+        let next = table.records().resume(from, table.now(), |key, entry| {
+            if span.has(key) {
+                table.fold(key, entry, &mut *see);
+            }
+            read.count(key, entry)
+        });
+        next.map(At::Cursor)
+    }
+}
+
+// MERGED: Expiry times of the values that a watch has emitted, so that it can emit their deletes on
+// time.
+
+/// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
+const LONGEST: Duration = Duration::from_secs(1);
+
+/// Interval at which a due expiry checks if the node has caught up after a pause.
+const CATCH_UP_CHECK: Duration = Duration::from_millis(50);
+
+/// The key and the value of the delete event to emit at an expiry.
+struct End {
+    key: Arc<[u8]>,
+    value: Arc<[u8]>,
+}
+
+/// Emitted values that have an expiry, by record key. The expiries are in the table's time, so that
+/// they stay right when its offset changes.
+pub(crate) struct Deadlines {
+    /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
+    by_key: HashMap<Arc<[u8]>, (Millis, Option<End>)>,
+    by_time: BTreeSet<(Millis, Arc<[u8]>)>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Deadlines {
+    pub(crate) fn new() -> Deadlines {
+        let timer = Box::pin(sleep(LONGEST));
+        Deadlines { by_key: HashMap::new(), by_time: BTreeSet::new(), timer }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.by_key.clear();
+        self.by_time.clear();
+    }
+
+    /// Tracks an event of a record, and returns the event to emit. Returns `None` for the delete of
+    /// a value whose expiry was already emitted. `offset` is the one that the event was made with.
+    pub(crate) fn follow(
+        &mut self,
+        record: &[u8],
+        event: WatchEvent,
+        offset: ClockOffset,
+    ) -> Option<WatchEvent> {
+        let mut has_ended = false;
+        if let Some((record, (at, end))) = self.by_key.remove_entry(record) {
+            self.by_time.remove(&(at, record));
+            has_ended = end.is_none();
+        }
+        if let WatchEvent::Insert { key, value, expires: Some(at) }
+        | WatchEvent::Update { key, value, expires: Some(at) }
+        | WatchEvent::Shown { key, value, expires: Some(at) }
+        | WatchEvent::Conflict { key, value, expires: Some(at) } = event.clone()
+        {
+            let due = offset.stored(at);
+            let record: Arc<[u8]> = record.into();
+            self.by_time.insert((due, Arc::clone(&record)));
+            self.by_key.insert(record, (due, Some(End { key, value })));
+        }
+        match event {
+            WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if has_ended => None,
+            WatchEvent::Update { key, value, expires } if has_ended => {
+                Some(WatchEvent::Insert { key, value, expires })
+            }
+            event => Some(event),
+        }
+    }
+
+    /// Returns the delete event of an expired value, or schedules a wake-up for the next expiry.
+    /// `shows` returns true if a record still has a value: the event of a renewal may be in flight.
+    pub(crate) fn next_due(
+        &mut self,
+        context: &mut Context<'_>,
+        table: &RawTable,
+        shows: impl Fn(&[u8]) -> bool,
+    ) -> Option<WatchEvent> {
+        loop {
+            let (at, _) = self.by_time.first()?;
+            let mut left = Duration::from_millis(at.since(table.now()));
+            if left.is_zero() && table.may_lack_renewals(steady()) {
+                left = CATCH_UP_CHECK;
+            }
+            if !left.is_zero() {
+                self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
+                if self.timer.as_mut().poll(context).is_pending() {
+                    return None;
+                }
+                continue;
+            }
+            let (due, record) = self.by_time.pop_first()?;
+            if !shows(&record) {
+                let End { key, value } = self.by_key.get_mut(&record)?.1.take()?;
+                let expires = Some(table.clock_offset().shown(due));
+                return Some(WatchEvent::Delete { key, value, expires });
+            }
+        }
+    }
+}
+
+/// Decodes the key and the value of an event. `of_value` receives the stored key and value.
+pub fn decode_event<K, V, E>(
+    event: WatchEvent,
+    of_key: impl Fn(&[u8]) -> Result<K, E>,
+    of_value: impl Fn(&[u8], &[u8]) -> Result<V, E>,
+) -> Result<WatchEvent<K, V>, E> {
+    Ok(match event {
+        WatchEvent::Insert { key, value, expires } => {
+            WatchEvent::Insert { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
+        }
+        WatchEvent::Update { key, value, expires } => {
+            WatchEvent::Update { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
+        }
+        WatchEvent::Shown { key, value, expires } => {
+            WatchEvent::Shown { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
+        }
+        WatchEvent::Conflict { key, value, expires } => {
+            WatchEvent::Conflict { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
+        }
+        WatchEvent::Delete { key, value, expires } => {
+            WatchEvent::Delete { key: of_key(&key)?, value: of_value(&key, &value)?, expires }
+        }
+        WatchEvent::Hidden { key, value } => {
+            WatchEvent::Hidden { key: of_key(&key)?, value: of_value(&key, &value)? }
+        }
+        WatchEvent::Reset => WatchEvent::Reset,
+        WatchEvent::Current => WatchEvent::Current,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_round_trips_through_text() {
+        for number in [None, Some(0), Some(u64::MAX)] {
+            let cursor = Cursor { process: Incarnation(u64::MAX), table: TableId(1), number };
+            assert_eq!(cursor.to_string().parse(), Ok(cursor));
+        }
+        for wrong in ["", "1", "x-1", "1-x", "1-1-", "1-1--1", "1-1-x", "1-1-1-1"] {
+            assert_eq!(wrong.parse::<Cursor>().unwrap_err().word, wrong);
+        }
+    }
+}
