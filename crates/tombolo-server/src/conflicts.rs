@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tombolo::status::{Conflict, ConflictLogStatus, Unresolved};
+use tombolo_node::status::{Conflict, ConflictLogStatus, Unresolved};
 
 /// `/api/v1/conflicts`: the newest conflicts of some tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

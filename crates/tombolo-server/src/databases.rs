@@ -10,10 +10,9 @@
 
 use std::time::Duration;
 
-pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
-use tombolo::raw::RawTable;
-use tombolo::status::Risk;
-use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
+pub(crate) use tombolo_node::DATABASE_NUMBERS as NUMBERS;
+use tombolo_node::status::Risk;
+use tombolo_node::{Consistency, CreateError, Evict, Node, RawTable, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tombolo::admin::AdminError;
-use tombolo::conflict::ResolveError;
-use tombolo::raw::Choice;
-use tombolo::raw::RawTable;
-use tombolo::status::ConflictLogStatus;
-use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};
+use tombolo_node::admin::AdminError;
+use tombolo_node::conflict::ResolveError;
+use tombolo_node::status::ConflictLogStatus;
+use tombolo_node::{Ack, Choice, CreateError, Kind, Node, RawTable, Receipt, Refused, WriteError};
 use tombolo_redis::acl::OWN_TABLES;
 
 use crate::conflicts::ConflictsView;

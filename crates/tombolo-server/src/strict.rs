@@ -1,8 +1,6 @@
 //! The creation of strict tables, and their database numbers.
 
-use tombolo::raw::RawTable;
-use tombolo::raw::Reservation;
-use tombolo::{Node, TableConfig, WriteError};
+use tombolo_node::{Node, RawTable, Reservation, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::databases::{NUMBERS, is_placeholder, recorded, table_name, usual_name, usual_number};

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict, FailoverScope};
+use tombolo_node::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use tombolo::TableConfig;
+use tombolo_node::TableConfig;
 use tombolo_server::TableSpec;
 
 use super::settings::Config;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict, FailoverScope};
+use tombolo_node::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 use super::setting::{Parse, Value};
@@ -76,7 +76,7 @@ pub(super) const HOST_PORT: Value<String> = Value {
 };
 
 fn host_port(text: &str) -> Option<String> {
-    tombolo::discovery::check_address(text).ok().map(|()| text.to_owned())
+    tombolo_node::discovery::check_address(text).ok().map(|()| text.to_owned())
 }
 
 pub(super) const SEEDS: Value<Vec<String>> = Value {

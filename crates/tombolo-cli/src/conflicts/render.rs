@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::status::{Conflict, KeyEvent, Outcome, Unresolved};
+use tombolo_node::status::{Conflict, KeyEvent, Outcome, Unresolved};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::terminal::{Page, Tone};

@@ -1,5 +1,5 @@
 use clap::Parser;
-use tombolo::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
+use tombolo_node::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
 
 use super::*;
 use crate::args::{Cli, Command};

@@ -4,8 +4,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use tombolo::Status;
-use tombolo::status::{ClusterState, NodeState};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, NodeState};
 
 use super::node::{Node, Plan};
 use crate::client::{Client, Reply};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
-use tombolo::Status;
+use tombolo_node::Status;
 
 use crate::client::{Api, Client};
 

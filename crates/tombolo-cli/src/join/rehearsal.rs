@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
-use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
-use tombolo::{Policy, Status};
+use tombolo_node::status::{PendingMerge, PreviewStatus, TableStatus};
+use tombolo_node::{Policy, Status};
 
 use crate::terminal::{Page, Tone};
 use crate::text::{Grid, age, counted, shell_word, shortened};

@@ -1,5 +1,5 @@
-use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
-use tombolo::{Merge, Policy, Status, TableConfig};
+use tombolo_node::status::{PendingMerge, PreviewStatus, TableStatus};
+use tombolo_node::{Merge, Policy, Status, TableConfig};
 
 use super::rehearsal::render;
 use crate::fixtures::at;

@@ -15,7 +15,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Context;
-use tombolo::{CountedSystem, StartError};
+use tombolo_node::{CountedSystem, StartError};
 use tracing::{error, warn};
 
 use crate::args::ServeArgs;
@@ -62,7 +62,7 @@ fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
     // The other half is for the kernel's work on the sockets, and for long commands.
     let half = available_parallelism().map_or(1, |processors| processors.get() / 2).min(8);
     let threads = NonZeroUsize::new(config.threads.unwrap_or(half)).unwrap_or(NonZeroUsize::MIN);
-    let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;
+    let runtime = tombolo_node::runtime(threads).context("cannot start the runtime")?;
     let grant = Grant {
         connections: Connections::allowed(config.max_clients),
         memory: memory::granted(),

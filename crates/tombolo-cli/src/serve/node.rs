@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use tombolo::{Consistency, Node, StartError, StopReason};
+use tombolo_node::{Consistency, Node, StartError, StopReason};
 use tombolo_platform::task::{self, TaskSet};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::{http, resp};
@@ -203,7 +203,7 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
         builder = builder.accept_secret("");
     }
     for spec in &config.discovery {
-        builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
+        builder = builder.discovery(tombolo_node::discovery::parse(spec).context("--discovery")?);
     }
     builder.start().await.map_err(|error| match error {
         StartError::Listen { address, error } => listen::cannot_listen("listen", address, &error),

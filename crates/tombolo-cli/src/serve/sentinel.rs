@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_platform::net::Listener;
 use tombolo_server::resp::{Address, SentinelPort};
 

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-use tombolo::Node;
+use tombolo_node::Node;
 use tracing::warn;
 
 /// Reports that the ports are open, and later that the node has its data.

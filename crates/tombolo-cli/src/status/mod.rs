@@ -14,8 +14,8 @@ mod wait;
 
 use std::process::ExitCode;
 
-use tombolo::Status;
-use tombolo::status::ClusterState;
+use tombolo_node::Status;
+use tombolo_node::status::ClusterState;
 
 use crate::args::{StatusArgs, StatusCheck};
 use crate::client::{Api, ApiError, STATUS_WITHIN};

@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::TableStatus;
+use tombolo_node::Status;
+use tombolo_node::status::TableStatus;
 
 use super::render::{self, in_order, sync_percent, verdict_line};
 use crate::client::ApiError;

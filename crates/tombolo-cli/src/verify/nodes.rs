@@ -1,8 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::{NodeState, NodeStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{NodeState, NodeStatus};
 
 use crate::client::{Api, ApiError, STATUS_WITHIN, dialled};
 

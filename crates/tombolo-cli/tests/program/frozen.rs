@@ -188,7 +188,7 @@ fn unpack(folder: &Path) -> TempDir {
 #[test]
 fn the_files_of_sites_and_of_a_removal_keep_their_form() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("level"), tombolo::Node::PROTOCOLS.end().to_string()).unwrap();
+    fs::write(dir.path().join("level"), tombolo_node::Node::PROTOCOLS.end().to_string()).unwrap();
     let sites = dir.path().join("sites");
     fs::write(&sites, "n2\twest\n").unwrap();
     let arguments = ["--data-dir", dir.path().to_str().unwrap(), "--zone", "east/a"];

@@ -2,8 +2,8 @@
 
 use crate::common::{Node, PATIENCE, free_ports, tombolo, trio, wait_until, wait_until_equal};
 use rustix::process::Signal;
-use tombolo::status::ClusterState;
 use tombolo_cli::client::{Reply, request};
+use tombolo_node::status::ClusterState;
 
 #[test]
 fn a_discovery_file_may_appear_late_and_contain_a_wrong_line() {
@@ -157,7 +157,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     }
     wait_until("whole again", || status(&nodes[1]).0 == 0);
     let json = tombolo().args(["status", "--json", "--http", &nodes[0].http()]).output().unwrap();
-    let view: tombolo::Status = serde_json::from_slice(&json.stdout).unwrap();
+    let view: tombolo_node::Status = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(view.name, "n1");
 
     let nowhere = format!("127.0.0.1:{}", free_ports(1));

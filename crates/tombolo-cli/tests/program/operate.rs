@@ -2,8 +2,8 @@
 //! choose, create, alter.
 
 use std::time::Duration;
-use tombolo::Status;
-use tombolo::status::{ClusterState, NodeState};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, NodeState};
 
 use crate::common::{
     Node, Process, free_ports, tombolo, trio, wait_for, wait_until, wait_until_whole,

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
-use tombolo::raw::Tally;
 use tombolo_cli::client::Api;
+use tombolo_node::Tally;
 use tombolo_server::http::view::RestoringView;
 
 use crate::common::{Node, tombolo, wait_until};

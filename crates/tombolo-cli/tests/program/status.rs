@@ -1,7 +1,7 @@
 //! The checks and the waiting of `tombolo status`, and the subcommands that they replace.
 
 use rustix::process::Signal;
-use tombolo::Status;
+use tombolo_node::Status;
 
 use crate::common::{Node, Process, free_ports, tombolo, trio, wait_until};
 use crate::data::{done, run};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tombolo::status::StrictStatus;
 use tombolo_cli::client::Reply;
+use tombolo_node::status::StrictStatus;
 
 use crate::common::{Node, free_ports, tombolo, wait_for, wait_until, wait_until_whole};
 

@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_platform::current;
 use tombolo_platform::net::Stream;
 use tombolo_redis::acl::User;

@@ -1,8 +1,6 @@
 //! HTTP handlers that list conflicts and apply an operator's decisions.
 
-use tombolo::Ack;
-use tombolo::raw::Choice;
-use tombolo::raw::RawTable;
+use tombolo_node::{Ack, Choice, RawTable};
 
 use super::given::{one_of, required};
 use super::params::Call;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use tombolo::raw::Digest;
+use tombolo_node::Digest;
 use tombolo_platform::task;
 
 use super::params::Call;

@@ -1,6 +1,6 @@
 //! Keys and values in requests, which are given as text or as exact bytes.
 
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 
 use super::params::decoded;
 use super::response::{ApiError, bad};

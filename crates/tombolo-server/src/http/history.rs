@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo::status::TableStatus;
-use tombolo::{Node, Status};
+use tombolo_node::status::TableStatus;
+use tombolo_node::{Node, Status};
 use tombolo_platform::task;
 
 use super::view::{ClientsSample, Sample};

@@ -1,6 +1,6 @@
 //! HTTP handlers that list and revoke the leases of a table.
 
-use tombolo::Ack;
+use tombolo_node::Ack;
 
 use super::params::Call;
 use super::response::{self, Answer};

@@ -5,8 +5,8 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use tombolo::Status;
-use tombolo::status::{
+use tombolo_node::Status;
+use tombolo_node::status::{
     CertificateStatus, ClockStatus, ClusterState, Freshness, Latencies, LinkStatus, MemoryStatus,
     NodeState, SiteStatus, StrictStatus, TableStatus,
 };
@@ -254,7 +254,7 @@ fn releases(text: &mut Text, status: &Status) {
         status.protocol_version,
     );
     let help = "Newest protocol version that this node's release speaks.";
-    text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
+    text.single("tombolo_protocol_max", help, tombolo_node::Node::PROTOCOLS.end());
     let name = "tombolo_node_release_info";
     text.family(name, "Always 1; the labels give the release of a node that is up.");
     for member in status.nodes.iter().filter(|member| member.state == NodeState::Up) {

@@ -50,7 +50,7 @@ use std::sync::Arc;
 use tombolo_platform::net::Listener;
 
 use tokio_util::sync::CancellationToken;
-use tombolo::Node;
+use tombolo_node::Node;
 
 use routes::router;
 pub use settings::{Access, Settings};

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::Kind;
-use tombolo::raw::{RawRecord, RawTable};
 use tombolo_data::{Aspect, Members};
+use tombolo_node::{Kind, RawRecord, RawTable};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 

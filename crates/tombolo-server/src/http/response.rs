@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use tombolo::WriteError;
+use tombolo_node::WriteError;
 
 use super::budget::OverBudget;
 use super::view::{ErrorView, Json};

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
-use tombolo::{Node, Status};
 use tombolo_data::CollectionType;
+use tombolo_node::{Node, RawTable, Status};
 use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tombolo::{Node, Status};
+use tombolo_node::{Node, Status};
 
 use super::history::History;
 use super::response::ApiError;

@@ -3,7 +3,7 @@
 use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
-use tombolo::Policy;
+use tombolo_node::Policy;
 
 use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};

@@ -1,6 +1,6 @@
 //! JSON format of the HTTP interface.
 //!
-//! Most of it is the status model of the library, such as [`tombolo::Status`]. The types here are
+//! Most of it is the status model of the library, such as [`tombolo_node::Status`]. The types here are
 //! those that only HTTP has: wrappers, small responses and parameters.
 
 mod change;
@@ -22,7 +22,7 @@ pub(super) use request::{
 pub use crate::conflicts::ConflictsView;
 pub use crate::leases::{LeaseView, LeasesView};
 use serde::{Deserialize, Serialize};
-use tombolo::backup::RestoredTable;
+use tombolo_node::backup::RestoredTable;
 
 /// Serialisation of a view to JSON.
 pub trait Json: Serialize {

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use tombolo::raw::{AtomicOp, Edit, Expiry, RawTable};
-use tombolo::{Ack, Kind, Receipt};
+use tombolo_node::{Ack, AtomicOp, Edit, Expiry, Kind, RawTable, Receipt};
 
 use super::given::required;
 use super::params::Call;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
-use tombolo::status::Latencies;
+use tombolo_node::status::Latencies;
 
 use super::shared::Shared;
 use crate::lock::lock;

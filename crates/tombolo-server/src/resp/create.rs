@@ -20,8 +20,9 @@
 
 use std::time::Duration;
 
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
-use tombolo::{Ack, Consistency, Node, TableConfig};
+use tombolo_node::{
+    Ack, AtomicOp, AtomicResult, Consistency, Edit, Expect, Expiry, Node, RawTable, TableConfig,
+};
 
 use super::own_tables::save;
 use super::policies;

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tombolo::{Node, TableConfig};
+use tombolo_node::{Node, TableConfig};
 
 use super::create::{create_exactly, prepared};
 use super::pending_tables::{JOINING, PendingTables};

@@ -1,6 +1,6 @@
 //! The channels on which a node tells its clients of other nodes, and of conflicts.
 
-use tombolo::{Node, NodeEvent};
+use tombolo_node::{Node, NodeEvent};
 use tombolo_redis::EVENT_CHANNELS;
 
 use crate::rights::Rights;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tombolo::raw::RawTable;
-use tombolo::{Evict, Kind, Receipt, TableConfig};
+use tombolo_node::{Evict, Kind, RawTable, Receipt, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 

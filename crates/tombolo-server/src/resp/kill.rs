@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use tombolo::{Node, Subscriber};
+use tombolo_node::{Node, Subscriber};
 
 const TOPIC: &[u8] = b"\0tombolo:kill";
 

@@ -21,7 +21,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::{Node, Subscriber};
+use tombolo_node::{Node, Subscriber};
 
 /// Prefix of the topics of the candidates. The addresses, a tab and the node's name follow.
 const CANDIDATE_TOPICS: &str = "\0tombolo:master ";

@@ -54,8 +54,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tombolo::raw::RawTable;
-use tombolo::{CreateError, Node};
+use tombolo_node::{CreateError, Node, RawTable};
 use tombolo_platform::net::{Keepalive, Listener, Stream};
 use tombolo_platform::task;
 use tombolo_platform::task::TaskSet;
@@ -195,7 +194,7 @@ async fn listen(
             Some(event) = events.next() => {
                 events::publish(&shared.node, &event);
                 // Another node may have created a database.
-                if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
+                if !matches!(event, tombolo_node::NodeEvent::Conflict { .. }) {
                     shared.notifier.refresh();
                 }
             }
@@ -220,7 +219,7 @@ fn end_second(shared: &Shared, totals: &mut [u64; 3]) {
     shared.uses.end_second();
     shared.notifier.refresh();
     shared.notifier.trim_caches();
-    shared.waiters.expire(tombolo::raw::cluster_time());
+    shared.waiters.expire(tombolo_node::cluster_time());
     shared.peak_memory();
     shared.notifier.invalidate_unserved();
 }
@@ -306,7 +305,7 @@ async fn follow_cluster(shared: Arc<Shared>) {
 async fn keep_revoking_leases(shared: &Shared) {
     shared.joined().await;
     loop {
-        shared.users.revoke_leases_of_deleted(tombolo::Ack::Local).await;
+        shared.users.revoke_leases_of_deleted(tombolo_node::Ack::Local).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

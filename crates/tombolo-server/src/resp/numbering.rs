@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
-use tombolo::{Consistency, TableConfig};
+use tombolo_node::{Consistency, RawTable, TableConfig};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;

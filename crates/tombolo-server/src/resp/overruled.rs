@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tombolo::Kind;
+use tombolo_node::Kind;
 use tombolo_redis::DATABASES;
 
 use super::policies;

@@ -6,9 +6,8 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, Weak};
 
-use tombolo::raw::Value;
-use tombolo::{Ack, Node, Policy};
 use tombolo_data::Interpreter;
+use tombolo_node::{Ack, Node, Policy, Value};
 use tombolo_redis::lua::{decide, sha1_of};
 
 use super::libraries::Libraries;
@@ -19,7 +18,7 @@ use crate::operate::OperationError;
 use crate::rights::Rights;
 
 /// Table of the texts of the libraries that policies have named, by their digests.
-pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;
+pub(super) const TEXTS: &str = tombolo_node::FUNCTION_TEXTS;
 
 /// Number of the hexadecimal digits of a digest.
 const DIGITS: usize = 20;

@@ -9,8 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::Node;
-use tombolo::raw::LocalTopics;
+use tombolo_node::{LocalTopics, Node};
 use tombolo_platform::net::Listener;
 
 use super::master::{Candidate, MasterChoice};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict};
+use tombolo_node::{Ack, Consistency, Evict};
 use tombolo_tls::Tls;
 
 use super::acl::{AclFile, Log};

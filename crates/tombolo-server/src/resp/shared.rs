@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
-use tombolo::{Node, WriteError};
+use tombolo_node::{Node, RawTable, WriteError};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::{CommandTable, Waiters};

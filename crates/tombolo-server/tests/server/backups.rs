@@ -6,10 +6,9 @@ use crate::support::web::request;
 use crate::support::{Client, Server, server, until};
 use serde_json::{Value, json};
 use std::time::Duration;
-use tombolo::backup::{RestoreOptions, RestoredTable};
-use tombolo::raw::FUNCTION_TEXTS;
-use tombolo::status::TableStatus;
-use tombolo::{Policy, TableConfig};
+use tombolo_node::backup::{RestoreOptions, RestoredTable};
+use tombolo_node::status::TableStatus;
+use tombolo_node::{FUNCTION_TEXTS, Policy, TableConfig};
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tombolo::{Node, StartError, StopReason};
+use tombolo_node::{Node, StartError, StopReason};
 use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::disk::Health;

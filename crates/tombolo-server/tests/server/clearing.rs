@@ -3,7 +3,7 @@
 
 use crate::support::{Client, Server, cut, heal, pair, until, whole};
 use serde_json::json;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 /// Gives the key `k` 3,000 members, by a command in which `#` stands for a number.

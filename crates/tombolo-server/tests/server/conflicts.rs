@@ -2,7 +2,7 @@
 
 use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
-use tombolo::Ack;
+use tombolo_node::Ack;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

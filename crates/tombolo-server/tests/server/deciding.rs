@@ -5,7 +5,8 @@ use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, cut, heal, server, until, web, whole};
 use serde_json::{Value, json};
 use std::time::Duration;
-use tombolo::{Ack, Definition, Table, WriteError};
+use tombolo::{Definition, Table};
+use tombolo_node::{Ack, WriteError};
 use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 

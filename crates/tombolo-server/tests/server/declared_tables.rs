@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use serde_json::{Value, json};
-use tombolo::{Consistency, Evict, Kind, OwnerDown, Policy, TableConfig};
+use tombolo_node::{Consistency, Evict, Kind, OwnerDown, Policy, TableConfig};
 use tombolo_server::TableSpec;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};

@@ -349,7 +349,7 @@ impl Content {
 
 /// Grants a lease. Returns its id, and the range in which its term ends.
 fn grant(client: &mut Client, millis: u64) -> (String, std::ops::RangeInclusive<u64>) {
-    let now = || tombolo_data::time::millis_at(tombolo::raw::cluster_time()).0;
+    let now = || tombolo_data::time::millis_at(tombolo_node::cluster_time()).0;
     let before = now();
     let id = client.call(&format!("tombolo lease grant {millis}")).as_str().unwrap().to_owned();
     // The table's clock can be a little ahead of the wall clock.
@@ -491,7 +491,8 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     assert!(members.starts_with("table teams: 3 set members"), "{members}");
 
     // A daemon has no Rust resolver, so it exports the newest value and says so.
-    let resolve = |it| tombolo::TableConfig { policy: tombolo::Policy::Resolve("r".into()), ..it };
+    let resolve =
+        |it| tombolo_node::TableConfig { policy: tombolo_node::Policy::Resolve("r".into()), ..it };
     tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
     assert_eq!(export(&mut servers[0].connect()).left_out, content.left_out);
 }

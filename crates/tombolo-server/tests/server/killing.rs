@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::{Client, Server, pair, strict_trio, trio, until};
-use tombolo::{Ack, raw::Call};
+use tombolo_node::{Ack, Call};
 use tombolo_server::resp::Settings;
 
 /// One write for each way to the leader.

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tombolo::{Definition, OwnerDown, Table};
+use tombolo::{Definition, Table};
+use tombolo_node::OwnerDown;
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_server::resp::{Settings, acl::AclFile};
 use tombolo_world::{apply, simulated};

@@ -1,8 +1,7 @@
 //! Commands that arrive together, and run on their own node under one hold of the table's lock.
 
 use serde_json::{Value, json};
-use tombolo::WriteError;
-use tombolo::raw::{LocalOutcome, Order, RawTable, Transaction, TransactionBatch};
+use tombolo_node::{LocalOutcome, Order, RawTable, Transaction, TransactionBatch, WriteError};
 
 use crate::support::{Client, Server, encode, pair, server, until};
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo::raw::Call;
-use tombolo::{Ack, Node, TableConfig};
+use tombolo_node::{Ack, Call, Node, TableConfig};
 
 use crate::support::{Server, pair, until};
 

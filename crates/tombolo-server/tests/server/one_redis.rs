@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde_json::{Value, json};
-use tombolo::Consistency;
+use tombolo_node::Consistency;
 use tombolo_server::resp::Settings;
 
 use crate::support::web::post;
@@ -182,7 +182,7 @@ fn a_transaction_through_a_follower_has_no_limit_but_memory() {
 
 #[test]
 fn a_connection_reads_its_own_writes_without_acknowledgements() {
-    let servers = trio_with(&Settings { ack: tombolo::Ack::Local, ..Settings::default() });
+    let servers = trio_with(&Settings { ack: tombolo_node::Ack::Local, ..Settings::default() });
     let mut client = servers[2].connect();
     for number in 100..300 {
         client.ask(&format!("set k {number}\r\nget k"), &format!("+OK|$3|{number}|"));
@@ -191,7 +191,7 @@ fn a_connection_reads_its_own_writes_without_acknowledgements() {
 
 #[test]
 fn commands_on_two_databases_see_writes_that_have_not_arrived_yet() {
-    let servers = trio_with(&Settings { ack: tombolo::Ack::Local, ..Settings::default() });
+    let servers = trio_with(&Settings { ack: tombolo_node::Ack::Local, ..Settings::default() });
     let [mut writer, _, mut client] = servers.each_ref().map(Server::connect);
     for length in (500_000..).take(ROUNDS) {
         // The writer's reply does not wait for the large value to reach the other node.

@@ -12,9 +12,9 @@ use crate::support::{Client, Server, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo::backup::RestoreOptions;
-use tombolo::status::TableStatus;
 use tombolo::{Definition, Table};
+use tombolo_node::backup::RestoreOptions;
+use tombolo_node::status::TableStatus;
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
 

@@ -2,7 +2,7 @@
 
 use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
 use serde_json::json;
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

@@ -4,7 +4,7 @@ use std::{io::Write, thread, time::Duration};
 
 use crate::support::wire::Wire;
 use crate::support::{Server, encode, pair, server, until};
-use tombolo::Ack;
+use tombolo_node::Ack;
 use tombolo_server::resp::Settings;
 
 #[test]

@@ -1,8 +1,8 @@
 //! Each risk of a set-up is named by every node, until its remedy is applied.
 
-use tombolo::Node;
-use tombolo::discovery::Static;
-use tombolo::status::Risk;
+use tombolo_node::Node;
+use tombolo_node::discovery::Static;
+use tombolo_node::status::Risk;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

@@ -1,7 +1,8 @@
 //! Tables that a Redis client creates, and that a Rust program opens by their names.
 
 use serde_json::json;
-use tombolo::{Bag, Database, Definition, Policy, Table};
+use tombolo::{Bag, Database, Definition, Table};
+use tombolo_node::Policy;
 use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 

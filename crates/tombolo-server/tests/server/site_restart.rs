@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};

@@ -348,7 +348,8 @@ fn info_lists_all_tables_only_on_request() {
 fn info_tells_of_the_peak_of_memory_and_of_what_is_not_saved() {
     let dir = tempfile::tempdir().unwrap();
     let every = std::time::Duration::from_millis(50);
-    let builder = tombolo::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);
+    let builder =
+        tombolo_node::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);
     let servers =
         [Server::start(Settings::default()), Server::built(builder, Settings::default(), true)];
     let [mut plain, mut saving] = servers.each_ref().map(Server::connect);

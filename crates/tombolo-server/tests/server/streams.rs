@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use tombolo::Consistency;
+use tombolo_node::Consistency;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tempfile::TempDir;
-use tombolo::{Consistency, Evict, Node};
+use tombolo_node::{Consistency, Evict, Node};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

@@ -422,7 +422,8 @@ fn a_client_that_asks_for_it_finds_one_primary() {
 
     // This node has the lowest name, but no Redis port.
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let builder = tombolo::Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
+    let builder =
+        tombolo_node::Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
     let joining = builder.join([servers[0].node.status().address]);
     let program = runtime.block_on(async { joining.start().await.unwrap() });
     until("all have met it", || servers.iter().all(|it| it.node.leader() == program.name()));

@@ -3,7 +3,7 @@
 use crate::conflicts::declared;
 use crate::support::{Client, Server, cut, heal, until, whole};
 use std::collections::BTreeSet;
-use tombolo::{Policy, TableConfig};
+use tombolo_node::{Policy, TableConfig};
 use tombolo_platform::task::block_on;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Command, words};

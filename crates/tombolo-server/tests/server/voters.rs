@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo::{Node, StopReason};
+use tombolo_node::{Node, StopReason};
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;

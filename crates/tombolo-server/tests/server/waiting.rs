@@ -1,7 +1,7 @@
 //! Commands that wait: WAIT for writes of the leader, and blocking pops.
 
 use crate::support::trio_with;
-use tombolo::Ack;
+use tombolo_node::Ack;
 
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};

@@ -1,8 +1,8 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use tombolo::Status;
-use tombolo::status::{NodeState, NodeStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{NodeState, NodeStatus};
 
 use super::stage::{Tour, are_equal, default_table, tell};
 use super::story::Op;

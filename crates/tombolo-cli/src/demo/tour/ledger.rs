@@ -1,6 +1,6 @@
 use anyhow::{Context, Result};
 use serde_json::json;
-use tombolo::Status;
+use tombolo_node::Status;
 use tombolo_server::http::view::ConflictsView;
 
 use super::policies::{CASES, Case, KEY};

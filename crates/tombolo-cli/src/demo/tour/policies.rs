@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tombolo::Status;
+use tombolo_node::Status;
 
 use super::split;
 use super::stage::{Tour, tell};

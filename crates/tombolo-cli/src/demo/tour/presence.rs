@@ -1,5 +1,5 @@
 use anyhow::{Result, ensure};
-use tombolo::Status;
+use tombolo_node::Status;
 
 use super::policies::PRESENCE;
 use super::stage::{Tour, table, tell};

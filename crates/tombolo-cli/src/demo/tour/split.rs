@@ -2,7 +2,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tombolo::status::ClusterState;
+use tombolo_node::status::ClusterState;
 
 use super::stage::{Tour, tell};
 use super::story::Op;

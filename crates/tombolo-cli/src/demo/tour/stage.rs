@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use tombolo::Status;
-use tombolo::status::TableStatus;
+use tombolo_node::Status;
+use tombolo_node::status::TableStatus;
 
 use super::story::{Op, Story};
 use crate::client::{Api, Client, Reply};

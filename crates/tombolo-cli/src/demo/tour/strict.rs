@@ -1,7 +1,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use tombolo::Status;
-use tombolo::status::StrictStatus;
+use tombolo_node::Status;
+use tombolo_node::status::StrictStatus;
 
 use super::split;
 use super::stage::{Tour, table, tell};

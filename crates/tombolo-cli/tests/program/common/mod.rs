@@ -7,8 +7,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
-use tombolo::Status;
-use tombolo::status::{ClusterState, NodeState};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, NodeState};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;

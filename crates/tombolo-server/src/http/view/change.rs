@@ -3,9 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tombolo::WatchEvent;
-use tombolo::raw::RawTable;
 use tombolo_data::{Aspect, Member, Stream, StreamPart, Subject};
+use tombolo_node::{RawTable, WatchEvent};
 
 use crate::collections::{fields_of, members, value_of};
 use crate::http::budget::{OverBudget, Share};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
-use tombolo::raw::Digest;
+use tombolo_node::Digest;
 
 use crate::http::budget::{OverBudget, Share};
 

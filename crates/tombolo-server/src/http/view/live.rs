@@ -1,8 +1,8 @@
 //! Events of the live status.
 
 use serde::{Deserialize, Serialize};
-use tombolo::Status;
-use tombolo::status::{NodeConvergence, TableStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{NodeConvergence, TableStatus};
 
 /// One event of `/api/v1/status/live`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
-use tombolo::raw::RawTable;
 use tombolo_data::Members;
+use tombolo_node::RawTable;
 
 use crate::collections::{length, to_json, type_name};
 use crate::http::budget::{OverBudget, Share};

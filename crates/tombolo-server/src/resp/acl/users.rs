@@ -18,8 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use tombolo::raw::{RawTable, cluster_time};
-use tombolo::{Ack, Node, Receipt};
+use tombolo_node::{Ack, Node, RawTable, Receipt, cluster_time};
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_platform::task;
 
 use crate::lock::lock;

@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
-use tombolo::Node;
-use tombolo::raw::Account;
+use tombolo_node::{Account, Node};
 use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Protocol;

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use tombolo::raw::Account;
+use tombolo_node::Account;
 use tombolo_redis::protocol::{Protocol, Reply};
 
 use crate::lock::lock;
@@ -223,7 +223,7 @@ mod tests {
     use std::sync::Arc;
 
     async fn stale() -> Stale {
-        let node = tombolo::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
+        let node = tombolo_node::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
         Stale::new(node.await.unwrap().account(|| ()))
     }
 

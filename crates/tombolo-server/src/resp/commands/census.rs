@@ -2,8 +2,7 @@
 
 use std::time::SystemTime;
 
-use tombolo::Kind;
-use tombolo::raw::RawTable;
+use tombolo_node::{Kind, RawTable};
 
 use crate::time::{millis, unix_millis};
 

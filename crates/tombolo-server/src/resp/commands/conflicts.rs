@@ -1,7 +1,7 @@
 //! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
 
-use tombolo::raw::Choice;
-use tombolo::status::{Conflict, KeyEvent, Unresolved};
+use tombolo_node::Choice;
+use tombolo_node::status::{Conflict, KeyEvent, Unresolved};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 

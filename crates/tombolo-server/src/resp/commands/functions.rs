@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
 use tombolo_data::{Allowance, Meter};
+use tombolo_node::RawTable;
 use tombolo_redis::lua::{Library, LibraryFunction};
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::rdb;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 use std::{fmt, process};
 
-use tombolo::raw::RawTable;
-use tombolo::status::StrictStatus;
+use tombolo_node::RawTable;
+use tombolo_node::status::StrictStatus;
 use tombolo_platform::disk;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};

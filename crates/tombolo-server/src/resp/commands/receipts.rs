@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo::Ack;
+use tombolo_node::Ack;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Done, Group, Spec};
 
@@ -72,7 +72,7 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 mod tests {
     use std::time::Duration;
 
-    use tombolo::Ack;
+    use tombolo_node::Ack;
 
     use super::parse;
     use crate::resp::commands::row::with_args;

@@ -1,7 +1,7 @@
 //! TOMBOLO subcommands on the cluster and its tables.
 
-use tombolo::Policy;
-use tombolo::status::{
+use tombolo_node::Policy;
+use tombolo_node::status::{
     LinkStatus, NodeStatus, PendingMerge, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::{Ack, Node};
+use tombolo_node::{Ack, Node};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Category, Done, Group, Spec};
 

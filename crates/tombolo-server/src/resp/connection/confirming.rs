@@ -1,7 +1,7 @@
 //! Delivers the messages of existing subscriptions while new subscriptions wait for other nodes.
 //!
 //! A subscription is confirmed only once the other nodes know it
-//! ([`Subscriber::settled`](tombolo::Subscriber::settled)). That takes most of a second if a node
+//! ([`Subscriber::settled`](tombolo_node::Subscriber::settled)). That takes most of a second if a node
 //! has just been suspended. A websocket server subscribes for each of its users on one connection,
 //! so the messages of all other users must not wait that long.
 //!

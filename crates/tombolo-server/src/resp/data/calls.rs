@@ -3,9 +3,8 @@
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
-use tombolo::raw::{KeyWatch, RawTable};
-use tombolo::{Node, Refused, WriteError, raw};
 use tombolo_data::{Allowance, Meter, Transaction};
+use tombolo_node::{KeyWatch, Node, RawTable, Refused, WriteError};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Spec};
 use tombolo_redis::{
@@ -94,7 +93,7 @@ pub(crate) async fn ask_leader(
 ) -> Result<Arc<[u8]>, WriteError> {
     let argument = call.bytes();
     let long = pace == Pace::Long;
-    let call = raw::Call { procedure: PROCEDURE, argument, long, unless_changed };
+    let call = tombolo_node::Call { procedure: PROCEDURE, argument, long, unless_changed };
     call_leader(session, table, call).await
 }
 
@@ -102,7 +101,7 @@ pub(crate) async fn ask_leader(
 pub(super) async fn call_leader(
     session: &mut Session,
     table: &RawTable,
-    call: raw::Call<'_>,
+    call: tombolo_node::Call<'_>,
 ) -> Result<Arc<[u8]>, WriteError> {
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
     session.hold(COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
-use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::ClaimWait;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use tombolo::raw::KeyWatch;
+use tombolo_node::KeyWatch;
 use tombolo_redis::Notes;
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Done, Run, Spec};

@@ -1,7 +1,6 @@
 //! Emptying a table, for FLUSHDB and FLUSHALL.
 
-use tombolo::raw::RawTable;
-use tombolo::{Refused, WriteError};
+use tombolo_node::{RawTable, Refused, WriteError};
 use tombolo_redis::Announces;
 use tombolo_redis::spec::Done;
 

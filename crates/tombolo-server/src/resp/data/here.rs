@@ -10,9 +10,8 @@
 
 use std::sync::Arc;
 
-use tombolo::WriteError;
-use tombolo::raw::{ForwardReason, LocalOutcome, TransactionBatch};
 use tombolo_data::{Allowance, Order, Transaction};
+use tombolo_node::{ForwardReason, LocalOutcome, TransactionBatch, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{Executed, Executor, Header, Host};

@@ -1,6 +1,6 @@
 //! A command that has proved to take long. It runs on a thread of its own.
 
-use tombolo::{Refused, WriteError, raw};
+use tombolo_node::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Done, FLUSHES, READ, ScriptKind, WRITE};
 use tombolo_redis::{Answer, Call, Ended, Executed, Header, Portions, check_flush_mode, spec};
@@ -90,7 +90,8 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
     let mut has_begun = false;
     while let Some(argument) = portions.next_call() {
         let procedure = Portions::PROCEDURE;
-        let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
+        let call =
+            tombolo_node::Call { procedure, argument, long: true, ..tombolo_node::Call::default() };
         let done = match call_leader(session, &table, call).await {
             Ok(answer) => portions.answered(&answer, reply),
             Err(error) => Err(session.shared.failure_of(error)),

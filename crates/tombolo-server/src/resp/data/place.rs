@@ -3,8 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tombolo::raw::{Call, RawTable};
-use tombolo::{Ack, WriteError};
+use tombolo_node::{Ack, Call, RawTable, WriteError};
 use tombolo_platform::task;
 use tombolo_redis::{Errand, Manners, Ticket};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
-use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_data::Transaction;
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::Ticket;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;

@@ -10,8 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tombolo::raw::RawTable;
-use tombolo::{Kind, Refused, WriteError};
+use tombolo_node::{Kind, RawTable, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
 use tombolo_redis::{Announces, Call, Ended, Header};

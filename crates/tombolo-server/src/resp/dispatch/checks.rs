@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_redis::protocol::{Args, Failure, Protocol};
 use tombolo_redis::spec::{
     ADMIN, AT_ONCE, Done, FLUSHES, LISTENING, NO_AUTH, READ, READS_TIME, Spec, WRITE,

@@ -8,7 +8,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::mem::take;
 
-use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, FLUSHES, Spec, WRITE};
 use tombolo_redis::{Answer, Call, Ended, Header, Notes, spec};

@@ -15,7 +15,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use tombolo::{Refused, WriteError};
+use tombolo_node::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, Header, Notes, spec};

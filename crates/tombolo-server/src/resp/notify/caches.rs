@@ -9,9 +9,7 @@ use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tombolo::Node;
-use tombolo::Receipt;
-use tombolo::raw::{Account, RawTable};
+use tombolo_node::{Account, Node, RawTable, Receipt};
 
 use crate::lock::lock;
 use crate::resp::clients::registry::Registry;

@@ -6,9 +6,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use tombolo::raw::RawTable;
-use tombolo::{Kind, WatchEvent};
 use tombolo_data::{Announcement, Aspect, CollectionType::Counter, Subject};
+use tombolo_node::{Kind, RawTable, WatchEvent};
 
 use super::notices;
 use super::notices::{EXPIRED, Name};
@@ -188,9 +187,9 @@ impl Endings {
 
 #[cfg(test)]
 mod tests {
-    use tombolo::{Consistency, Node, TableConfig};
     use tombolo_data::encoding::Lifetime;
     use tombolo_data::time::millis_at;
+    use tombolo_node::{Consistency, Node, TableConfig};
 
     use super::*;
 

@@ -3,9 +3,8 @@
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::SystemTime;
 
-use tombolo::raw::RawTable;
-use tombolo::{Node, WatchEvent};
 use tombolo_data::{Aspect, CollectionType, Stream, StreamPart, Subject};
+use tombolo_node::{Node, RawTable, WatchEvent};
 use tombolo_redis::{Manners, notification};
 
 use crate::collections::members;

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use tombolo::WriteError;
-use tombolo::raw::RawTable;
+use tombolo_node::{RawTable, WriteError};
 
 /// The latest barrier of a connection, if no input has arrived since it began.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tombolo::{Published, SubscribeError, Subscriber};
+use tombolo_node::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Group, LISTENING, Spec};

@@ -2,7 +2,7 @@
 
 use std::mem::swap;
 
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_redis::protocol::{Args, Command, Commands, each_command};
 use tombolo_redis::spec::{Done, Spec};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_redis::Refusal;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure};

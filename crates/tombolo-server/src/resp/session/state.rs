@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::raw::{Account, RawTable};
+use tombolo_node::{Account, RawTable};
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, READ, REMOVES, Spec, WRITE};

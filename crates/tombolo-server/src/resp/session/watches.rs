@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::Done;
 

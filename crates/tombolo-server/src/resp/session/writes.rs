@@ -6,8 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::Receipt;
-use tombolo::raw::RawTable;
+use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::protocol::Reply;
 
 use crate::resp::failure;

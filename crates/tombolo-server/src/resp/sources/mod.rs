@@ -7,8 +7,7 @@ mod scripts;
 
 use std::sync::Arc;
 
-use tombolo::Node;
-use tombolo::raw::Value;
+use tombolo_node::{Node, Value};
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Done, Route, ScriptKind, Spec};
 use tombolo_redis::{Source, lua, spec};

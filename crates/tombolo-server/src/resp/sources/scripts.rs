@@ -7,9 +7,8 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tombolo::raw::{RawTable, Value, cluster_time};
-use tombolo::{Ack, Node, Receipt};
 use tombolo_data::Allowance;
+use tombolo_node::{Ack, Node, RawTable, Receipt, Value, cluster_time};
 use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::Done;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tombolo::status::{ClusterState, StrictStatus};
-use tombolo::{FailoverScope, Node};
+use tombolo_node::status::{ClusterState, StrictStatus};
+use tombolo_node::{FailoverScope, Node};
 use tombolo_server::resp::Settings;
 
 use super::{Client, Server, until};

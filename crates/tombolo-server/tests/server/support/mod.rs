@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo::status::ClusterState;
-use tombolo::{Consistency, Node, NodeBuilder};
+use tombolo_node::status::ClusterState;
+use tombolo_node::{Consistency, Node, NodeBuilder};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::{self, Runtime};
 use tombolo_server::{
@@ -392,7 +392,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// True if no record of a collection is stored, not even a hidden one.
-pub fn has_only_strings(table: &tombolo::raw::RawTable) -> bool {
+pub fn has_only_strings(table: &tombolo_node::RawTable) -> bool {
     let mut strings = 0;
     table.for_each(|_, _| strings += 1);
     table.len() == strings
