@@ -1,7 +1,7 @@
 //! JSON format of the HTTP interface.
 //!
-//! Most of it is the status model of the library, such as [`tombolo_node::Status`]. The types here are
-//! those that only HTTP has: wrappers, small responses and parameters.
+//! Most of it is the status model of the library, such as [`tombolo_node::Status`]. The types
+//! here are those that only HTTP has: wrappers, small responses and parameters.
 
 mod change;
 mod convergence;

@@ -2,7 +2,7 @@
 
 use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, cut, heal, server, until, web, whole};
+use crate::support::{Client, cut, heal, server, typed, until, web, whole};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tombolo::{Definition, Table};
@@ -313,10 +313,10 @@ fn no_command_counts_a_key_that_the_function_deleted() {
 fn len_does_not_count_a_key_that_the_function_deleted() {
     let (fleet, mut clients) = keys_deleted_by_the_function("eventual", 3);
     let definition = Definition::<Table<String, String>>::new("t").plain();
-    let table = block_on(fleet["n1"].node.open(definition)).unwrap();
+    let table = block_on(typed(&fleet["n1"].node).open(definition)).unwrap();
     assert_eq!(table.len(), 2);
     assert_eq!(insist(&mut clients[0], "del kept bad"), 2);
-    assert_eq!(table.raw().len(), 3, "the siblings are still stored");
+    assert_eq!(table.as_ref().len(), 3, "the siblings are still stored");
     assert!(table.is_empty());
 }
 

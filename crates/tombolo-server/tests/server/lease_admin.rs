@@ -12,7 +12,7 @@ use tombolo_server::resp::{Settings, acl::AclFile};
 use tombolo_world::{apply, simulated};
 
 use crate::conflicts::declared;
-use crate::support::{Client, Server, cut, heal, server, until, web, whole};
+use crate::support::{Client, Server, cut, heal, server, typed, until, web, whole};
 
 const ROOMS: &str = "kind bag owner_down hide";
 
@@ -157,7 +157,7 @@ fn an_operator_revokes_the_lease_of_a_rust_program() {
     const ONLINE: Definition<'static, Table<String, u32>> =
         Definition::new("online").owner_down(OwnerDown::Hide);
     let (server, mut admin) = server();
-    let online = block_on(server.node.open(ONLINE)).unwrap();
+    let online = block_on(typed(&server.node).open(ONLINE)).unwrap();
     let lease = online.lease(Duration::from_secs(3)).wait().unwrap();
     online.insert("ada", &1).lease(&lease).wait().unwrap();
     admin.call("hello 3");

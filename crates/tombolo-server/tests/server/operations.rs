@@ -8,7 +8,7 @@
 use crate::backups::{backup, restore};
 use crate::deciding::load;
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, Server, until};
+use crate::support::{Client, Server, typed, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -69,7 +69,7 @@ fn create(fleet: &Fleet, creator: &mut Client, options: &str) {
 /// Opens a table as a Rust program on this node would, with the resolver `union`.
 fn open_with_resolver(server: &Server, table: &str) {
     let definition = Definition::<Table<String, String>>::new(table).plain();
-    block_on(server.node.open(definition.resolve("union", RUST_UNION))).unwrap();
+    block_on(typed(&server.node).open(definition.resolve("union", RUST_UNION))).unwrap();
 }
 
 /// Connects to the table `t`, once the node serves it.

@@ -1,9 +1,9 @@
 //! Delivers the messages of existing subscriptions while new subscriptions wait for other nodes.
 //!
 //! A subscription is confirmed only once the other nodes know it
-//! ([`Subscriber::settled`](tombolo_node::Subscriber::settled)). That takes most of a second if a node
-//! has just been suspended. A websocket server subscribes for each of its users on one connection,
-//! so the messages of all other users must not wait that long.
+//! ([`Subscriber::settled`](tombolo_node::Subscriber::settled)). That takes most of a second if a
+//! node has just been suspended. A websocket server subscribes for each of its users on one
+//! connection, so the messages of all other users must not wait that long.
 //!
 //! Suppose that a client listens to `news`, and sends `SUBSCRIBE user:7`. The connection splits its
 //! reply buffer before the confirmation. It sends the first part, and then each message of `news`

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tombolo::Node as TypedNode;
 use tombolo_node::status::ClusterState;
 use tombolo_node::{Consistency, Node, NodeBuilder};
 use tombolo_platform::net::Listener;
@@ -396,4 +397,9 @@ pub fn has_only_strings(table: &tombolo_node::RawTable) -> bool {
     let mut strings = 0;
     table.for_each(|_, _| strings += 1);
     table.len() == strings
+}
+
+/// Returns the typed API of a server's node, as an application that embeds the node has it.
+pub fn typed(node: &tombolo_node::Node) -> TypedNode {
+    TypedNode::from(node.clone())
 }
