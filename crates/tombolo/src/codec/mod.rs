@@ -1,27 +1,13 @@
 //! Rust values as a table's bytes, and fields inside of values.
 
-mod borrow;
-mod compact;
-pub(crate) mod field;
-pub(crate) mod json;
-pub(crate) mod key;
-mod msgpack;
 pub(crate) mod packed;
 pub(crate) mod plain;
 mod read_back;
-pub(crate) mod shape;
-#[cfg(test)]
-mod tests;
 
-pub use crate::model::coding::{DecodeError, EncodeError};
-pub use borrow::EncodesAs;
-pub use compact::Compact;
+pub use read_back::{Compact, EncodesAs};
+pub use tombolo_node::encoding::error::{DecodeError, EncodeError};
+pub(crate) use tombolo_node::encoding::msgpack::decode as decode_value;
 
-pub(crate) use msgpack::decode as decode_value;
-#[cfg(fuzzing)]
-pub(crate) use msgpack::encode as encode_value;
-
-use crate::model::coding::{KeyForm, Unreadable};
 use packed::Packed;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -31,6 +17,11 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::Arc;
 use tombolo_core::{Encoding, Kind};
+use tombolo_node::RawTable;
+use tombolo_node::encoding::error::{KeyForm, decode_key};
+use tombolo_node::encoding::error::{decode_error, encode_error, read_back_error};
+use tombolo_node::encoding::key;
+use tombolo_node::encoding::msgpack::{self, read};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
 /// allocations.
@@ -48,7 +39,7 @@ where
 {
     // Re-encoding gives the stored value the fields and the order of this version of the program.
     let again = || msgpack::encode(Vec::new(), &decode_value::<V>(stored).ok()?).ok();
-    stored == wanted || again().is_some_and(|again| msgpack::same::is_same(&again, wanted))
+    stored == wanted || again().is_some_and(|again| read::is_same(&again, wanted))
 }
 
 /// Encoding of a table's keys and values as MessagePack, except for the keys of an ordered table:
@@ -64,6 +55,11 @@ pub(crate) struct Codec {
 }
 
 impl Codec {
+    /// Returns the codec for the keys and values of `table`.
+    pub(crate) fn of(table: &RawTable) -> Codec {
+        Codec::new(table.name(), table.kind()).with_encoding(table.encoding())
+    }
+
     pub(crate) fn new(table: &str, kind: Kind) -> Codec {
         Codec { table: table.into(), kind, is_plain: false }
     }
@@ -122,7 +118,7 @@ impl Codec {
         if self.is_plain {
             // Only text has prefixes there: JSON does not sort like its value.
             let Ok(serde_json::Value::String(text)) = serde_json::to_value(part) else {
-                return Err(EncodeError::new(
+                return Err(encode_error(
                     "key",
                     "in a table with encoding=bytes, a prefix must be a string",
                 ));
@@ -130,7 +126,7 @@ impl Codec {
             return Ok(text.into_bytes());
         }
         // A prefix need not decode as a whole key, so it gets no round-trip check.
-        key::encode_prefix(part).map_err(|cause| EncodeError::new("key", cause))
+        key::encode_prefix(part).map_err(|cause| encode_error("key", cause))
     }
 
     /// Encodes a value of type `V`, which may be given in its borrowed form `W`.
@@ -151,7 +147,7 @@ impl Codec {
         let start = out.len();
         let bytes = self.encode_key::<K, Q>(out, key)?;
         read_back::check(key, || self.decode_written_key::<K>(&bytes[start..]))
-            .map_err(|cause| EncodeError::unreadable("key", cause))?;
+            .map_err(|cause| read_back_error("key", cause))?;
         Ok(bytes)
     }
 
@@ -171,16 +167,16 @@ impl Codec {
         }
         let start = out.len();
         let mut bytes =
-            msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause))?;
+            msgpack::encode(out, value).map_err(|cause| encode_error("value", cause))?;
         // A bag identifies an object by its bytes, which must not depend on the order of fields.
         if self.kind == Kind::Bag
-            && let Some(sorted) = msgpack::same::sorted(&bytes[start..])
+            && let Some(sorted) = read::sorted(&bytes[start..])
         {
             bytes.truncate(start);
             bytes.extend(sorted);
         }
         read_back::check(value, || decode_value::<V>(&bytes[start..]))
-            .map_err(|cause| EncodeError::unreadable("value", cause))?;
+            .map_err(|cause| read_back_error("value", cause))?;
         Ok(bytes)
     }
 
@@ -196,7 +192,7 @@ impl Codec {
             return Ok(out);
         }
         let encode = if self.is_ordered() { key::encode } else { msgpack::encode };
-        encode(out, key).map_err(|cause| EncodeError::new("key", cause))
+        encode(out, key).map_err(|cause| encode_error("key", cause))
     }
 
     /// Decodes a key that was just encoded, and checks that the result encodes to the same bytes.
@@ -292,7 +288,7 @@ impl Codec {
 
     #[cold]
     pub(crate) fn error(&self, key: &[u8], value: &[u8], cause: impl Display) -> DecodeError {
-        DecodeError::new(&self.table, (key, self.key_form()), value, cause)
+        decode_error(&self.table, (key, self.key_form()), value, cause)
     }
 
     fn key_form(&self) -> KeyForm {
@@ -301,58 +297,6 @@ impl Codec {
             true => KeyForm::Ordered,
             false => KeyForm::MessagePack,
         }
-    }
-}
-
-impl DecodeError {
-    pub(crate) fn new(
-        table: &str,
-        (key, form): (&[u8], KeyForm),
-        value: &[u8],
-        cause: impl Display,
-    ) -> DecodeError {
-        let json = match form {
-            KeyForm::MessagePack => json::show_key(Kind::Set, key),
-            KeyForm::Ordered => json::show_key(Kind::OrderedSet, key),
-            KeyForm::Plain => None,
-        };
-        let shown = json.unwrap_or_else(|| format!("\"{}\"", key.escape_ascii()));
-        let table = table.to_owned();
-        let cause = cause.to_string();
-        DecodeError(Box::new(Unreadable {
-            table,
-            key: key.to_vec(),
-            form,
-            shown,
-            value: value.to_vec(),
-            cause,
-        }))
-    }
-
-    /// Returns the key of the record that could not be decoded, or `None` if the key is not a `K`.
-    /// In a [`Database`](crate::Database), this is the key of the handle.
-    pub fn key<K: Serialize + DeserializeOwned>(&self) -> Option<K> {
-        decode_key(&self.0.key, self.0.form).ok()
-    }
-
-    /// Tries to decode the value as another type, such as `serde_json::Value`. Returns `None` if
-    /// that fails too.
-    pub fn value<V: DeserializeOwned>(&self) -> Option<V> {
-        match self.0.form {
-            KeyForm::Plain => plain::decode(&self.0.value).ok(),
-            KeyForm::MessagePack | KeyForm::Ordered => decode_value(&self.0.value).ok(),
-        }
-    }
-}
-
-fn decode_key<K: Serialize + DeserializeOwned>(
-    bytes: &[u8],
-    form: KeyForm,
-) -> Result<K, serde::de::value::Error> {
-    match form {
-        KeyForm::MessagePack => msgpack::decode(bytes),
-        KeyForm::Ordered => key::decode(bytes),
-        KeyForm::Plain => plain::decode(bytes),
     }
 }
 
@@ -368,3 +312,6 @@ fn readable<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> impl It
         record.ok()
     })
 }
+
+#[cfg(test)]
+mod tests;

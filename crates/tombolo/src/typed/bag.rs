@@ -1,18 +1,11 @@
 //! Typed bags.
 
-use super::target::One;
-use super::walk::{Iter, Walked};
+use super::iter::{Iter, Walked};
+use super::write::One;
 use super::{Table, Write};
-
-use crate::codec::Codec;
 use crate::codec::packed::Packed;
-use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
-use crate::model::debug_as;
-use crate::model::receipt::{Ack, Receipt};
-use crate::model::record::RawRecord;
-use crate::table::RawTable;
-use crate::table::dump::DumpError;
-use crate::table::lease::Lease;
+use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, is_value};
+use crate::lease::Lease;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
@@ -20,6 +13,7 @@ use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit};
+use tombolo_node::{Ack, DumpError, RawRecord, RawTable, Receipt, debug_as};
 
 /// A replicated table in which each key has a set of values, also known as a multimap. For example,
 /// the key `hall` can have one value for each user in that room. Method names call these values
@@ -78,7 +72,6 @@ impl<K, V> Bag<K, V> {
     }
 
     /// Returns the underlying table of bytes.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn raw(&self) -> &RawTable {
         &self.table.raw
     }
@@ -385,5 +378,24 @@ impl<K> Iterator for BagKeys<K> {
             _ => Bound::Excluded(prefix),
         };
         Some(decode(codec, &key, &[]))
+    }
+}
+
+impl<K, V> Bag<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Automatically removes the values that belong to a node that is down, like
+    /// [`Table::remove_when_down`]. `belongs` is called for each value.
+    pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
+        self.table.remove_when_down(belongs);
+    }
+}
+
+/// Borrows the table of bytes of the crate `tombolo-node`, whose API any release may change.
+impl<K, V> AsRef<RawTable> for Bag<K, V> {
+    fn as_ref(&self) -> &RawTable {
+        &self.table.raw
     }
 }

@@ -1,20 +1,17 @@
 //! Writes as futures.
 
 use super::Transaction;
-use crate::clock::{moment, now};
-use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked};
-use crate::table::RawTable;
-use crate::table::lease::{self, Lease};
-use crate::table::write::WriteRequest;
+use crate::lease::{self, Lease};
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
-use tombolo_data::{self as data, AtomicOp, AtomicResult, Edit, Expect, Expiry};
-use tombolo_data::{Order, TransactionError};
+use tombolo_data as data;
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order, TransactionError};
+use tombolo_node::clock::{moment, now};
+use tombolo_node::{Ack, Acked, RawTable, WriteError, WriteRequest};
 use tombolo_platform::timer::timeout;
 use tracing::Span;
 

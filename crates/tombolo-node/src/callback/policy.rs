@@ -1,0 +1,383 @@
+//! Application of a table's policy: the value that readers see while a key has siblings, and the
+//! value that replaces them.
+
+use super::functions::{Functions, Resolution, Resolver, Sibling, Version};
+use crate::clock::{moment, steady};
+use crate::encoding::field::Path;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Kind, Millis, Policy, TableConfig};
+use tombolo_data::encoding::{Objects, SecondKey};
+use tombolo_data::{Merged, Subject};
+use tombolo_store::{Shown, View};
+
+/// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
+/// that never decides.
+pub(crate) fn has_function(policy: &Policy) -> bool {
+    *policy == Policy::MergeOnly || calls_program(policy)
+}
+
+/// Returns true if the policy calls a function of the program: a resolver or a version function.
+fn calls_program(policy: &Policy) -> bool {
+    matches!(policy, Policy::Lua(_)) || registered_name(policy).is_some()
+}
+
+/// Returns the name under which a program must have registered the function of a policy.
+pub(crate) fn registered_name(policy: &Policy) -> Option<&str> {
+    match policy {
+        Policy::Resolve(name) => Some(name),
+        _ => policy.field().filter(|field| Path::parse(field).is_err()),
+    }
+}
+
+/// Returns a text that tells an operator that the function of `policy` is missing, and what to do.
+pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String {
+    let remedy = match policy {
+        Policy::Lua(function) => {
+            let name = function.split_once('@').map_or(function.as_str(), |(name, _)| name);
+            format!("on a server, run FUNCTION LOAD, then TOMBOLO ALTER {table} POLICY lua({name})")
+        }
+        _ => "start an application that opens the table with this function, or alter the policy"
+            .to_owned(),
+    };
+    format!("the function of policy={policy} is missing, so conflicts stay unresolved; {remedy}")
+}
+
+/// Policy of a table, with the functions that it needs to judge siblings.
+pub(crate) struct Judge {
+    table: String,
+    policy: Policy,
+    functions: Arc<Functions>,
+    /// Method of finding the version of a value, if the policy compares versions.
+    versions: Option<Versions>,
+    /// True if the policy calls a function of the program.
+    pub(crate) calls_program: bool,
+    /// The form of the records if the table is a bag.
+    pub(crate) objects: Objects,
+    is_bag: bool,
+    trouble: Trouble,
+}
+
+enum Versions {
+    Path(Path),
+    Named(String),
+}
+
+/// Decision of a policy about siblings.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    /// The sibling with this index stays.
+    Keep(usize),
+    /// The contained value replaces the siblings.
+    Value(Vec<u8>),
+    /// The key is deleted.
+    Delete,
+    /// The policy does not decide, for the contained reason. All siblings stay until the key is
+    /// resolved.
+    Unresolved(String),
+}
+
+impl Judge {
+    pub(crate) fn new(table: &str, declared: &TableConfig, functions: &Arc<Functions>) -> Judge {
+        let policy = &declared.policy;
+        // The path is parsed only once, because each read of siblings asks the policy.
+        let versions = policy.field().map(|field| match Path::parse(field) {
+            Ok(path) => Versions::Path(path),
+            // Any other text is the name of a version function that the program registered.
+            Err(_) => Versions::Named(field.to_owned()),
+        });
+        let second = policy.per().and_then(|field| Path::parse(field).ok()).map(|path| {
+            Arc::new(move |object: &[u8]| Some(path.find(object)?.to_bytes())) as SecondKey
+        });
+        Judge {
+            objects: Objects(second),
+            is_bag: declared.kind == Kind::Bag,
+            table: table.to_owned(),
+            policy: policy.clone(),
+            functions: Arc::clone(functions),
+            versions,
+            calls_program: calls_program(policy),
+            trouble: Trouble::default(),
+        }
+    }
+
+    /// Returns the resolver, if the policy names one that the program registered.
+    pub(crate) fn resolver(&self) -> Option<Arc<dyn Resolver>> {
+        match &self.policy {
+            Policy::Resolve(name) => self.functions.resolver(name, &self.table),
+            _ => None,
+        }
+    }
+
+    /// Applies the policy to two or more visible siblings that differ. The newest comes last.
+    pub(crate) fn judge(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+        // Records of collections merge by fixed rules, regardless of the policy.
+        let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
+        if let Some(merged) = Subject::merge(key, values) {
+            return match merged {
+                Merged::Keep(at) => Verdict::Keep(at),
+                Merged::Value(value) => Verdict::Value(value),
+            };
+        }
+        #[deny(clippy::wildcard_enum_match_arm)]
+        match &self.policy {
+            // `newest` chooses the newest sibling. Under the other policies, siblings come only
+            // from before an alteration of the table, or from concurrent writers in one island.
+            Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::LargerSideWins => {
+                Verdict::Keep(siblings.len() - 1)
+            }
+            Policy::MergeOnly => {
+                Verdict::Unresolved("the policy merge_only keeps all values".to_owned())
+            }
+            Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(key, siblings),
+            Policy::Resolve(name) => self.resolved(name, key, siblings),
+            Policy::Lua(function) => self.interpreted(function, key, siblings),
+            _ => unreachable!("clippy refuses a policy without an arm"),
+        }
+    }
+
+    /// Chooses the value with the greatest version; if several have it, the newest of them.
+    fn latest(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+        // Visible siblings always have a value: tombstones are not among them.
+        let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
+        let found: Result<Vec<Option<Version>>, String> = match &self.versions {
+            None => return Verdict::Keep(siblings.len() - 1),
+            // Reading a field runs no code of the program, so it needs no guard.
+            Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
+            Some(Versions::Named(name)) => match self.functions.versioner(name, &self.table) {
+                Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
+                None => return Verdict::Unresolved(format!("no function {name:?} is registered")),
+            },
+        };
+        match found {
+            Ok(found) => {
+                // The siblings are in the order of rule 8, the newest last. So all nodes break a
+                // tie between equal versions in the same way.
+                let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
+                Verdict::Keep(best.unwrap_or_default())
+            }
+            Err(panic) => Verdict::Unresolved(format!("the version function panicked: {panic}")),
+        }
+    }
+
+    /// True if the policy compares a field that at least one of the values lacks.
+    pub(crate) fn lacks_field(&self, siblings: &[EntryRef<'_>]) -> bool {
+        let Some(Versions::Path(path)) = &self.versions else { return false };
+        siblings.iter().any(|entry| path.find(entry.value.unwrap_or_default()).is_none())
+    }
+
+    /// True if the policy calls a function that is not registered on this node.
+    pub(crate) fn lacks_function(&self) -> bool {
+        match (&self.policy, &self.versions) {
+            (Policy::Lua(function), _) => {
+                !self.functions.interpreter().is_some_and(|it| it.has(function))
+            }
+            (_, Some(Versions::Named(name))) => {
+                self.functions.versioner(name, &self.table).is_none()
+            }
+            _ => self.calls_program && self.resolver().is_none(),
+        }
+    }
+
+    /// True if this node itself must have the function. That holds for Lua in a daemon, because
+    /// every daemon gets the text. Other nodes can leave a conflict to a peer that has one.
+    pub(crate) fn needs_own_function(&self) -> bool {
+        matches!(self.policy, Policy::Lua(_)) && self.functions.interpreter().is_some()
+    }
+
+    /// True if the function is missing, and may still come: its text travels in another table.
+    pub(crate) fn awaits_function(&self) -> bool {
+        matches!(self.policy, Policy::Lua(_)) && self.lacks_function()
+    }
+
+    /// Returns the decision of a function in Lua. It has a budget, so no clock watches it.
+    fn interpreted(&self, function: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+        let Some(interpreter) = self.functions.interpreter() else {
+            return Verdict::Unresolved(format!("this node cannot run the function {function}"));
+        };
+        let values: Vec<_> = siblings.iter().map(|it| it.value.unwrap_or_default()).collect();
+        match interpreter.decide(function, key, &values) {
+            Ok(value) => value.map_or(Verdict::Delete, Verdict::Value),
+            Err(cause) => Verdict::Unresolved(format!("the function {function} {cause}")),
+        }
+    }
+
+    /// Calls a function of the program about a key of the table.
+    fn call<R>(&self, what: &str, key: &[u8], run: impl FnOnce() -> R) -> Result<R, String> {
+        self.trouble.watch(key, || self.functions.tasks.call(what, Some(&self.table), run))
+    }
+
+    /// True if the function takes too long for `key`. Nobody must then wait for another call.
+    pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
+        self.calls_program && self.trouble.is_stuck(key)
+    }
+
+    /// Returns the number of calls of the function that take too long.
+    pub(crate) fn stuck_calls(&self) -> usize {
+        self.trouble.stuck().len()
+    }
+
+    /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
+    /// it is not deterministic, and the key stays unresolved.
+    fn resolved(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+        let Some(resolver) = self.functions.resolver(name, &self.table) else {
+            return Verdict::Unresolved(format!(
+                "no resolver {name:?} is registered on this node; open the table with \
+                 `Definition::resolve`"
+            ));
+        };
+        let shown: Vec<Sibling<'_>> = siblings.iter().map(sibling).collect();
+        let ask = || self.call(&resolver_name(name), key, || resolver.resolve(key, &shown));
+        match (ask(), ask()) {
+            (Err(panic), _) | (_, Err(panic)) => {
+                Verdict::Unresolved(format!("the resolver {name:?} panicked: {panic}"))
+            }
+            (Ok(one), Ok(other)) if one != other => Verdict::Unresolved(format!(
+                "the resolver {name:?} is not deterministic: it returned different results for \
+                 the same values"
+            )),
+            (Ok(Resolution::Value(value)), _) => Verdict::Value(value),
+            (Ok(Resolution::Delete), _) => Verdict::Delete,
+            (Ok(Resolution::KeepBoth), _) => {
+                Verdict::Unresolved(format!("the resolver {name:?} keeps both values"))
+            }
+        }
+    }
+}
+
+impl View for Judge {
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+        // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
+        if siblings.iter().all(|entry| entry.mark.outcome) {
+            return Shown::Sibling(siblings.len() - 1);
+        }
+        if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
+            return Shown::Unresolved;
+        }
+        match self.judge(key, siblings) {
+            Verdict::Keep(at) => Shown::Sibling(at),
+            Verdict::Value(value) => {
+                Shown::Value { value: value.into(), expires: common_expiry(siblings) }
+            }
+            Verdict::Delete => Shown::Nothing,
+            Verdict::Unresolved(_) => Shown::Unresolved,
+        }
+    }
+
+    fn has_function(&self) -> bool {
+        self.calls_program || self.policy == Policy::MergeOnly
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        self.is_bag.then(|| self.objects.clone())
+    }
+}
+
+fn resolver_name(name: &str) -> String {
+    format!("resolver {name:?}")
+}
+
+fn version_name(name: &str) -> String {
+    format!("version function {name:?}")
+}
+
+/// Returns the expiry of a value that replaces siblings: the latest of theirs, or `None` if one of
+/// them does not expire.
+pub(crate) fn common_expiry(siblings: &[EntryRef<'_>]) -> Option<Millis> {
+    siblings.iter().map(|entry| entry.expires).collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
+    Sibling {
+        value: entry.value.unwrap_or_default(),
+        written: moment(entry.original().stamp.millis()),
+        expires: entry.expires.map(moment),
+        outcome: entry.mark.outcome,
+    }
+}
+
+// MERGED: The keys for which a table's function hangs or has panicked. It is not asked about them
+// again meanwhile, and goes on deciding all other keys.
+
+/// Longest time for which readers skip a key after the function panicked, in milliseconds.
+const PAUSE: u64 = 1_000;
+
+/// Age in milliseconds at which a call counts as stuck.
+const STUCK: u64 = 100;
+
+/// Number of stuck calls at which the function is asked about no key, because each takes a thread.
+const MOST_STUCK: usize = 16;
+
+/// The running and the failed calls of one table's function.
+#[derive(Default)]
+pub(super) struct Trouble {
+    /// The key and the beginning of each running call.
+    running: Mutex<Vec<(Box<[u8]>, Millis)>>,
+    panicked: Mutex<Panicked>,
+}
+
+#[derive(Default)]
+struct Panicked {
+    keys: BTreeSet<Box<[u8]>>,
+    /// The time at which all these keys are tried again.
+    until: Millis,
+}
+
+impl Trouble {
+    /// Makes a call about `key`. Its error is a panic that it has caught.
+    pub(super) fn watch<R, E>(
+        &self,
+        key: &[u8],
+        call: impl FnOnce() -> Result<R, E>,
+    ) -> Result<R, E> {
+        let listed = (Box::from(key), steady());
+        self.running.lock().push(listed.clone());
+        let result = call();
+        let mut running = self.running.lock();
+        let at = running.iter().position(|it| *it == listed).expect("the call was listed");
+        running.swap_remove(at);
+        drop(running);
+        if result.is_err() {
+            let mut panicked = self.panicked.lock();
+            if panicked.until <= steady() {
+                *panicked = Panicked { keys: BTreeSet::new(), until: steady().plus(PAUSE) };
+            }
+            panicked.keys.insert(listed.0);
+        }
+        result
+    }
+
+    /// Returns the key of each call that takes too long. Two calls may hang at one key.
+    pub(super) fn stuck(&self) -> Vec<Box<[u8]>> {
+        let now = steady();
+        let running = self.running.lock();
+        let stuck = running.iter().filter(|(_, began)| now.since(*began) > STUCK);
+        stuck.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Returns true if a call about `key` would probably hang.
+    pub(super) fn is_stuck(&self, key: &[u8]) -> bool {
+        let stuck = self.stuck();
+        stuck.iter().any(|it| **it == *key) || stuck.len() >= MOST_STUCK
+    }
+
+    /// Returns true if a call about `key` has just panicked.
+    pub(super) fn has_panicked(&self, key: &[u8]) -> bool {
+        let panicked = self.panicked.lock();
+        steady() < panicked.until && panicked.keys.contains(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_that_hang_at_one_key_count_each() {
+        let trouble = Trouble::default();
+        trouble.running.lock().extend([(); 2].map(|()| (Box::from(*b"key"), Millis(0))));
+        assert_eq!(trouble.stuck().len(), 2);
+        assert!(trouble.is_stuck(b"key") && !trouble.is_stuck(b"other"));
+    }
+}

@@ -1,0 +1,254 @@
+//! The node as its group sees it, and the start of both.
+
+use super::catalog::Change;
+use super::state::{Command, Message, Refusal, Strict, encode};
+use super::timeline::Timeline;
+use crate::clock::now;
+use crate::engine::Engine;
+use crate::error::{StartError, StopReason};
+use crate::leader::{Job, Sequencer};
+use crate::links::StrictEnd;
+use crate::transport::link::Link;
+use crate::transport::send_queue::FlowId;
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{RequestId, TableId};
+use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
+
+/// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
+const LOST: u64 = 1 << 32;
+
+/// The folder of the group in the data directory.
+const FOLDER: &str = "strict";
+
+/// Checks that this release may open the group's files in the data directory `dir`.
+pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
+    let unreadable = |(file, reason)| Err(StartError::Unreadable { file, reason });
+    Group::unreadable_file(&dir.join(FOLDER)).map_or(Ok(()), unreadable)
+}
+
+/// Starts the strict tables of a node. `dir` is its data directory with the lock on it, and `names`
+/// are those of the strict tables that have a snapshot there.
+pub(crate) fn start(
+    engine: &Arc<Engine>,
+    dir: Option<(PathBuf, impl Send + Sync + 'static)>,
+    names: BTreeSet<String>,
+) -> Arc<Strict> {
+    let has_zone = engine.admission().local().profile.zone.is_some();
+    let strict = Arc::new_cyclic(|strict| Strict {
+        engine: Arc::clone(engine),
+        group: Arc::new(Group::new(
+            engine.me().name.clone(),
+            has_zone,
+            Arc::new(Node(Weak::clone(strict))),
+        )),
+        reign: watch::Sender::default(),
+        applied: watch::Sender::default(),
+        claimed: watch::Sender::default(),
+        sequencer: Sequencer::new(Arc::clone(engine.procedures())),
+        requests: 0.into(),
+        catalog: Default::default(),
+        shown: watch::Sender::default(),
+        timeline: Timeline::new(engine.admission().local().max_drift).into(),
+        unled: 0.into(),
+        failing: Default::default(),
+        removed: CancellationToken::new(),
+        ended: CancellationToken::new(),
+    });
+    if !names.is_empty() {
+        strict.shown.send_modify(|shown| shown.told = Some(names));
+        strict.keep_names_free(&mut engine.driver().lock());
+        strict.group.need();
+    }
+    engine.links().set_strict(Box::new(Node(Arc::downgrade(&strict))));
+    let running = Arc::clone(&strict);
+    engine.runtime().spawn(async move {
+        let _ends = running.ended.clone().drop_guard();
+        let stop = Box::pin(running.engine.life().ended());
+        let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), Box::new(lock)));
+        Arc::clone(&running.group).run(dir, stop).await;
+    });
+    let watched = Arc::clone(&strict);
+    engine.spawn(async move {
+        // Only a panic ends the group before its node.
+        watched.ended.cancelled().await;
+        watched.engine.stop(StopReason::Panicked);
+    });
+    let group = Arc::clone(&strict.group);
+    let had_strict = engine.tables().had_strict();
+    engine.spawn(async move {
+        had_strict.await;
+        group.need();
+    });
+    engine.spawn_vital(Arc::clone(&strict).reign());
+    engine.spawn_vital(Arc::clone(&strict).do_duties());
+    strict
+}
+
+impl Strict {
+    /// Takes in a message of a peer. Returns false if it is malformed.
+    fn receive(self: &Arc<Self>, link: &Link, message: &[u8]) -> bool {
+        let Ok((head, rest)) = postcard::take_from_bytes(message) else {
+            return message.is_empty() && self.group.receive(&link.peer.name, link.number, &[]);
+        };
+        match head {
+            Message::Group => return self.group.receive(&link.peer.name, link.number, rest),
+            Message::Request { reign, table, number } => {
+                let id = RequestId { origin: link.incarnation, number };
+                self.take_in(
+                    TableId(table),
+                    Job { id, term: reign, call: rest.into(), ticket: () },
+                );
+            }
+            Message::Reply { number, index, refusal } => {
+                let Some(reply) = Refusal::reply(refusal, rest) else { return false };
+                self.answer(number, reply, index);
+            }
+            Message::Change { reign, number } => {
+                return self.propose_change(
+                    RequestId { origin: link.incarnation, number },
+                    reign,
+                    rest,
+                );
+            }
+            Message::Await { number, version } => {
+                self.answer_at(version, RequestId { origin: link.incarnation, number });
+            }
+            Message::Names { names, numbers } => self.hear_names(names, numbers),
+            Message::Time(told) => self.hear_time(&link.peer.name, told),
+            Message::Removed => self.removed.cancel(),
+        }
+        true
+    }
+}
+
+/// The host of the group, and the end of the links. It does nothing once the node is gone.
+struct Node(Weak<Strict>);
+
+impl Node {
+    fn strict(&self) -> io::Result<Arc<Strict>> {
+        self.0.upgrade().ok_or_else(|| io::Error::other("the node has stopped"))
+    }
+}
+
+impl Strict {
+    /// Tells a peer the names and numbers of the strict tables, if this node knows of a group.
+    /// Even without any, the peer then gives no number to another table.
+    pub(super) fn greet(&self, link: &Link) {
+        let is_bound = self.group.is_bound();
+        let names = self.shown_names();
+        let shown = self.shown.borrow();
+        let has_heard = is_bound || shown.told.is_some();
+        if shown.catalog.is_none() && !has_heard {
+            return;
+        }
+        let names = names.union(&shown.told_by_peers).cloned().collect();
+        let logged = shown.catalog.iter().flat_map(|catalog| catalog.facts.numbers.keys());
+        let numbers = logged.chain(&shown.told_numbers).copied().collect();
+        drop(shown);
+        link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
+    }
+}
+
+impl StrictEnd for Node {
+    fn greet(&self, link: &Link) {
+        self.0.upgrade().inspect(|strict| strict.greet(link));
+    }
+
+    fn receive(&self, link: &Link, message: &[u8]) -> bool {
+        self.0.upgrade().is_none_or(|strict| strict.receive(link, message))
+    }
+}
+
+impl Host for Node {
+    fn surroundings(&self) -> Surroundings {
+        let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
+        let engine = &strict.engine;
+        // The members belong to no table, so a large transaction does not hold them up.
+        let node = engine.driver().lock_for(None);
+        let members = node.members();
+        // Those that return after a goodbye must not be a second majority.
+        let counted = members.others().filter(|known| {
+            !known.member.left || engine.membership().can_keep_log(&known.member.id.name)
+        });
+        let ended =
+            members.others().filter(|known| node.liveness().has_surely_ended(&known.member.id));
+        let catalog = strict.catalog.load();
+        Surroundings {
+            links: engine
+                .mesh()
+                .links()
+                .iter()
+                .map(|it| (it.peer.name.clone(), it.number))
+                .collect(),
+            expected: engine.membership().expected().least.max(1 + counted.count()),
+            is_whole: members.others().all(|known| node.liveness().is_linked(&known.member.id)),
+            ended: ended.map(|known| known.member.id.name.clone()).collect(),
+            zones: engine.membership().zones(),
+            retired: catalog.iter().flat_map(|it| &it.facts.retired).copied().collect(),
+        }
+    }
+
+    fn send(&self, to: &str, urgent: bool, message: &[u8]) {
+        let Some(strict) = self.0.upgrade() else { return };
+        let Some(link) = strict.engine.mesh().named(to) else { return };
+        let head = encode(&Message::Group);
+        if urgent {
+            link.send_strict(true, &[&head, message]);
+        } else {
+            link.send_strict_in_flow(FlowId::RaftLog, &[&head, message]);
+            strict.engine.mesh().flush_data(&link);
+        }
+    }
+
+    fn apply(&self, command: &[u8]) -> io::Result<()> {
+        self.strict()?.apply(command)
+    }
+
+    fn retires(&self, command: &[u8], seat: u64) -> bool {
+        let Ok((Command::Change { .. }, change)) = postcard::take_from_bytes(command) else {
+            return false;
+        };
+        let change = postcard::from_bytes(change);
+        matches!(change, Ok(Change::Retire { seats, .. }) if seats.contains(&seat))
+    }
+
+    fn applied(&self, index: u64) {
+        self.0.upgrade().inspect(|strict| _ = strict.applied.send_replace(index));
+    }
+
+    fn reach(&self, stage: Stage) {
+        self.0.upgrade().inspect(|strict| strict.reach(stage));
+    }
+
+    fn skip_lost(&self) -> io::Result<()> {
+        let strict = self.strict()?;
+        // The numbers go on from the time in microseconds, which also outruns those of a recovery
+        // that this node has not heard of. So no fencing token is given twice.
+        let least = now().0 * 1_000;
+        for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
+            table.peek(|it| it.skip_logged(least.saturating_sub(it.logged()).max(LOST)));
+        }
+        Ok(())
+    }
+
+    fn state_bytes(&self) -> u64 {
+        let tables = self.0.upgrade().map(|it| it.engine.tables().all()).unwrap_or_default();
+        tables.iter().filter(|it| it.is_strict()).map(|it| it.records().bytes() as u64).sum()
+    }
+
+    fn capture(&self) -> Capture {
+        self.strict().map_or_else(
+            |error| Box::new(|_: &mut dyn io::Write| Err(error)) as Capture,
+            |it| it.capture(),
+        )
+    }
+
+    fn install(&self, captured: Option<&mut dyn Read>) -> io::Result<()> {
+        self.strict()?.install(captured)
+    }
+}
