@@ -20,7 +20,7 @@ use crate::upgrade::UpgradeArgs;
 
 /// The release, and the versions of the protocol that it speaks.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (lowest, highest) = tombolo::Node::PROTOCOLS.into_inner();
+    let (lowest, highest) = tombolo_node::Node::PROTOCOLS.into_inner();
     format!("{} (protocol {lowest} to {highest})", env!("CARGO_PKG_VERSION"))
 });
 
@@ -530,10 +530,10 @@ pub struct CreateArgs {
     /// Name of the table.
     pub table: String,
     /// set, ordered_set (sorted keys) or bag (several values per key) [default: set].
-    #[arg(long, value_parser = validated_word::<tombolo::Kind>)]
+    #[arg(long, value_parser = validated_word::<tombolo_node::Kind>)]
     pub kind: Option<String>,
     /// bytes, or typed for a table of Rust values [default: bytes].
-    #[arg(long, value_parser = validated_word::<tombolo::Encoding>)]
+    #[arg(long, value_parser = validated_word::<tombolo_node::Encoding>)]
     pub encoding: Option<String>,
     /// Database number for SELECT, from 1 to 15.
     ///
@@ -599,13 +599,13 @@ pub struct TableConfigArgs {
     ///
     /// One of last_writer_wins, newest, merge_only, last_version(/FIELD), last_modified, lua(NAME),
     /// resolve(NAME), ignore or larger_side_wins.
-    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Policy>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo_node::Policy>)]
     pub policy: Option<String>,
     /// Whether to hide a record while its node or lease is down.
-    #[arg(long, value_name = "keep|hide", value_parser = validated_word::<tombolo::OwnerDown>)]
+    #[arg(long, value_name = "keep|hide", value_parser = validated_word::<tombolo_node::OwnerDown>)]
     pub owner_down: Option<String>,
     /// After a network partition: merge at once, or wait for `tombolo approve`.
-    #[arg(long, value_name = "auto|manual", value_parser = validated_word::<tombolo::Merge>)]
+    #[arg(long, value_name = "auto|manual", value_parser = validated_word::<tombolo_node::Merge>)]
     pub merge: Option<String>,
     /// Default time to live, for keys written without an expiry.
     ///
@@ -618,7 +618,7 @@ pub struct TableConfigArgs {
     /// In `eventual`, every node executes writes itself. In `ordered`, one leader executes every
     /// write. In `zonal`, each site has a leader. In `strict`, a majority of the voters stores
     /// every write on disk. Only a new table can be strict.
-    #[arg(long, value_name = "MODE", value_parser = validated_word::<tombolo::Consistency>)]
+    #[arg(long, value_name = "MODE", value_parser = validated_word::<tombolo_node::Consistency>)]
     pub consistency: Option<String>,
     /// Memory limit of the table on each node, such as 100MB or 2GiB.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
@@ -627,7 +627,7 @@ pub struct TableConfigArgs {
     ///
     /// One of noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu,
     /// volatile-random or volatile-ttl.
-    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo::Evict>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo_node::Evict>)]
     pub evict: Option<String>,
 }
 

@@ -11,10 +11,9 @@ use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
-use tombolo::Policy;
-use tombolo::backup::RestoredTable;
-use tombolo::raw::Tally;
-use tombolo::status::TableStatus;
+use tombolo_node::backup::RestoredTable;
+use tombolo_node::status::TableStatus;
+use tombolo_node::{Policy, Tally};
 use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 

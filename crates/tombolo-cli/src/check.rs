@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use serde::Deserialize;
-use tombolo::status::{ClusterState, Risk, StrictStatus};
+use tombolo_node::status::{ClusterState, Risk, StrictStatus};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
@@ -67,7 +67,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     // A node would not start with these files.
     let unusable = |error| Misuse(format!("{error:#}"));
     if let Some(dir) = &config.data_dir {
-        tombolo::raw::check_data_dir(dir).map_err(|error| Misuse(error.to_string()))?;
+        tombolo_node::check_data_dir(dir).map_err(|error| Misuse(error.to_string()))?;
     }
     weak.extend(expiring_certificates(&config).map_err(unusable)?);
     if let Some(users) = users(&config).map_err(unusable)? {

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use anyhow::bail;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use tombolo::status::{Conflict, KeyEvent, Outcome, Unresolved};
+use tombolo_node::status::{Conflict, KeyEvent, Outcome, Unresolved};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
@@ -230,7 +230,7 @@ fn value(version: &KeyEvent) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use tombolo::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
+    use tombolo_node::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
 
     use super::*;
     use crate::args::{Cli, Command};

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use tombolo::CountedSystem;
+use tombolo_node::CountedSystem;
 
 /// Counts the allocated bytes, which `serve` compares with its limit.
 #[global_allocator]

@@ -11,8 +11,8 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use anyhow::bail;
-use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
-use tombolo::{Policy, Status};
+use tombolo_node::status::{PendingMerge, PreviewStatus, TableStatus};
+use tombolo_node::{Policy, Status};
 
 use crate::args::{PreviewArgs, TableArgs};
 use crate::client::{Api, STATUS_TIMEOUT};
@@ -177,8 +177,8 @@ fn add_next_commands(table: &TableStatus, status: &Status, hint: &str, page: &mu
 mod tests {
     use super::render;
     use crate::fixtures::at;
-    use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
-    use tombolo::{Merge, Policy, Status, TableConfig};
+    use tombolo_node::status::{PendingMerge, PreviewStatus, TableStatus};
+    use tombolo_node::{Merge, Policy, Status, TableConfig};
 
     fn table(name: &str) -> TableStatus {
         TableStatus {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
 use serde_json::json;
-use tombolo::status::ClusterState;
+use tombolo_node::status::ClusterState;
 
 use crate::args::{NodeNameArgs, RemoveArgs};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT};

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use serde_json::{Value, json};
-use tombolo::status::TableStatus;
+use tombolo_node::status::TableStatus;
 
 use crate::args::{AlterArgs, CreateArgs, TableArgs, TableConfigArgs};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT};
@@ -74,7 +74,7 @@ fn post_config(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
 #[cfg(test)]
 mod tests {
     use clap::{Args, Command};
-    use tombolo::Policy;
+    use tombolo_node::Policy;
 
     use crate::args::TableConfigArgs;
 

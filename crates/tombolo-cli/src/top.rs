@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::{LinkStatus, TableStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{LinkStatus, TableStatus};
 
 use crate::client::{Api, STATUS_TIMEOUT};
 use crate::exit::Exit;

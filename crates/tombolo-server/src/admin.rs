@@ -9,11 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tombolo::admin::AdminError;
-use tombolo::conflict::ResolveError;
-use tombolo::raw::{Choice, RawTable};
-use tombolo::status::{Conflict, ConflictLogStatus, Unresolved};
-use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};
+use tombolo_node::admin::AdminError;
+use tombolo_node::conflict::ResolveError;
+use tombolo_node::status::{Conflict, ConflictLogStatus, Unresolved};
+use tombolo_node::{Ack, Choice, CreateError, Kind, Node, RawTable, Receipt, Refused, WriteError};
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 
 use crate::databases::{self, DEFAULT_TABLE, USERS};

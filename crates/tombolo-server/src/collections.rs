@@ -6,8 +6,8 @@
 use std::cell::Cell;
 
 use serde_json::{Value, json};
-use tombolo::raw::RawTable;
 use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_node::RawTable;
 
 /// Returns the name that Redis has for a type.
 pub(crate) fn type_name(of: CollectionType) -> &'static str {

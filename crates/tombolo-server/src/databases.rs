@@ -10,13 +10,12 @@
 //! keep an application from creating its own table with the number 4 afterwards. So a default table
 //! that was never written is only a *placeholder*, and its number is still free.
 
-pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
+pub(crate) use tombolo_node::DATABASE_NUMBERS as NUMBERS;
 
 use std::time::Duration;
 
-use tombolo::raw::RawTable;
-use tombolo::status::Risk;
-use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
+use tombolo_node::status::Risk;
+use tombolo_node::{Consistency, CreateError, Evict, Node, RawTable, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 

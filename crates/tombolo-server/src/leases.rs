@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tombolo::raw::{GrantedLease, LeaseId, RawTable};
-use tombolo::{Ack, Node, OwnerDown, Receipt, WriteError};
+use tombolo_node::{Ack, GrantedLease, LeaseId, Node, OwnerDown, RawTable, Receipt, WriteError};
 use tombolo_redis::protocol::quoted;
 
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};

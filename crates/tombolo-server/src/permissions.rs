@@ -8,10 +8,9 @@
 
 use std::borrow::Cow;
 
-use tombolo::Node;
-use tombolo::raw::{RawRecord, RawTable};
-use tombolo::status::TableStatus;
 use tombolo_data::{Aspect, CollectionType, Subject};
+use tombolo_node::status::TableStatus;
+use tombolo_node::{Node, RawRecord, RawTable};
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::Command;

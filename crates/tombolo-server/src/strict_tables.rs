@@ -11,8 +11,7 @@
 //!
 //! A restore can bring numbers that the log lacks or contradicts. [`reconcile`] repairs both.
 
-use tombolo::raw::{RawTable, Reservation};
-use tombolo::{Kind, Node, TableConfig, WriteError};
+use tombolo_node::{Kind, Node, RawTable, Reservation, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::admin::{AdminFailure, check_not_strict};

@@ -9,10 +9,9 @@ use std::pin::pin;
 use std::str::FromStr;
 use std::time::Duration;
 
-use tombolo::raw::RawTable;
-use tombolo::{
-    Consistency, CreateError, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy, TableConfig,
-    UnknownWord,
+use tombolo_node::{
+    Consistency, CreateError, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy, RawTable,
+    TableConfig, UnknownWord,
 };
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
@@ -205,10 +204,10 @@ pub(crate) fn internal_table_config() -> TableConfig {
 }
 
 /// Refuses a new table while the memory is full: even an empty table takes about 40 KB.
-pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo::WriteError> {
+pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo_node::WriteError> {
     let is_full = node.memory().percent().is_some_and(|percent| percent >= 100);
     let is_refused = is_full && node.raw_table(name).is_none();
-    if is_refused { Err(tombolo::WriteError::MemoryFull) } else { Ok(()) }
+    if is_refused { Err(tombolo_node::WriteError::MemoryFull) } else { Ok(()) }
 }
 
 /// Opens or creates a table, and waits until it accepts writes. After `timeout` the table is

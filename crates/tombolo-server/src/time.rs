@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tombolo::raw::cluster_time;
+use tombolo_node::cluster_time;
 
 /// Converts a time to milliseconds since the Unix epoch.
 pub(crate) fn millis(at: SystemTime) -> u64 {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tombolo::Status;
+use tombolo_node::Status;
 use tombolo_server::http::view::ErrorView;
 
 use super::connection::{connection_failure, credentials};

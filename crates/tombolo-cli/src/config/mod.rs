@@ -29,7 +29,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use tombolo::{Consistency, Evict, TableConfig};
+use tombolo_node::{Consistency, Evict, TableConfig};
 use tombolo_server::TableSpec;
 
 use crate::misuse::Misuse;
@@ -147,7 +147,7 @@ impl Config {
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
             let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));
-            tombolo::discovery::parse(description).map_err(wrong)?;
+            tombolo_node::discovery::parse(description).map_err(wrong)?;
         }
         if self.tls_cert.is_some() != self.tls_key.is_some() {
             let half = "--tls-cert and --tls-key belong together: give both, or neither";

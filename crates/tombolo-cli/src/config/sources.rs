@@ -53,7 +53,7 @@ impl Flags {
     pub fn hide_secrets(&self) {
         // An invalid value stays where it is, so that its error names the flag.
         let is_valid = |name: &str, value: &String| match name {
-            "discovery" => tombolo::discovery::parse(value).is_ok(),
+            "discovery" => tombolo_node::discovery::parse(value).is_ok(),
             _ => !value.is_empty(),
         };
         let secret = |name| {

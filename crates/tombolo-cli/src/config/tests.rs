@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tombolo::Ack;
+use tombolo_node::Ack;
 
 use super::*;
 

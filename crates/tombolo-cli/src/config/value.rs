@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict, FailoverScope};
+use tombolo_node::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 /// The syntax of a setting's value.
@@ -101,7 +101,7 @@ pub(super) const HOST_PORT: ValueType<String> = ValueType {
 };
 
 fn host_port(text: &str) -> Option<String> {
-    tombolo::discovery::check_address(text).ok().map(|()| text.to_owned())
+    tombolo_node::discovery::check_address(text).ok().map(|()| text.to_owned())
 }
 
 pub(super) const SEEDS: ValueType<Vec<String>> = ValueType {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use tombolo::Status;
-use tombolo::status::{ClusterState, NodeState};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, NodeState};
 
 use crate::client::{Api, Client, Reply};
 use crate::interrupt::Interrupt;

@@ -21,7 +21,7 @@ use std::thread::{self, available_parallelism};
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
-use tombolo::{CountedSystem, StartError};
+use tombolo_node::{CountedSystem, StartError};
 use tracing::{error, info, warn};
 
 use crate::args::ServeArgs;
@@ -64,7 +64,7 @@ fn run_node(config: &Config, exit_with_parent: bool) -> anyhow::Result<()> {
     // for long commands.
     let half = available_parallelism().map_or(1, |processors| processors.get() / 2).min(8);
     let threads = NonZeroUsize::new(config.threads.unwrap_or(half)).unwrap_or(NonZeroUsize::MIN);
-    let runtime = tombolo::raw::runtime(threads).context("cannot start the runtime")?;
+    let runtime = tombolo_node::runtime(threads).context("cannot start the runtime")?;
     let resources = NodeResources {
         connections: Connections::allowed(config.max_clients),
         memory: resources::granted_memory(),

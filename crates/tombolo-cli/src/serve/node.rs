@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use tombolo::{Consistency, Node, StartError, StopReason};
+use tombolo_node::{Consistency, Node, StartError, StopReason};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::{self, TaskSet};
 use tombolo_server::http;
@@ -220,7 +220,7 @@ async fn start(
         builder = builder.accept_secret("");
     }
     for spec in &config.discovery {
-        builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
+        builder = builder.discovery(tombolo_node::discovery::parse(spec).context("--discovery")?);
     }
     builder.start().await.map_err(explain_start_error)
 }

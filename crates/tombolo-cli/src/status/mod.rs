@@ -28,8 +28,8 @@ pub use render::{blocked_peers, cluster_state_line, render};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::{ClusterState, TableStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, TableStatus};
 
 use crate::args::{StatusArgs, StatusCheck};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT};

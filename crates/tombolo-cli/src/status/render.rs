@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::{
+use tombolo_node::Status;
+use tombolo_node::status::{
     ClusterState, LinkStatus, NodeState, NodeStatus, ProgressStatus, Reach, SiteStatus, StrictNode,
     StrictStatus, SyncStatus, TableStatus,
 };

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use tombolo::Status;
-use tombolo::status::{
+use tombolo_node::Status;
+use tombolo_node::status::{
     BackendStatus, ConflictLogStatus, DiscoveryPhase, DiscoveryStatus, Evidence, LinkStatus,
     MemoryStatus, NodeState, NodeStatus, PendingMerge, ProgressStatus, Refusal, SiteStatus,
     StrictNode, StrictStatus, SyncStatus, TableStatus,
@@ -48,8 +48,8 @@ fn status() -> Status {
         }],
         tables: vec![TableStatus {
             name: "default".into(),
-            config: tombolo::TableConfig {
-                policy: tombolo::Policy::LastWriterWins,
+            config: tombolo_node::TableConfig {
+                policy: tombolo_node::Policy::LastWriterWins,
                 ..Default::default()
             },
             database: Some(0),

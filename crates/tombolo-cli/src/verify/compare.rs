@@ -245,7 +245,9 @@ pub(super) fn differing_parts(digests: &[&DigestView]) -> Vec<usize> {
 }
 
 /// The first key, in the order of bytes, whose checksums are not equal on all nodes.
-pub(super) fn first_difference(lists: Vec<(String, Vec<KeyChecksumView>)>) -> Option<(Vec<u8>, FirstKey)> {
+pub(super) fn first_difference(
+    lists: Vec<(String, Vec<KeyChecksumView>)>,
+) -> Option<(Vec<u8>, FirstKey)> {
     // Each key begins as missing on every node, so that a missing one shows as a difference.
     let nodes: BTreeMap<String, Option<String>> =
         lists.iter().map(|(name, _)| (name.clone(), None)).collect();

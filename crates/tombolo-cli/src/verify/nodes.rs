@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tombolo::Status;
-use tombolo::status::{NodeState, NodeStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{NodeState, NodeStatus};
 
 use crate::client::{Api, ApiError, STATUS_TIMEOUT, dial_address};
 use crate::timeouts::GUESSED_NODE_TIMEOUT;

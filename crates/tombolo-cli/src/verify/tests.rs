@@ -3,8 +3,8 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use serde_json::json;
-use tombolo::Status;
-use tombolo::status::TableStatus;
+use tombolo_node::Status;
+use tombolo_node::status::TableStatus;
 use tombolo_server::http::view::{DigestView, KeyChecksumView};
 
 use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};

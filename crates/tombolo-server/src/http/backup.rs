@@ -17,8 +17,8 @@ use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tokio::sync::watch;
-use tombolo::Node;
-use tombolo::backup::{
+use tombolo_node::Node;
+use tombolo_node::backup::{
     BackupError, Restore, RestoreError, RestoreOptions, Restored, RestoredTable,
 };
 use tombolo_platform::task;

@@ -18,7 +18,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use hyper::body::{Frame, SizeHint};
-use tombolo::raw::{Account, aside};
+use tombolo_node::{Account, aside};
 
 use crate::lock::lock;
 

@@ -31,7 +31,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_platform::net::{Listener, Stream};
 use tombolo_platform::task;
 use tombolo_tls::Tls;

@@ -6,7 +6,7 @@ use axum::{Extension, Router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
-use tombolo::Node;
+use tombolo_node::Node;
 
 use super::access::ClientAddress;
 use super::connection::{SPARE_LIMITS, serve_connection};

@@ -13,11 +13,11 @@ use std::time::SystemTime;
 use axum::body::Bytes;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tombolo::status::{
+use tombolo_node::status::{
     CertificateStatus, ClockStatus, ClusterState, Freshness, Latencies, LinkStatus, MemoryStatus,
     NodeState, SiteStatus, StrictStatus, TableStatus,
 };
-use tombolo::{Node, Status};
+use tombolo_node::{Node, Status};
 use tombolo_platform::task;
 
 use super::view::{ClientsSample, Sample};
@@ -271,7 +271,7 @@ fn releases(text: &mut MetricsText, status: &Status) {
         status.protocol_version,
     );
     let help = "Newest protocol version that this node's release speaks.";
-    text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
+    text.single("tombolo_protocol_max", help, tombolo_node::Node::PROTOCOLS.end());
     let name = "tombolo_node_release_info";
     text.family(name, "Always 1; the labels give the release of a node that is up.");
     for node in status.nodes.iter().filter(|node| node.state == NodeState::Up) {

@@ -42,7 +42,7 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 use tokio_util::sync::CancellationToken;
-use tombolo::Node;
+use tombolo_node::Node;
 use tombolo_platform::net::Listener;
 use tombolo_platform::task;
 

@@ -10,8 +10,7 @@ use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::json;
-use tombolo::raw::{Choice, Digest, RawTable};
-use tombolo::{Ack, Policy};
+use tombolo_node::{Ack, Choice, Digest, Policy, RawTable};
 use tombolo_platform::task;
 
 use super::access::Caller;

@@ -14,9 +14,8 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
-use tombolo::raw::{AtomicOp, Edit, Expiry, RawRecord, RawTable};
-use tombolo::{Ack, Kind, Receipt};
 use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_node::{Ack, AtomicOp, Edit, Expiry, Kind, RawRecord, RawTable, Receipt};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 

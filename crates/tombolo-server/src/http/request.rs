@@ -11,7 +11,7 @@ use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 
 use super::access::Caller;
 use super::response::{ApiError, bad};

@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Frame;
 use tokio::sync::mpsc;
-use tombolo::WriteError;
+use tombolo_node::WriteError;
 
 use super::budget::{ConnectionBudget, MemoryShare, OverBudget};
 use super::view::{ErrorView, Json};

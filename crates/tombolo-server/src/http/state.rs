@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tombolo::{Node, Status};
+use tombolo_node::{Node, Status};
 use tombolo_tls::Tls;
 
 use super::metrics::{History, MetricsCache};

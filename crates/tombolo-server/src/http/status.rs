@@ -14,8 +14,8 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tombolo::status::TableStatus;
-use tombolo::{Ack, Node};
+use tombolo_node::status::TableStatus;
+use tombolo_node::{Ack, Node};
 use tombolo_platform::task;
 
 use super::access::Caller;
@@ -210,7 +210,7 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
     status.seen = Vec::new();
     status.other_nodes = Vec::new();
     let nodes = node.raw_table(&status.name).map(|table| table.converged().nodes);
-    let is_equal = |one: &tombolo::status::NodeConvergence| {
+    let is_equal = |one: &tombolo_node::status::NodeConvergence| {
         one.known && one.lacks == 0 && one.ahead == 0 && !one.differs
     };
     let behind = nodes.into_iter().flatten().filter(|one| !is_equal(one)).collect();

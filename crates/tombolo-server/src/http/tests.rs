@@ -1,6 +1,6 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tombolo::status::{
+use tombolo_node::status::{
     BackendStatus, CertificateStatus, ClockOffset, ClockStatus, ClusterState, ConflictLogStatus,
     DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, DownReason, Evidence, FaultStatus,
     Freshness, Latencies, LinkStatus, LongTask, MemoryStatus, NodeDown, NodeFreshness, NodeState,
@@ -8,7 +8,7 @@ use tombolo::status::{
     Reach, Refusal, Risk, SiteStatus, SnapshotStatus, StrictNode, StrictStatus, SyncStatus,
     TableSnapshot, TableStatus,
 };
-use tombolo::{Kind, Status, TableConfig};
+use tombolo_node::{Kind, Status, TableConfig};
 
 use super::metrics;
 use super::view::Json;
@@ -127,7 +127,7 @@ fn node(name: &str, is_self: bool) -> NodeStatus {
         address: format!("{name}:7381"),
         started: at(1_000),
         state: NodeState::Up,
-        evidence: tombolo::status::Evidence::None,
+        evidence: tombolo_node::status::Evidence::None,
         since: at(2_000),
         linked_to: vec![],
         is_self,
@@ -251,7 +251,7 @@ fn full_status() -> Status {
         policy: "last_version(/v,per=/id)".parse().unwrap(),
         kind: Kind::Bag,
         ttl: Some(Duration::from_millis(5)),
-        consistency: tombolo::Consistency::Ordered,
+        consistency: tombolo_node::Consistency::Ordered,
         max_memory: Some(300),
         ..TableConfig::last_writer_wins()
     };

@@ -1,6 +1,6 @@
 //! The JSON format of the HTTP interface's responses.
 //!
-//! Most responses are the node's own status types, such as [`tombolo::Status`]. The types here are
+//! Most responses are the node's own status types, such as [`tombolo_node::Status`]. The types here are
 //! those that only HTTP has. The command line uses them too, to parse the responses.
 
 pub use crate::admin::ConflictsView;
@@ -12,11 +12,10 @@ use std::time::SystemTime;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tombolo::backup::RestoredTable;
-use tombolo::raw::{Digest, RawTable};
-use tombolo::status::{NodeConvergence, TableStatus};
-use tombolo::{Status, WatchEvent};
 use tombolo_data::{Aspect, Member, Members, Stream, StreamPart, Subject};
+use tombolo_node::backup::RestoredTable;
+use tombolo_node::status::{NodeConvergence, TableStatus};
+use tombolo_node::{Digest, RawTable, Status, WatchEvent};
 
 use super::budget::{MemoryShare, OverBudget};
 use crate::collections::{collection_at, fields_of, length, to_json, type_name, value_of};

@@ -9,9 +9,8 @@ use axum::http::HeaderMap;
 use serde::Serialize;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout};
-use tombolo::raw::{Filter, RawTable, Watch};
-use tombolo::{Cursor, WatchEvent};
 use tombolo_data::Aspect;
+use tombolo_node::{Cursor, Filter, RawTable, Watch, WatchEvent};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 

@@ -8,9 +8,8 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, Weak};
 
-use tombolo::raw::Value;
-use tombolo::{Ack, Node, Policy};
 use tombolo_data::Interpreter;
+use tombolo_node::{Ack, Node, Policy, Value};
 use tombolo_redis::lua::{resolve_conflict, sha1_of};
 
 use super::internal_tables::{internal_table, save};
@@ -21,7 +20,7 @@ use crate::permissions::RecordPermissions;
 use crate::timeouts::ADMIN_TIMEOUT;
 
 /// The internal table with the text of every library that a policy has named, by its digest.
-pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;
+pub(super) const TEXTS: &str = tombolo_node::FUNCTION_TEXTS;
 
 /// Length of a digest in hexadecimal digits.
 const DIGEST_DIGITS: usize = 20;

@@ -7,8 +7,7 @@
 
 use std::sync::Arc;
 
-use tombolo::raw::RawTable;
-use tombolo::{Evict, Receipt, TableConfig};
+use tombolo_node::{Evict, RawTable, Receipt, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 

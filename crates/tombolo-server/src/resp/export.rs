@@ -15,12 +15,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};
 
 use tokio::sync::mpsc;
-use tombolo::backup::BackupError;
-use tombolo::raw::{
-    ExportLosses, ExportedValue, RawTable, TableCapture, TableExport, cluster_time,
-};
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
+use tombolo_node::backup::BackupError;
+use tombolo_node::{
+    ExportLosses, ExportedValue, RawTable, TableCapture, TableExport, cluster_time,
+};
 use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;

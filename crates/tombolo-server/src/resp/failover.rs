@@ -38,8 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::raw::LocalTopics;
-use tombolo::{Node, Subscriber};
+use tombolo_node::{LocalTopics, Node, Subscriber};
 use tombolo_platform::net::Listener;
 
 use super::clients::ClientRegistry;

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use tombolo::raw::{RawTable, TransactionError};
-use tombolo::{AckTimeout, CreateError, Refused, WriteError};
+use tombolo_node::{AckTimeout, CreateError, RawTable, Refused, TransactionError, WriteError};
 use tombolo_redis::protocol::Failure;
 
 use crate::admin::AdminFailure;

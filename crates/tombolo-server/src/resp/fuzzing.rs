@@ -8,7 +8,7 @@ use tokio::{
     runtime::{Builder, Runtime},
 };
 use tokio_util::sync::CancellationToken;
-use tombolo::{Consistency, Node, TableConfig, raw::RawTable};
+use tombolo_node::{Consistency, Node, RawTable, TableConfig};
 
 use super::{Settings, run};
 use crate::databases::DEFAULT_TABLE;

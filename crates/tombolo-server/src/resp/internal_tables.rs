@@ -5,8 +5,7 @@
 
 use std::io;
 
-use tombolo::Node;
-use tombolo::raw::{Filter, RawTable};
+use tombolo_node::{Filter, Node, RawTable};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;

@@ -7,8 +7,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use tombolo::raw::RawTable;
-use tombolo::{Node, Receipt};
+use tombolo_node::{Node, RawTable, Receipt};
 use tombolo_redis::lua::{Library, LibraryFunction, sha1_of};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
 use tombolo_redis::spec::CommandResult;

@@ -62,11 +62,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tombolo::raw::RawTable;
-use tombolo::{CreateError, Node};
+use tombolo_node::{CreateError, Node, RawTable};
 use tombolo_platform::net::{Keepalive, Listener, Stream};
 use tombolo_platform::task::{self, TaskSet};
-use tombolo_redis::{WaitQueueUpdate, PROCEDURE, ChunkedRemoval, WaitQueues};
+use tombolo_redis::{ChunkedRemoval, PROCEDURE, WaitQueueUpdate, WaitQueues};
 
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
@@ -141,8 +140,12 @@ fn set_procedures(node: &Arc<Node>) -> Arc<WaitQueues> {
     node.set_procedure(PROCEDURE, move |transaction, call| {
         execute::procedure(&weak, &TABLE, &for_calls, transaction, call)
     });
-    node.set_procedure(WaitQueueUpdate::PROCEDURE, move |at, errand| for_errands.run(errand, at.now()));
-    node.set_procedure(ChunkedRemoval::PROCEDURE, |at, call| ChunkedRemoval::serve(at, &TABLE, call));
+    node.set_procedure(WaitQueueUpdate::PROCEDURE, move |at, errand| {
+        for_errands.run(errand, at.now())
+    });
+    node.set_procedure(ChunkedRemoval::PROCEDURE, |at, call| {
+        ChunkedRemoval::serve(at, &TABLE, call)
+    });
     waiters
 }
 
@@ -194,7 +197,7 @@ async fn listen(
             Some(event) = events.next() => {
                 node_events::publish(server.node(), &event);
                 // Another node may have created a database.
-                if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
+                if !matches!(event, tombolo_node::NodeEvent::Conflict { .. }) {
                     server.notifier().refresh();
                 }
             }
@@ -219,7 +222,7 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.uses().end_second();
     server.notifier().refresh();
     server.notifier().trim_caches();
-    server.waiters().expire(tombolo::raw::cluster_time());
+    server.waiters().expire(tombolo_node::cluster_time());
     server.peak_memory();
     server.notifier().invalidate_unserved();
 }
@@ -311,7 +314,7 @@ async fn follow_cluster(server: Arc<ServerState>) {
 async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
-        server.users().revoke_leases_of_deleted(tombolo::Ack::Local).await;
+        server.users().revoke_leases_of_deleted(tombolo_node::Ack::Local).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -3,7 +3,7 @@
 //! For example, a subscriber of `__tombolo__:node` receives `down n2` when this node stops reaching
 //! n2. Events are not forwarded: each node publishes its own view, to its own clients.
 
-use tombolo::{Node, NodeEvent};
+use tombolo_node::{Node, NodeEvent};
 use tombolo_redis::EVENT_CHANNEL_PREFIX;
 
 use crate::permissions::RecordPermissions;

@@ -13,8 +13,8 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use tombolo::status::Risk;
-use tombolo::{Node, Subscriber};
+use tombolo_node::status::Risk;
+use tombolo_node::{Node, Subscriber};
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::Spec;

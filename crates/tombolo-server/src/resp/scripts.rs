@@ -13,9 +13,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tombolo::raw::{RawTable, Value, cluster_time};
-use tombolo::{Ack, Node, Receipt, Subscriber};
 use tombolo_data::Allowance;
+use tombolo_node::{Ack, Node, RawTable, Receipt, Subscriber, Value, cluster_time};
 use tombolo_redis::ScriptSource;
 use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::{Args, Failure};
@@ -85,7 +84,8 @@ impl StoredScript {
             Text::Library(loaded) => {
                 let LoadedLibrary { library, sha1, version, .. } = &**loaded;
                 let version = version.to_be_bytes();
-                [&[ScriptSource::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()].concat()
+                [&[ScriptSource::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()]
+                    .concat()
             }
         };
         Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
@@ -115,7 +115,11 @@ enum Text {
 /// Fails with `LOADING` for an `FCALL` whose library may not have reached this node yet. `EVALSHA`
 /// needs no such check, because clients send a missing script again.
 #[inline]
-pub(crate) fn check_function_synced(server: &ServerState, spec: &Spec, args: Args<'_>) -> CommandResult {
+pub(crate) fn check_function_synced(
+    server: &ServerState,
+    spec: &Spec,
+    args: Args<'_>,
+) -> CommandResult {
     if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
         return Ok(());
     }

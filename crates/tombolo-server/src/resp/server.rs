@@ -26,9 +26,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
-use tombolo::status::Latencies;
-use tombolo::{Consistency, Node, TableConfig, WriteError};
+use tombolo_node::status::Latencies;
+use tombolo_node::{Consistency, Node, RawTable, TableConfig, WriteError};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::{CommandTable, WaitQueues};

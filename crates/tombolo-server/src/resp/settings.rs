@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict};
+use tombolo_node::{Ack, Consistency, Evict};
 use tombolo_tls::Tls;
 
 use super::acl::{AclFile, AclLog};

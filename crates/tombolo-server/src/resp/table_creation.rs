@@ -38,8 +38,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
-use tombolo::{Ack, Consistency, Node, TableConfig};
+use tombolo_node::{
+    Ack, AtomicOp, AtomicResult, Consistency, Edit, Expect, Expiry, Node, RawTable, TableConfig,
+};
 use tombolo_redis::protocol::Failure;
 
 use super::conflict_functions;

@@ -14,8 +14,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use tombolo::Status;
-use tombolo::status::TableStatus;
+use tombolo_node::Status;
+use tombolo_node::status::TableStatus;
 
 use super::cluster::Cluster;
 use crate::client::{Api, Client, Reply};

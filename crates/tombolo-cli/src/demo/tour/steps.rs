@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use tombolo::Status;
-use tombolo::status::{ClusterState, NodeState, NodeStatus, StrictStatus};
+use tombolo_node::Status;
+use tombolo_node::status::{ClusterState, NodeState, NodeStatus, StrictStatus};
 use tombolo_server::http::view::ConflictsView;
 
 use super::history::Op;

@@ -12,7 +12,7 @@ use tombolo_node::status::{ClusterState, NodeState};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
-use tombolo_cli::client::{HttpResponse, Api, Client, Reply, request};
+use tombolo_cli::client::{Api, Client, HttpResponse, Reply, request};
 
 /// Time limit of every wait. Generous, for a machine that is busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(40);

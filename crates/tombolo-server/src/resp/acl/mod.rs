@@ -31,11 +31,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use tombolo::raw::{RawTable, cluster_time};
-use tombolo::{Ack, Node, Receipt};
+use tombolo_node::{Ack, Node, RawTable, Receipt, cluster_time};
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::{CommandTable, ClientContext};
+use tombolo_redis::{ClientContext, CommandTable};
 
 use super::failure;
 use super::internal_tables::internal_table;
@@ -471,7 +470,11 @@ fn unrestricted() -> Arc<User> {
 /// new user would own the leases of the old one. So it has 48 bits of a hash of the name, and 16
 /// bits of the user's id. The default user cannot be deleted, and has the number 0.
 pub(crate) fn user_number(name: &str, id: u64) -> u64 {
-    if name == DEFAULT_USER { 0 } else { (ClientContext::number_of(name) & !ID_BITS) | (id & ID_BITS) }
+    if name == DEFAULT_USER {
+        0
+    } else {
+        (ClientContext::number_of(name) & !ID_BITS) | (id & ID_BITS)
+    }
 }
 
 /// The users that are proven to be deleted, so that their leases may be revoked.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use tombolo::raw::Account;
+use tombolo_node::Account;
 use tombolo_redis::protocol::{Protocol, Reply};
 
 use crate::lock::lock;
@@ -230,7 +230,7 @@ mod tests {
     use std::sync::Arc;
 
     async fn queue() -> InvalidationQueue {
-        let node = tombolo::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
+        let node = tombolo_node::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
         InvalidationQueue::new(node.await.unwrap().account(|| ()))
     }
 

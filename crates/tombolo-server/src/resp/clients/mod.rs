@@ -24,8 +24,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tombolo::Node;
-use tombolo::raw::Account;
+use tombolo_node::{Account, Node};
 use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Protocol, Reply};

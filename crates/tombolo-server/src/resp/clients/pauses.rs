@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
-use tombolo::raw::RawTable;
+use tombolo_node::RawTable;
 use tombolo_platform::task;
 
 use crate::lock::lock;

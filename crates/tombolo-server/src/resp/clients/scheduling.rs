@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn tasks_that_wake_together_run_in_their_order() {
-        let runtime = tombolo::raw::runtime(NonZeroUsize::MIN).unwrap();
+        let runtime = tombolo_node::runtime(NonZeroUsize::MIN).unwrap();
         let order = runtime.spawn(async {
             let (ran, mut order) = mpsc::unbounded_channel();
             let spawn = |number| {

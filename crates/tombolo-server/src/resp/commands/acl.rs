@@ -215,7 +215,11 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
 }
 
 /// Changes a user on every node, or creates the user.
-pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> CommandResult {
+pub(super) async fn apply_rules(
+    session: &mut Session,
+    name: &str,
+    rules: &[&[u8]],
+) -> CommandResult {
     if name == DEFAULT_USER && session.server().users().would_revoke_configured_password(rules) {
         return Err(Failure::other(
             "ERR nothing was changed, because the password from --password would stay valid; \

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use tombolo::Policy;
-use tombolo::status::{
+use tombolo_node::Policy;
+use tombolo_node::status::{
     LinkStatus, NodeStatus, PendingMerge, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, name_from_arg};
+use tombolo_redis::protocol::{Args, Failure, Reply, name_from_arg, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, LEASE_COMMANDS};
 

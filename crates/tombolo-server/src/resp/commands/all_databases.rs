@@ -2,7 +2,9 @@
 
 use tombolo_redis::check_flush_mode;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec::{ADMIN, NOT_QUEUED, Access, Category, CommandResult, Group, Scope, Spec, WRITE};
+use tombolo_redis::spec::{
+    ADMIN, Access, Category, CommandResult, Group, NOT_QUEUED, Scope, Spec, WRITE,
+};
 
 use super::entry::{CommandEntry, boxed, later, now};
 use crate::resp::execute::flush;

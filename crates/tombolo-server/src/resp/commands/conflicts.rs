@@ -3,9 +3,9 @@
 //! These handlers parse arguments and encode replies. The operations are in [`crate::admin`], which
 //! HTTP uses too.
 
-use tombolo::raw::Choice;
-use tombolo::status::{Conflict, KeyEvent, Unresolved};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, name_from_arg};
+use tombolo_node::Choice;
+use tombolo_node::status::{Conflict, KeyEvent, Unresolved};
+use tombolo_redis::protocol::{Args, Failure, Reply, name_from_arg, parse_i64, quoted};
 use tombolo_redis::spec::{Access, Category, CommandResult, Group, Keys, READ, Scope, Spec};
 
 use super::entry::{CommandEntry, boxed, later, now};

@@ -2,7 +2,7 @@
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{
-    ADMIN, NOT_QUEUED, CommandResult, FAST, Group, WHILE_SUBSCRIBED, NO_AUTH, Spec, WHILE_JOINING,
+    ADMIN, CommandResult, FAST, Group, NO_AUTH, NOT_QUEUED, Spec, WHILE_JOINING, WHILE_SUBSCRIBED,
 };
 use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
 
@@ -87,7 +87,12 @@ async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 /// Authenticates the client. A wrong password is logged, and refused after a delay.
-async fn log_in(session: &mut Session, command: &[u8], user: &[u8], password: &[u8]) -> CommandResult {
+async fn log_in(
+    session: &mut Session,
+    command: &[u8],
+    user: &[u8],
+    password: &[u8],
+) -> CommandResult {
     let done = session.log_in(command, user, password);
     if let Err(Failure::WrongPassword) = done {
         session.server().settings().refusals.warn_of_wrong_password(session.client().address);
@@ -177,7 +182,11 @@ fn write_hello_reply(session: &Session, reply: &mut Reply) {
 }
 
 /// Selects a table by its name, or by its number. A numbered table is created if it is missing.
-pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(crate) async fn select(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let server = session.server();
     let number = parse_i64(args.at(1)).map(|number| {
         let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);

@@ -134,7 +134,8 @@ pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -
 /// Calls `check` with the arguments of a command line.
 #[cfg(test)]
 pub(crate) fn with_args<R>(line: &str, check: impl FnOnce(Args<'_>) -> R) -> R {
-    let words = tombolo_redis::protocol::split_inline(line.as_bytes()).expect("the quotes are balanced");
+    let words =
+        tombolo_redis::protocol::split_inline(line.as_bytes()).expect("the quotes are balanced");
     let command: tombolo_redis::protocol::Command = words.iter().map(Vec::as_slice).collect();
     check(command.args())
 }

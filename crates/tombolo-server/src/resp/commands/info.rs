@@ -8,9 +8,8 @@ use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tombolo::Kind;
-use tombolo::raw::RawTable;
-use tombolo::status::StrictStatus;
+use tombolo_node::status::StrictStatus;
+use tombolo_node::{Kind, RawTable};
 use tombolo_platform::disk;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};

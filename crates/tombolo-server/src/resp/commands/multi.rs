@@ -3,7 +3,9 @@
 //! The dispatch itself runs `MULTI` and `EXEC`, and queues the commands between them.
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{NOT_QUEUED, Access, CommandResult, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{
+    Access, CommandResult, FAST, Group, Keys, NOT_QUEUED, READ, Spec, WHILE_JOINING,
+};
 
 use super::entry::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;

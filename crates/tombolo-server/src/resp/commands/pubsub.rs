@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{self, Channels, CommandResult, Group, Keys, WHILE_SUBSCRIBED, Spec, WHILE_JOINING};
+use tombolo_redis::spec::{
+    self, Channels, CommandResult, Group, Keys, Spec, WHILE_JOINING, WHILE_SUBSCRIBED,
+};
 
 use super::entry::{CommandEntry, help, keep_matching, now};
 use crate::resp::session::Session;
@@ -159,7 +161,12 @@ fn confirm(
 }
 
 /// Lists the channels that have subscribers on any linked node.
-fn list(kind: SubscriptionKind, session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn list(
+    kind: SubscriptionKind,
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }

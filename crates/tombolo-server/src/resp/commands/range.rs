@@ -6,8 +6,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use tombolo::ReadError;
-use tombolo::raw::RawRecord;
+use tombolo_node::{RawRecord, ReadError};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Access, CommandResult, Group, READ, Spec};
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tombolo::raw::RawTable;
 use tombolo_data::{Allowance, Meter};
+use tombolo_node::RawTable;
 use tombolo_redis::lua::{self, Library, LibraryFunction};
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::rdb;
@@ -140,7 +140,11 @@ async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     apply(session, change, reply).await
 }
 
-async fn function_delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn function_delete(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let libraries = session.server().libraries().all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
@@ -163,7 +167,11 @@ async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply
     .await
 }
 
-async fn function_restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn function_restore(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     if args.len() > 4 {
         return Err(wrong_arguments(args));
     }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::{Ack, Node};
+use tombolo_node::{Ack, Node};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 
@@ -186,7 +186,7 @@ mod tests {
     use super::{MAX_WAIT_TIMEOUT, parse, parse_waitfor};
     use crate::resp::commands::entry::with_args;
     use std::time::Duration;
-    use tombolo::Ack;
+    use tombolo_node::Ack;
 
     #[test]
     fn numbers_are_parsed() {

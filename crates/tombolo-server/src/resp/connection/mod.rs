@@ -36,11 +36,11 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tombolo::raw::{aside, has_stayed_busy};
+use tombolo_node::{aside, has_stayed_busy};
 use tombolo_platform::current;
 use tombolo_redis::CallResponse;
 use tombolo_redis::protocol::{
-    ParseStep, Args, Command, Failure, Limits, ParseOutcome, Parser, Protocol, Reply, RequestBatch,
+    Args, Command, Failure, Limits, ParseOutcome, ParseStep, Parser, Protocol, Reply, RequestBatch,
 };
 use tombolo_redis::spec::CommandResult;
 

@@ -16,10 +16,10 @@
 use std::collections::{HashSet, VecDeque};
 use std::mem::take;
 
-use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{self, CommandResult, FLUSHES, Spec, WRITE};
-use tombolo_redis::{CallResponse, Call, CommandOutcome, CallHeader, SideEffects};
+use tombolo_redis::{Call, CallHeader, CallResponse, CommandOutcome, SideEffects};
 
 use super::pipeline::CallResults;
 use super::{check, reads_strict_table, replace_if_failed};
@@ -77,7 +77,8 @@ impl ExecState {
                 &permissions,
                 stored.iter().map(StoredScript::source),
             );
-            let mut call = Call::new(&CallHeader { manners: session.manners(), ..header }.for_exec());
+            let mut call =
+                Call::new(&CallHeader { manners: session.manners(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
             let table = session.table().clone();
             let result = match self.queue.writes {

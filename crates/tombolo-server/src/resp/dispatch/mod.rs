@@ -35,14 +35,14 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tombolo::raw::RawTable;
 use tombolo_data::Order;
+use tombolo_node::RawTable;
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, Requests, quoted};
 use tombolo_redis::spec::{
-    self, ADMIN, NOT_QUEUED, CommandResult, FAST, FLUSHES, Group, WHILE_SUBSCRIBED, NO_AUTH, READ, READS_TIME, Route,
-    Run, ScriptKind, Spec, WRITE,
+    self, ADMIN, CommandResult, FAST, FLUSHES, Group, NO_AUTH, NOT_QUEUED, READ, READS_TIME, Route,
+    Run, ScriptKind, Spec, WHILE_SUBSCRIBED, WRITE,
 };
-use tombolo_redis::{Executed, CallHeader, ClientContext};
+use tombolo_redis::{CallHeader, ClientContext, Executed};
 
 use super::commands::entry::{AsyncHandler, Handler, boxed};
 use super::commands::{check_on_sentinel, entry_of, handler_of, select};
@@ -505,7 +505,12 @@ fn alternative(name: &[u8]) -> &'static str {
 /// Checks that this connection may send the command now: the port, the arity, the permissions, the
 /// size, the subscription mode, and the state of the selected table.
 #[inline]
-fn check(session: &mut Session, spec: &'static Spec, args: Args<'_>, protocol: Protocol) -> CommandResult {
+fn check(
+    session: &mut Session,
+    spec: &'static Spec,
+    args: Args<'_>,
+    protocol: Protocol,
+) -> CommandResult {
     if session.client().is_sentinel {
         check_on_sentinel(spec)?;
     }

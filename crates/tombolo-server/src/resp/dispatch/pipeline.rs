@@ -25,10 +25,10 @@ use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tombolo::{Refused, WriteError};
+use tombolo_node::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{self, NOT_QUEUED, CommandResult, READ, Route, Spec, WRITE};
-use tombolo_redis::{Call, CommandOutcome, CallHeader, SideEffects, CommandOutcomes};
+use tombolo_redis::spec::{self, CommandResult, NOT_QUEUED, READ, Route, Spec, WRITE};
+use tombolo_redis::{Call, CallHeader, CommandOutcome, CommandOutcomes, SideEffects};
 
 use super::exec::ExecState;
 use super::{
@@ -483,7 +483,9 @@ impl<'a> CallResults<'a> {
     /// not count: it is dispatched again by itself, and waits then.
     pub(super) fn has_more(&mut self) -> bool {
         match self {
-            CallResults::Replies(replies) => matches!(replies.peek(), Some(CommandOutcome::Replied(_))),
+            CallResults::Replies(replies) => {
+                matches!(replies.peek(), Some(CommandOutcome::Replied(_)))
+            }
             CallResults::First(_) => false,
             CallResults::All(_) => true,
         }

@@ -22,13 +22,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tombolo::raw::{Call, KeyWatch, RawTable};
-use tombolo::{Ack, WriteError};
 use tombolo_data::Transaction;
+use tombolo_node::{Ack, Call, KeyWatch, RawTable, WriteError};
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::{ClaimWait, Wait};
-use tombolo_redis::{WaitQueueUpdate, ClientContext, WaitTicket};
+use tombolo_redis::{ClientContext, WaitQueueUpdate, WaitTicket};
 
 use crate::resp::clients::Unblock;
 use crate::resp::failure::{dropped, of_call};
@@ -241,7 +240,11 @@ impl TicketGuard {
     async fn request_key_lock(&self, key: &[u8]) -> Result<bool, WriteError> {
         let Some(ticket) = self.ticket else { return Ok(false) };
         let table = ClientContext::number_of(self.table.name());
-        send_ticket_request(&self.table, &WaitQueueUpdate::LockKey { table, ticket, key: key.to_vec() }).await
+        send_ticket_request(
+            &self.table,
+            &WaitQueueUpdate::LockKey { table, ticket, key: key.to_vec() },
+        )
+        .await
     }
 
     /// Renews the ticket in the wait queue `line` of each of the `keys`. Never returns.
@@ -251,7 +254,8 @@ impl TicketGuard {
             tokio::time::sleep(WaitQueueUpdate::RENEWAL_INTERVAL).await;
             if let Some(ticket) = self.ticket {
                 // If there is no leader, the client keeps waiting. At worst it loses its position.
-                let errand = WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
+                let errand =
+                    WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
             }
@@ -269,14 +273,19 @@ impl Drop for TicketGuard {
         if let Some(WaitTicket { id, .. }) = self.ticket {
             let table = self.table.clone();
             // If this fails, the leader drops the ticket once it has waited for its client in vain.
-            task::spawn(async move { _ = send_ticket_request(&table, &WaitQueueUpdate::Leave(id)).await });
+            task::spawn(async move {
+                _ = send_ticket_request(&table, &WaitQueueUpdate::Leave(id)).await
+            });
         }
     }
 }
 
 /// Sends a request about a ticket to the leader. Returns false if the leader replies that the key
 /// is locked.
-async fn send_ticket_request(table: &RawTable, errand: &WaitQueueUpdate) -> Result<bool, WriteError> {
+async fn send_ticket_request(
+    table: &RawTable,
+    errand: &WaitQueueUpdate,
+) -> Result<bool, WriteError> {
     let argument = &errand.encode();
     let call = Call { procedure: WaitQueueUpdate::PROCEDURE, argument, ..Call::default() };
     Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *WaitQueueUpdate::BUSY)

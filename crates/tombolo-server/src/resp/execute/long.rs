@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use tombolo::raw::{self, KeyWatch, RawTable};
-use tombolo::{Refused, WriteError};
+use tombolo_node::{self, KeyWatch, RawTable, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{self, CommandResult, FLUSHES, READ, Run, ScriptKind, Spec, WRITE};
 use tombolo_redis::{
-    NotificationMode, CallResponse, Call, CommandOutcome, Executed, CallHeader, SideEffects, ChunkedRemoval, check_flush_mode,
+    Call, CallHeader, CallResponse, ChunkedRemoval, CommandOutcome, Executed, NotificationMode,
+    SideEffects, check_flush_mode,
 };
 
 use super::{
@@ -105,19 +105,26 @@ async fn attempt_long(
     };
     let CallResponse { mut replies, notes } = parse_call_result(session, &result)?;
     script_keys.track(session, &notes);
-    let Some(CommandOutcome::Replied(replied)) = replies.next() else { return Ok(Executed::WouldBlock) };
+    let Some(CommandOutcome::Replied(replied)) = replies.next() else {
+        return Ok(Executed::WouldBlock);
+    };
     relay_reply(session, spec, replied, reply);
     Ok(Executed::Replied)
 }
 
 /// Executes the removal of a range as several transactions, because one would need too much memory.
-async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn remove_in_portions(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let table = session.table().clone();
     let mut portions = ChunkedRemoval::new(args);
     let mut has_begun = false;
     while let Some(argument) = portions.next_call() {
         let procedure = ChunkedRemoval::PROCEDURE;
-        let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
+        let call =
+            tombolo_node::Call { procedure, argument, long: true, ..tombolo_node::Call::default() };
         let done = match call_leader(session, &table, call).await {
             Ok(result) => portions.answered(&result, reply),
             Err(error) => Err(session.server().failure_of(error)),
@@ -166,7 +173,8 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandRes
                 args.push(key);
             }
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            let deleted = execute_at_leader(session, table, &args, NotificationMode::Nothing, &[]).await;
+            let deleted =
+                execute_at_leader(session, table, &args, NotificationMode::Nothing, &[]).await;
             deleted.map_err(|error| session.server().failure_of(error))??;
         }
         if cursor == 0 {
@@ -191,7 +199,12 @@ pub(crate) struct ScriptKeyWatches {
 impl ScriptKeyWatches {
     /// Watches the keys of a command that is about to run, if it is a script whose result the
     /// client caches.
-    pub(crate) fn add(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>) -> CommandResult {
+    pub(crate) fn add(
+        &mut self,
+        session: &mut Session,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> CommandResult {
         let caches = session.tracking().is_some_and(|tracking| tracking.caches());
         if !caches || !matches!(spec.run, Run::Script(_)) {
             return Ok(());

@@ -31,14 +31,16 @@ pub(super) use transfer::transfer;
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
-use tombolo::raw::{self, ForwardReason, KeyWatch, LocalOutcome, RawTable, TransactionBatch};
-use tombolo::{Node, Refused, WriteError};
 use tombolo_data::{Allowance, Meter, Order, Transaction};
+use tombolo_node::{
+    self, ForwardReason, KeyWatch, LocalOutcome, Node, RawTable, Refused, TransactionBatch,
+    WriteError,
+};
 use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{CommandResult, Spec};
 use tombolo_redis::{
-    NotificationMode, CallResponse, Call, CommandTable, CommandOutcome, Executed, Executor, CallHeader, ExecutorHost, SideEffects,
-    PROCEDURE, ScriptSource, WaitQueues, serve,
+    Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
+    NotificationMode, PROCEDURE, ScriptSource, SideEffects, WaitQueues, serve,
 };
 
 use super::failure;
@@ -249,7 +251,11 @@ pub(crate) fn with_batch<R>(
     debug_assert_eq!(handles.table.name(), session.table().name());
     let server = &*handles.server;
     let text_of = &|reference: &[u8]| text_of(server.node(), reference);
-    let host = ExecutorHost { text_of, waiters: Some(server.waiters()), ..ExecutorHost::new(server.commands()) };
+    let host = ExecutorHost {
+        text_of,
+        waiters: Some(server.waiters()),
+        ..ExecutorHost::new(server.commands())
+    };
     let header = CallHeader { manners: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
@@ -374,7 +380,7 @@ pub(crate) async fn forward_call(
 ) -> Result<Arc<[u8]>, WriteError> {
     let argument = call.bytes();
     let long = length == RunLength::Long;
-    let call = raw::Call { procedure: PROCEDURE, argument, long, unless_changed };
+    let call = tombolo_node::Call { procedure: PROCEDURE, argument, long, unless_changed };
     call_leader(session, table, call).await
 }
 
@@ -382,7 +388,7 @@ pub(crate) async fn forward_call(
 async fn call_leader(
     session: &mut Session,
     table: &RawTable,
-    call: raw::Call<'_>,
+    call: tombolo_node::Call<'_>,
 ) -> Result<Arc<[u8]>, WriteError> {
     let Settings { ack, ack_timeout, .. } = *session.server().settings();
     session.charge_memory(CALL_COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
@@ -444,8 +450,11 @@ async fn read_long(
             let began = Instant::now();
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
             let is_killed = &|| kill.poll_killed(server.node());
-            let result =
-                serve(at, &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) }, call.bytes());
+            let result = serve(
+                at,
+                &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) },
+                call.bytes(),
+            );
             // Do not repeat a run that has hit a limit or was killed, even if its reads were
             // invalidated.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());

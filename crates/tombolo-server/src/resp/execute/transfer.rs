@@ -17,11 +17,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tombolo::raw::RawTable;
-use tombolo::{Kind, Refused, WriteError};
+use tombolo_node::{Kind, RawTable, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{CommandResult, Route, Transfer};
-use tombolo_redis::{NotificationMode, Call, CommandOutcome, CallHeader};
+use tombolo_redis::{Call, CallHeader, CommandOutcome, NotificationMode};
 
 use super::blocking::TicketGuard;
 use super::{RunLength, catch_up, execute_at_leader, parse_call_result, read};
@@ -50,8 +49,10 @@ impl Dump {
         }
         let result = read(session, table, call, RunLength::Long).await?;
         let replies: Vec<_> = parse_call_result(session, &result)?.replies.collect();
-        let [CommandOutcome::Replied([b':', expires @ .., _, _]), CommandOutcome::Replied([b'$', dump @ .., _, _])] =
-            replies[..]
+        let [
+            CommandOutcome::Replied([b':', expires @ .., _, _]),
+            CommandOutcome::Replied([b'$', dump @ .., _, _]),
+        ] = replies[..]
         else {
             return Err(Failure::other("ERR the key cannot be dumped"));
         };
@@ -63,7 +64,11 @@ impl Dump {
 }
 
 /// Executes the current command, which must be `MOVE`, or `COPY` with the option `DB`.
-pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(crate) async fn transfer(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> CommandResult {
     let Route::Transfer(transfer) = session.spec().route(args) else {
         unreachable!("the dispatch has asked for the route");
     };
@@ -170,13 +175,24 @@ async fn attempt(
 }
 
 /// Deletes a copy, unless another client has written its key since.
-async fn delete_copy(session: &mut Session, target: &RawTable, key: &[u8], copy: &Dump) -> CommandResult {
+async fn delete_copy(
+    session: &mut Session,
+    target: &RawTable,
+    key: &[u8],
+    copy: &Dump,
+) -> CommandResult {
     let unchanged = target.watch_keys([key]);
     if Dump::read(session, target, key).await?.as_ref() != Some(copy) {
         return Ok(());
     }
-    match execute_at_leader(session, target, &[b"del", key], NotificationMode::Commands, &[&unchanged])
-        .await
+    match execute_at_leader(
+        session,
+        target,
+        &[b"del", key],
+        NotificationMode::Commands,
+        &[&unchanged],
+    )
+    .await
     {
         Err(WriteError::Refused(Refused::Changed)) => Ok(()),
         deleted => deleted.map_err(|error| session.server().failure_of(error))?,

@@ -16,8 +16,7 @@ use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tombolo::raw::{Account, RawTable};
-use tombolo::{Node, Receipt};
+use tombolo_node::{Account, Node, RawTable, Receipt};
 
 use crate::lock::lock;
 use crate::resp::clients::ClientRegistry;

@@ -14,10 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::SystemTime;
 
-use tombolo::raw::RawTable;
-use tombolo::{Kind, Node, WatchEvent};
 use tombolo_data::CollectionType::{self, Counter};
 use tombolo_data::{Announcement, Aspect, Stream, StreamPart, Subject};
+use tombolo_node::{Kind, Node, RawTable, WatchEvent};
 use tombolo_redis::{ClientContext, notification};
 
 use crate::collections::collection_at;
@@ -62,7 +61,8 @@ impl EventClasses {
         // its last field.
         let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
-        let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * ClientContext::bit_of(*class);
+        let bit =
+            |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * ClientContext::bit_of(*class);
         !LETTERS.iter().enumerate().map(bit).fold(0, |all, bit| all | bit)
     }
 
@@ -127,7 +127,8 @@ pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> boo
     else {
         return false;
     };
-    matches!(subject.aspect, Aspect::Increments(..) | Aspect::RangeTombstone) && subject.is_removal(value)
+    matches!(subject.aspect, Aspect::Increments(..) | Aspect::RangeTombstone)
+        && subject.is_removal(value)
 }
 
 /// Returns true if the event only compacts counter shards, which changes no value.
@@ -461,9 +462,9 @@ impl KeyEndTracker {
 #[cfg(test)]
 mod tests {
     use super::{EventClasses, *};
-    use tombolo::{Consistency, Node, TableConfig};
     use tombolo_data::encoding::TtlRecord;
     use tombolo_data::time::millis_at;
+    use tombolo_node::{Consistency, Node, TableConfig};
 
     #[test]
     fn classes_are_written_as_redis_does() {

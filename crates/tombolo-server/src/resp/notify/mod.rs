@@ -28,9 +28,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
-use tombolo::raw::{Filter, RawTable, Watch, aside};
-use tombolo::{Node, Receipt, WatchEvent};
 use tombolo_data::{Announcement, Aspect, Subject};
+use tombolo_node::{Filter, Node, RawTable, Receipt, Watch, WatchEvent, aside};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
@@ -428,7 +427,7 @@ impl FollowedTable {
         }
         // Clients know a collection only by its key, not by the record keys of its elements.
         let key = if is_element { subject.key.into() } else { Arc::clone(key) };
-        let is_element = is_element || self.table.kind() == tombolo::Kind::Bag;
+        let is_element = is_element || self.table.kind() == tombolo_node::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
         let is_announced = is_announced && !matches!(event, WatchEvent::Shown { .. });
         let is_news = !is_announced || endings.is_overtaken(&self.table, &key, event);

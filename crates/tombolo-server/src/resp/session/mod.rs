@@ -41,15 +41,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use tombolo::raw::{Account, RawTable};
-use tombolo::{Receipt, SubscribeError, WriteError};
+use tombolo_node::{Account, RawTable, Receipt, SubscribeError, WriteError};
 use tombolo_platform::task;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
     self, ADMIN, CommandResult, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
 };
-use tombolo_redis::{NotificationMode, DATABASES, ClientContext, SideEffects, AclDenial, WaitTicket, YieldPolicy, check_publish};
+use tombolo_redis::{
+    AclDenial, ClientContext, DATABASES, NotificationMode, SideEffects, WaitTicket, YieldPolicy,
+    check_publish,
+};
 
 use super::acl::{DEFAULT_USER, log, user_number};
 use super::clients::invalidations::CommandKeys;
@@ -393,7 +395,11 @@ impl Session {
     pub(crate) fn announcing(&self, announces: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();
         match classes.any() {
-            true => ClientContext { announces, unwanted: classes.unwanted(), ..ClientContext::default() },
+            true => ClientContext {
+                announces,
+                unwanted: classes.unwanted(),
+                ..ClientContext::default()
+            },
             false => ClientContext::default(),
         }
     }
@@ -744,7 +750,10 @@ impl Session {
         // `SUBSCRIBE` has checked the old permissions, so check the existing subscriptions again.
         let may_stay_subscribed = self.client.is_sentinel
             || kinds.iter().all(|(kind, is_pattern)| {
-                self.subscriptions.names(*kind).iter().all(|name| user.may_subscribe(name, *is_pattern))
+                self.subscriptions
+                    .names(*kind)
+                    .iter()
+                    .all(|name| user.may_subscribe(name, *is_pattern))
             });
         // After a refusal, keep the old generation, so that every further call refuses too.
         if may_stay_subscribed {

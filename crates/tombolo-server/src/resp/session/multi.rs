@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::mem::swap;
 use std::sync::Arc;
 
-use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_node::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Command, Commands, Failure, each_command};
 use tombolo_redis::spec::{CommandResult, Spec};
 

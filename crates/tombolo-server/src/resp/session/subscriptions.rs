@@ -15,10 +15,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tombolo::{Published, SubscribeError, Subscriber};
+use tombolo_node::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
-use tombolo_redis::spec::{CommandResult, Group, WHILE_SUBSCRIBED, Spec};
+use tombolo_redis::spec::{CommandResult, Group, Spec, WHILE_SUBSCRIBED};
 use tombolo_redis::{INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX};
 
 use crate::permissions::RecordPermissions;

@@ -14,8 +14,7 @@
 
 use std::sync::Arc;
 
-use tombolo::Receipt;
-use tombolo::raw::RawTable;
+use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::protocol::{Args, Failure, parse_i64};
 use tombolo_redis::spec::{self, FLUSHES, READ, Spec, WRITE};
 

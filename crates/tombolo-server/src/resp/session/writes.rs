@@ -17,8 +17,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::Receipt;
-use tombolo::raw::RawTable;
+use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::PendingMessage;
 use tombolo_redis::protocol::Reply;
 
@@ -287,7 +286,11 @@ impl ScriptOutbox {
         self.bytes
     }
 
-    pub(crate) fn extend(&mut self, messages: impl Iterator<Item = PendingMessage>, write: Option<usize>) {
+    pub(crate) fn extend(
+        &mut self,
+        messages: impl Iterator<Item = PendingMessage>,
+        write: Option<usize>,
+    ) {
         self.messages
             .extend(messages.inspect(|message| self.bytes += size(message)).map(|it| (it, write)));
     }
