@@ -2,8 +2,8 @@
 //! none is slow while the director knows that all it needs is healthy.
 
 use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
-use crate::story::{self, at, fail, mention, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{self, at, cover, fail, mention};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,7 +16,7 @@ use tombolo_world::now;
 use tombolo_world::process::Process;
 
 /// Time within which a node must answer: several times its `ack-timeout` of 5 s.
-pub const BOUND: Duration = Duration::from_secs(30);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest time that a client may wait for something that its command does not need.
 pub const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -34,21 +34,21 @@ const REFUSALS: [&str; 4] = ["TRYAGAIN", "LOADING", "OOM", "EXECABORT"];
 
 /// The end of a request that has no result.
 #[derive(Clone, Debug)]
-pub enum Miss {
+pub enum RequestError {
     /// Nothing was done, and nothing will be.
     Refused(String),
     /// The request was executed once, or will be, or never.
     Uncertain(String),
 }
 
-impl Miss {
+impl RequestError {
     pub fn text(&self) -> &str {
-        let (Miss::Refused(text) | Miss::Uncertain(text)) = self;
+        let (RequestError::Refused(text) | RequestError::Uncertain(text)) = self;
         text
     }
 }
 
-pub type Outcome<T = Reply> = Result<T, Miss>;
+pub type Outcome<T = Reply> = Result<T, RequestError>;
 
 pub struct Client {
     cluster: &'static Cluster,
@@ -60,7 +60,7 @@ pub struct Client {
     /// The number or name of the selected database. Empty before the first `SELECT`.
     database: String,
     /// Time after which the client gives up, and closes the connection.
-    pub patience: Duration,
+    pub reply_timeout: Duration,
 }
 
 impl Client {
@@ -68,10 +68,19 @@ impl Client {
         let connecting = timeout(CONNECTS_WITHIN, cluster.outside.connect(node.machine.port(port)));
         let stream = connecting.await.ok().and_then(Result::ok);
         let opened = stream.zip(node.machine.process());
-        let (stream, process) = opened.ok_or_else(|| Miss::Refused("no connection".to_owned()))?;
+        let (stream, process) =
+            opened.ok_or_else(|| RequestError::Refused("no connection".to_owned()))?;
         let stream = Some(stream);
         let database = String::new();
-        Ok(Client { cluster, node, process, stream, input: Vec::new(), database, patience: BOUND })
+        Ok(Client {
+            cluster,
+            node,
+            process,
+            stream,
+            input: Vec::new(),
+            database,
+            reply_timeout: REPLY_TIMEOUT,
+        })
     }
 
     pub async fn connect(cluster: &'static Cluster, node: &'static Node) -> Outcome<Client> {
@@ -80,7 +89,7 @@ impl Client {
 
     /// Opens another connection, to any member.
     pub async fn to_any_node(&self) -> Outcome<Client> {
-        self.to(self.cluster.any_member()).await
+        self.to(self.cluster.any_node()).await
     }
 
     /// Opens another connection.
@@ -105,7 +114,7 @@ impl Client {
 
     /// Waits for a message that is no reply, for `limit` at most.
     pub async fn pushed(&mut self, limit: Duration) -> Outcome<Option<Reply>> {
-        let closed = || Miss::Uncertain("the connection is closed".to_owned());
+        let closed = || RequestError::Uncertain("the connection is closed".to_owned());
         let mut stream = self.stream.clone().ok_or_else(closed)?;
         timeout(limit, self.read(&mut stream)).await.ok().transpose().map_err(|_| closed())
     }
@@ -135,19 +144,19 @@ impl Client {
         let began = now();
         let stretch = self.stretch();
         let mut replies = Vec::new();
-        let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
+        let ended = timeout(self.reply_timeout, self.exchange(&batch, &mut replies)).await;
         let shown = || {
             let words = show(batch.bytes());
             format!("{words} to {}/{} at {}", self.node.name(), self.database, at(began))
         };
-        if ended.is_err() && self.patience >= BOUND {
+        if ended.is_err() && self.reply_timeout >= REPLY_TIMEOUT {
             self.note_silence(stretch, &shown());
         }
         if now() - began > MAX_WAIT && self.must_be_fast(&batch, began) {
             fail(Promise::NoNeedlessWait, format!("{:.1?} for {}", now() - began, shown()));
         }
         let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
-        outcomes.resize(batch.count(), Err(Miss::Uncertain("no reply".to_owned())));
+        outcomes.resize(batch.count(), Err(RequestError::Uncertain("no reply".to_owned())));
         mention(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
         outcomes
     }
@@ -233,11 +242,11 @@ fn outcome(reply: Reply) -> Outcome {
     // An error inside the reply to EXEC leaves the other commands executed.
     let is_whole = matches!(reply, Reply::Error(_));
     if is_whole && REFUSALS.iter().any(|refusal| error.starts_with(refusal)) {
-        see(if error.starts_with("OOM") { Sight::OutOfMemory } else { Sight::Refused });
-        return Err(Miss::Refused(error.to_owned()));
+        cover(if error.starts_with("OOM") { Situation::OutOfMemory } else { Situation::Refused });
+        return Err(RequestError::Refused(error.to_owned()));
     }
-    see(Sight::Uncertain);
-    Err(Miss::Uncertain(error.to_owned()))
+    cover(Situation::Uncertain);
+    Err(RequestError::Uncertain(error.to_owned()))
 }
 
 /// Sends one command on a new connection.
@@ -248,7 +257,7 @@ pub async fn ask(cluster: &'static Cluster, node: &'static Node, line: &str) -> 
 /// Returns the address of the master that the Sentinel of a node names, if it names one.
 pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'static Node> {
     let mut sentinel = Client::open(cluster, node, SENTINEL).await.ok()?;
-    sentinel.patience = CONNECTS_WITHIN;
+    sentinel.reply_timeout = CONNECTS_WITHIN;
     let reply = sentinel.ask("SENTINEL GET-MASTER-ADDR-BY-NAME tombolo").await.ok()?;
     let host = text(reply.elements().first()?);
     cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
@@ -276,14 +285,14 @@ pub async fn http(
         stream.read_to_end(&mut answer).await
     };
     // A restore waits up to 30 s for the other nodes.
-    let ended = timeout(2 * BOUND, exchange).await;
+    let ended = timeout(2 * REPLY_TIMEOUT, exchange).await;
     if ended.is_err() {
         client.note_silence(stretch, &format!("{request} to {}", node.name()));
     }
     let is_whole = matches!(ended, Ok(Ok(_)));
     match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
         Some(end) if is_whole && &answer[9..12] == b"200" => Ok(answer.split_off(end + 4)),
-        _ => Err(Miss::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
+        _ => Err(RequestError::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
     }
 }
 

@@ -37,7 +37,7 @@ pub struct Cluster {
     pub databases: RefCell<Vec<&'static Database>>,
     /// While the cluster is whole: the time from which on writers wait for all nodes, and the
     /// ordered database as one Redis.
-    whole: Cell<Option<(Duration, &'static Database)>>,
+    healthy: Cell<Option<(Duration, &'static Database)>>,
     /// While one follower is the only node with a fault: the time since which the other nodes are
     /// healthy, and that follower. It lasts through the follower's return.
     lost_follower: Cell<Option<(Duration, &'static Node)>>,
@@ -47,7 +47,7 @@ pub struct Cluster {
     rush_ends: Cell<Duration>,
     rush_begins: Notify,
     /// Notified just before a fault ends.
-    pub mending: Notify,
+    pub repairing: Notify,
     /// Held while a value of ballast is written. A scene takes it to keep the links free.
     pub ballast: tokio::sync::Mutex<()>,
     /// True once a client has tried to change a user.
@@ -110,12 +110,12 @@ impl Cluster {
             outside,
             nodes: RefCell::default(),
             databases: RefCell::default(),
-            whole: Cell::new(None),
+            healthy: Cell::new(None),
             lost_follower: Cell::new(None),
             jumped: Cell::default(),
             rush_ends: Cell::default(),
             rush_begins: Notify::new(),
-            mending: Notify::new(),
+            repairing: Notify::new(),
             ballast: tokio::sync::Mutex::new(()),
             has_users: Cell::new(false),
             is_over: Cell::new(false),
@@ -126,37 +126,37 @@ impl Cluster {
         self.nodes.borrow().iter().filter(|node| node.is_member.get()).copied().collect()
     }
 
-    pub fn any_member(&self) -> &'static Node {
+    pub fn any_node(&self) -> &'static Node {
         chance::pick(self.members()).expect("a cluster has a member")
     }
 
     /// Returns the time from which on writers wait for all nodes, if the cluster is whole.
-    pub fn whole_since(&self) -> Option<Duration> {
-        self.whole.get().map(|(since, _)| since)
+    pub fn healthy_since(&self) -> Option<Duration> {
+        self.healthy.get().map(|(since, _)| since)
     }
 
-    /// Begins the promises of a whole cluster, unless they hold. See [`Cluster::whole_since`].
-    pub fn begin_whole(&self, since: Duration) {
-        if self.whole.get().is_none() {
+    /// Begins the promises of a whole cluster, unless they hold. See [`Cluster::healthy_since`].
+    pub fn begin_healthy(&self, since: Duration) {
+        if self.healthy.get().is_none() {
             tell("the cluster is whole");
             self.lost_follower.set(None);
             let ordered = self.databases.borrow()[1].as_one_redis(since);
             self.databases.borrow_mut().push(ordered);
-            self.whole.set(Some((since, ordered)));
+            self.healthy.set(Some((since, ordered)));
         }
     }
 
     /// Ends the promises of a whole cluster, before a fault or a change of the members.
-    pub fn end_whole(&self) {
-        self.whole.take().inspect(|(_, ordered)| ordered.has_ended.set(true));
+    pub fn end_healthy(&self) {
+        self.healthy.take().inspect(|(_, ordered)| ordered.has_ended.set(true));
         self.lost_follower.set(None);
     }
 
     /// Ends the promises of a healthy cluster, before a fault that takes only `node` away.
     pub fn lose_node(&self, node: &'static Node) {
         let is_follower = self.members().iter().any(|other| other.name() < node.name());
-        let healthy_since = self.whole_since().filter(|since| is_follower && *since <= now());
-        self.end_whole();
+        let healthy_since = self.healthy_since().filter(|since| is_follower && *since <= now());
+        self.end_healthy();
         self.lost_follower.set(healthy_since.map(|since| (since, node)));
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
     pub fn unaffected_since(&self, node: &Node, needs_followers: bool) -> Option<Duration> {
         let lost = self.lost_follower.get();
         let unneeded = lost.filter(|(_, lost)| !needs_followers && lost.name() != node.name());
-        self.whole_since().or(unneeded.map(|(since, _)| since))
+        self.healthy_since().or(unneeded.map(|(since, _)| since))
     }
 
     /// Returns the databases whose promises hold.

@@ -1,7 +1,7 @@
 //! The command line: plays many seeds on all cores, or one seed with all that happens in it.
 
 use crate::plan::{RunKind, Scene};
-use crate::verdict::{Action, Failure, Promise, Report, Sight};
+use crate::report::{Action, Failure, Promise, Report, Situation};
 use crate::{director, story};
 use clap::{Parser, ValueEnum as _};
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 
 /// Number of seeds from which on every action and every rare event must have happened.
-const ENOUGH: u64 = 500;
+const MIN_SEEDS_FOR_COVERAGE: u64 = 500;
 
 /// Real time for which the simulated time may stand still.
 const STUCK: Duration = Duration::from_secs(60);
@@ -103,7 +103,7 @@ fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
         let before = tombolo_world::now();
         thread::sleep(STUCK);
         if tombolo_world::now() == before {
-            story::fail(Promise::Ends, "a task spins, or waits for a lock for ever");
+            story::fail(Promise::RunEnds, "a task spins, or waits for a lock for ever");
         }
     }
 }
@@ -192,7 +192,10 @@ impl Totals {
         // The sum does not depend on the order in which the seeds end.
         self.sums.digest = self.sums.digest.wrapping_add(report.digest);
         report.actions.iter().for_each(|(it, n)| *self.sums.actions.entry(*it).or_default() += n);
-        report.sights.iter().for_each(|(it, n)| *self.sums.sights.entry(*it).or_default() += n);
+        report
+            .situations
+            .iter()
+            .for_each(|(it, n)| *self.sums.situations.entry(*it).or_default() += n);
         let Some(failure) = report.failure else { return };
         // A long run may be ended before its summary. `cargo xtask mutants` parses this line.
         let Failure { promise, text, .. } = &failure;
@@ -202,18 +205,19 @@ impl Totals {
 
     /// Prints the summary. Returns true if the run has passed.
     fn conclude(self, arguments: &Arguments) -> bool {
-        let Report { seconds, requests, digest, actions, sights, .. } = &self.sums;
+        let Report { seconds, requests, digest, actions, situations, .. } = &self.sums;
         println!("{} seeds, {seconds} simulated seconds, {requests} requests", self.seeds);
         println!("digest of all bytes: {digest:016x}");
         let mut missing = counts("done", Action::ALL, actions);
-        missing.extend(counts("seen", Sight::ALL, sights));
+        missing.extend(counts("seen", Situation::ALL, situations));
         if let Some((seed, failure)) = self.failed.first_key_value() {
             show(arguments, *seed, failure);
             println!("{} violations", self.failed.len());
             return false;
         }
         // A run proves nothing about an event that never happened.
-        if self.seeds >= ENOUGH && arguments.scene.is_none() && !missing.is_empty() {
+        if self.seeds >= MIN_SEEDS_FOR_COVERAGE && arguments.scene.is_none() && !missing.is_empty()
+        {
             println!("FAILED: this never happened: {}", missing.join(", "));
             return false;
         }

@@ -10,8 +10,8 @@ mod cluster;
 mod command;
 mod director;
 mod plan;
+mod report;
 mod story;
-mod verdict;
 mod work;
 
 fn main() -> std::process::ExitCode {

@@ -1,6 +1,6 @@
 //! The choices that hold for a whole run.
 
-use crate::verdict::Action;
+use crate::report::Action;
 use clap::ValueEnum;
 use std::time::Duration;
 use tombolo_world::chance::{self, one_of, percent};

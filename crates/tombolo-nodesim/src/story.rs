@@ -1,6 +1,6 @@
 //! The story of a run, and its end.
 
-use crate::verdict::{Action, Failure, Promise, Report, Sight};
+use crate::report::{Action, Failure, Promise, Report, Situation};
 use parking_lot::Mutex;
 use std::fmt::{self, Display, Write as _};
 use std::sync::LazyLock;
@@ -20,18 +20,18 @@ const WARNINGS: usize = 12;
 const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
 /// Parts of log lines that show rare events.
-const SIGNS: [(&str, Sight); 11] = [
-    ("the voters of the strict tables change", Sight::VotersChanged),
-    ("installing the leader's snapshot", Sight::SnapshotInstalled),
-    ("ends with an incomplete write", Sight::TornEnd),
-    ("restored from a snapshot", Sight::SnapshotLoaded),
-    ("it does not act as leader until", Sight::StallNoticed),
-    ("the master that Sentinel reports is", Sight::MasterChanged),
-    ("does not vote", Sight::DiskGivenUp),
-    ("can be used again", Sight::DiskTakenUp),
-    ("an operator has removed this node", Sight::NodeRemoved),
-    ("a strict table has the same name", Sight::Shadowed),
-    ("was down, and is now forgotten", Sight::NodeForgotten),
+const LOG_PATTERNS: [(&str, Situation); 11] = [
+    ("the voters of the strict tables change", Situation::VotersChanged),
+    ("installing the leader's snapshot", Situation::SnapshotInstalled),
+    ("ends with an incomplete write", Situation::TornLogTail),
+    ("restored from a snapshot", Situation::SnapshotLoaded),
+    ("it does not act as leader until", Situation::StallNoticed),
+    ("the master that Sentinel reports is", Situation::MasterChanged),
+    ("does not vote", Situation::DiskAbandoned),
+    ("can be used again", Situation::DiskUsableAgain),
+    ("an operator has removed this node", Situation::NodeRemoved),
+    ("a strict table has the same name", Situation::TableShadowed),
+    ("was down, and is now forgotten", Situation::NodeForgotten),
 ];
 
 #[derive(Default)]
@@ -82,8 +82,8 @@ pub fn mention(text: fmt::Arguments<'_>) {
     }
 }
 
-pub fn see(sight: Sight) {
-    *STORY.lock().report.sights.entry(sight).or_default() += 1;
+pub fn cover(situation: Situation) {
+    *STORY.lock().report.situations.entry(situation).or_default() += 1;
 }
 
 pub fn count_action(action: Action) {
@@ -130,7 +130,10 @@ impl<S: Subscriber> Layer<S> for Logs {
                 name => write!(text, " {name}={value:?}"),
             };
         });
-        SIGNS.iter().filter(|(sign, _)| text.contains(sign)).for_each(|(_, sight)| see(*sight));
+        LOG_PATTERNS
+            .iter()
+            .filter(|(sign, _)| text.contains(sign))
+            .for_each(|(_, situation)| cover(*situation));
         let is_routine = ROUTINE.iter().any(|warning| text.contains(warning));
         match *event.metadata().level() {
             Level::ERROR | Level::WARN if !is_routine => line(false, format_args!("  {text}")),

@@ -1,8 +1,8 @@
 //! Atomic operations: requests of clients, their execution by leaders, and replies that wait for
 //! the peers.
 
+use crate::coverage::Situation;
 use crate::requests::{ReceivedRequest, RequestState, UnansweredRequest};
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ impl World {
         let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
         let asking = Asking { call: call.encode(), copies: None, timeout: u32::MAX, after };
         let (id, effects) = self.procs[process].node.request(now, table, asking);
-        self.sight(Sight::Request);
+        self.cover(Situation::RequestSent);
         let mut asked = RequestState {
             process,
             table,
@@ -114,7 +114,7 @@ impl World {
         }
         let asked = self.requests.get_mut(&id).expect("a client has asked");
         asked.carried.extend(dots.iter().map(|dot| (*dot, process)));
-        self.sight(Sight::Served);
+        self.cover(Situation::RequestExecuted);
     }
 
     /// Replies to a request, or queues the reply until the peers have the write.
@@ -201,7 +201,7 @@ impl World {
             let invariant = Invariant::HonestReplies;
             self.found.get_or_insert(Violation { invariant, slots, text });
         }
-        self.sight(Sight::Answered);
+        self.cover(Situation::ReplyReceived);
     }
 
     /// Returns true if `leader` and `other` are still merging, and `other` may have a leader of its
@@ -289,7 +289,7 @@ impl World {
     }
 
     /// Checks at the end that every request of a running process has its reply.
-    pub(crate) fn check_answered(&self) -> Checked {
+    pub(crate) fn check_replied(&self) -> Checked {
         let waits = self.requests.iter().find(|(_, asked)| {
             let me = &self.procs[asked.process];
             // A crashed process waits for no answer.
@@ -298,7 +298,7 @@ impl World {
         match waits {
             None => Ok(()),
             Some((id, asked)) => Err(Violation {
-                invariant: Invariant::RequestsAreAnswered,
+                invariant: Invariant::RequestsGetReplies,
                 slots: vec![self.procs[asked.process].slot],
                 text: format!("{id:?} of n{} has no answer", self.procs[asked.process].slot),
             }),

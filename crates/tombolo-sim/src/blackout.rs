@@ -1,9 +1,9 @@
 //! A blackout: all processes crash at once, and the nodes restart from snapshots of different
 //! moments. No client writes until the cluster has settled.
 
-use crate::disk::Moment;
+use crate::coverage::Situation;
+use crate::disk::TableState;
 use crate::fault::Fault;
-use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub(crate) struct Blackout {
     /// Number of the first process that started after the crash.
     pub(crate) first: usize,
     /// The state of each snapshot that a node restarted from.
-    pub(crate) moments: BTreeMap<TableId, Vec<Moment>>,
+    pub(crate) moments: BTreeMap<TableId, Vec<TableState>>,
     /// True if one leader had ordered all writes, so that all snapshots are of one history.
     pub(crate) was_ordered: bool,
 }
@@ -24,7 +24,7 @@ impl World {
     /// Crashes every process, and starts all nodes again in any order. An early one may begin the
     /// cluster before the others are there.
     pub(crate) fn black_out(&mut self) -> Checked {
-        self.sight(Sight::Blackout);
+        self.cover(Situation::Blackout);
         let was_calm = std::mem::take(&mut self.config.calm);
         let was_ordered = was_calm && self.config.tables[0].consistency == Consistency::Ordered;
         for process in self.alive() {

@@ -1,10 +1,10 @@
 //! The execution of calls. A short one runs under the table's lock. A long one runs without it, and
 //! other steps of the schedule come between its reads and its commit.
 
-use crate::database::{self, Ending};
+use crate::coverage::Situation;
+use crate::database::{self, AttemptResult};
 use crate::oracle::Cause;
 use crate::requests::{ReceivedRequest, Running};
-use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -69,7 +69,7 @@ impl World {
             let invariant = Invariant::ReadsAreValidated;
             self.found.get_or_insert(Violation { invariant, slots, text });
         }
-        self.sight(if served.is_some() { Sight::Called } else { Sight::CalledAgain });
+        self.cover(if served.is_some() { Situation::CallExecuted } else { Situation::CallRetried });
         served
     }
 
@@ -92,18 +92,18 @@ impl World {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
                 let asked = self.requests.get_mut(&request.id).expect("a client has asked");
                 asked.answers.insert(*dot, answer.clone());
-                Ending::Executed { answer, has_written: true }
+                AttemptResult::Executed { answer, has_written: true }
             }
             Some(Served::Reply(Reply::Done(Done { told: Some(answer), .. }))) => {
-                Ending::Executed { answer, has_written: false }
+                AttemptResult::Executed { answer, has_written: false }
             }
-            Some(Served::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,
-            Some(Served::Reply(Reply::Refused(Refused::Memory))) => Ending::Full,
-            _ => Ending::Nothing,
+            Some(Served::Reply(Reply::Refused(Refused::Changed))) => AttemptResult::Changed,
+            Some(Served::Reply(Reply::Refused(Refused::Memory))) => AttemptResult::Full,
+            _ => AttemptResult::Nothing,
         };
         if let Some((work, mut before)) = watched {
             before.pressure = before.pressure.max(call.pressure);
-            self.judge_work(process, &work, before, ending, packets);
+            self.check_attempt(process, &work, before, ending, packets);
         }
         served
     }

@@ -4,10 +4,10 @@
 mod laws;
 
 use crate::config::Config;
-use crate::judge::{Judge, Judgement};
+use crate::coverage::Situation;
+use crate::policies::{ConflictFn, Decision};
 use crate::rng::Rng;
 use crate::run::run_in;
-use crate::sight::Sight;
 use crate::world::World;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,7 +18,7 @@ use tombolo_store::{Resolution, Resolver, Sibling};
 
 /// A value as the law checks and the simulator pass it to the conflict function.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Written {
+struct TestSibling {
     value: Vec<u8>,
     /// The logical time of the write. Higher is later.
     stamp: u64,
@@ -166,14 +166,14 @@ pub fn check_resolver(
     let resolver = Rc::new(resolver);
     // Check the laws first: a broken law names the values at fault, a failed schedule only a seed.
     laws::check(&|key, siblings| ask(&*resolver, key, siblings), settings, &mut checked)?;
-    let judge: Judge = Rc::new(move |key, entries| {
-        let siblings: Vec<Written> = entries.iter().map(written).collect();
+    let judge: ConflictFn = Rc::new(move |key, entries| {
+        let siblings: Vec<TestSibling> = entries.iter().map(written).collect();
         match ask(&*resolver, key, &siblings) {
-            Some(Resolution::Value(value)) => Judgement::Value(value),
-            Some(Resolution::Delete) => Judgement::Delete,
-            Some(Resolution::KeepBoth) => Judgement::KeepBoth,
+            Some(Resolution::Value(value)) => Decision::Value(value),
+            Some(Resolution::Delete) => Decision::Delete,
+            Some(Resolution::KeepBoth) => Decision::KeepBoth,
             // A node treats a panic like a conflict that only people can decide.
-            None => Judgement::Unresolved("the resolver panicked".to_string()),
+            None => Decision::Unresolved("the resolver panicked".to_string()),
         }
     });
     for seed in settings.first_seed..settings.first_seed + settings.schedules {
@@ -187,7 +187,7 @@ pub fn check_resolver(
             let text = failure.violation.to_string();
             return Err(LawBroken { law: Law::Converges, seed: Some(seed), text });
         }
-        let (outcomes, resolved) = outcome.counts.sights.of(Sight::Outcome);
+        let (outcomes, resolved) = outcome.counts.situations.of(Situation::ConflictResolved);
         checked.schedules += 1;
         checked.outcomes += outcomes;
         checked.resolved += resolved;
@@ -196,7 +196,7 @@ pub fn check_resolver(
 }
 
 /// Calls the function with siblings, the newest last. Returns `None` if it panics.
-fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Resolution> {
+fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[TestSibling]) -> Option<Resolution> {
     let mut siblings: Vec<Sibling<'_>> = siblings
         .iter()
         .map(|one| Sibling {
@@ -211,8 +211,8 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
     catch_unwind(AssertUnwindSafe(|| resolver.resolve(key, &siblings))).ok()
 }
 
-fn written(entry: &Entry) -> Written {
-    Written {
+fn written(entry: &Entry) -> TestSibling {
+    TestSibling {
         value: entry.value.as_deref().unwrap_or_default().to_vec(),
         stamp: entry.stamp.0,
         outcome: entry.mark.outcome,

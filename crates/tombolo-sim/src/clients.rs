@@ -1,6 +1,6 @@
 //! The state of a simulated database's clients, and of its oracle.
 
-use crate::model::{Command, Content, History, Known, StreamHistory};
+use crate::model::{Applied, Command, Content, History, StreamHistory};
 use crate::stream_clients::StreamClients;
 use crate::workload::Workload;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use tombolo_data::Watched;
 
 /// The way in which a client sends its commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Form {
+pub(crate) enum SendMode {
     /// One command after the other, without waiting for the replies.
     Pipeline,
     /// Between `MULTI` and `EXEC`.
@@ -22,8 +22,8 @@ pub(crate) enum Form {
 
 /// Commands that a client sends at once.
 #[derive(Clone, Debug)]
-pub(crate) struct Work {
-    pub(crate) form: Form,
+pub(crate) struct ClientBatch {
+    pub(crate) form: SendMode,
     pub(crate) commands: Vec<Command>,
     pub(crate) watch: Option<Watch>,
     /// The time at which a proposal ran, and its answer.
@@ -35,20 +35,20 @@ pub(crate) struct Work {
 pub(crate) struct Watch {
     pub(crate) key: String,
     /// The content that the client's node showed when the watch began.
-    pub(crate) shown: Shown,
+    pub(crate) shown: Visible,
     /// That node's knowledge of each transaction.
-    pub(crate) knew: Vec<Known>,
+    pub(crate) knew: Vec<Applied>,
 }
 
 /// The content of the database, as a client of one node reads it at one time.
 #[derive(Clone, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct Visible {
     pub(crate) time: u64,
     pub(crate) content: Content,
 }
 
 /// A client's write of a lifetime.
-pub(crate) struct Renewal {
+pub(crate) struct TtlUpdate {
     /// The process that made it.
     pub(crate) process: usize,
     pub(crate) dot: Dot,
@@ -68,7 +68,7 @@ pub(crate) struct Clients {
     pub(crate) writes: Vec<Vec<Dot>>,
     /// The transaction of each of these writes.
     pub(crate) by_dot: BTreeMap<Dot, usize>,
-    pub(crate) renewals: Vec<Renewal>,
+    pub(crate) renewals: Vec<TtlUpdate>,
     /// For each key, the writes of the transactions that have folded its sums.
     pub(crate) folds: BTreeMap<String, Vec<Dot>>,
     /// For each key, the dots that one node has reclaimed and another may have kept alive.

@@ -1,8 +1,8 @@
 //! The command `cargo xtask simulate`: plays many seeds on all cores, or one seed with its trace.
 
+use crate::coverage::SITUATIONS;
 use crate::fault::FAULTS;
 use crate::run::{Outcome, run_filtered};
-use crate::sight::SIGHTS;
 use crate::violation::{Invariant, InvariantFilter};
 use crate::world::Counts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ const LINES: usize = 60;
 const SEEDS: usize = 5;
 
 /// Minimum number of schedules for which every kind of fault must have occurred at least once.
-const ENOUGH: u64 = 1500;
+const MIN_SEEDS_FOR_COVERAGE: u64 = 1500;
 
 struct Arguments {
     seeds: u64,
@@ -151,13 +151,13 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     }
     // A run proves nothing about a fault that never occurred. Short runs are exempt, because they
     // may miss rare faults.
-    let is_enough = counts.schedules >= ENOUGH && arguments.every == 1;
+    let is_enough = counts.schedules >= MIN_SEEDS_FOR_COVERAGE && arguments.every == 1;
     let missing = counts.faults.missing();
     if is_enough && !missing.is_empty() {
         println!("FAILED: these faults never fired: {missing:?}");
         return ExitCode::FAILURE;
     }
-    let unseen = counts.sights.missing();
+    let unseen = counts.situations.missing();
     if is_enough && !unseen.is_empty() {
         println!("FAILED: this was never seen: {unseen:?}");
         return ExitCode::FAILURE;
@@ -196,9 +196,9 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
     // Print the counts, because a fault that hardly ever occurs is hardly tested.
     let kinds = FAULTS.iter().map(|fault| format!("{fault:?} {}", counts.faults.of(*fault)));
     println!("faults: {}", kinds.collect::<Vec<_>>().join(", "));
-    let kinds = SIGHTS.iter().map(|sight| {
-        let (times, schedules) = counts.sights.of(*sight);
-        format!("{sight:?} {times} in {schedules}")
+    let kinds = SITUATIONS.iter().map(|situation| {
+        let (times, schedules) = counts.situations.of(*situation);
+        format!("{situation:?} {times} in {schedules}")
     });
     println!("seen, and in how many schedules: {}", kinds.collect::<Vec<_>>().join(", "));
 }

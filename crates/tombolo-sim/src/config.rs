@@ -1,6 +1,6 @@
 //! Parameters of a schedule: its size, its tables, and the faults that may occur in it.
 
-use crate::judge::RESOLVERS;
+use crate::policies::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
     BeginRule, Consistency, Evict, Kind, Limits, LivenessTimeouts, Merge, NodeId, OwnerDown,
@@ -79,7 +79,7 @@ pub struct Config {
     /// few entries, so only a low limit lets some of them arrive in pieces.
     pub small_key_entries: usize,
     /// Starts every node in the end phase, so that all tombstones must disappear.
-    pub whole_at_end: bool,
+    pub restarts_all_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
     pub snapshots: bool,
     /// Lets a node restart from an older or unfinished snapshot, or without its snapshot.
@@ -117,7 +117,7 @@ impl Config {
             nodes: if crowd { 9 + rng.below(4) } else { [2, 3, 3, 3, 4, 4, 5][rng.below(7)] },
             sites: 1,
             keys: 3 + rng.below(4),
-            tables: (0..tables).map(|_| some_declaration(rng)).collect(),
+            tables: (0..tables).map(|_| some_table_config(rng)).collect(),
             values: Vec::new(),
             steps,
             crashes: rng.chance(60),
@@ -138,7 +138,7 @@ impl Config {
             // 1,000 bytes hold a few entries, so that the ledger overflows.
             conflict_log_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
             waiting_bytes: Limits::default().waiting_bytes,
-            whole_at_end: crowd || rng.chance(60),
+            restarts_all_at_end: crowd || rng.chance(60),
             snapshots: rng.chance(40),
             damaged_disks: true,
             flipped_bits: rng.chance(10),
@@ -225,7 +225,7 @@ impl Config {
     pub fn with_leases(rng: &mut Rng, steps: usize) -> Config {
         let calm = rng.chance(25);
         let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
-        let mut table = TableConfig { owner_down: OwnerDown::Hide, ..some_declaration(rng) };
+        let mut table = TableConfig { owner_down: OwnerDown::Hide, ..some_table_config(rng) };
         if table.check().is_err() {
             table.policy = Policy::Newest;
         }
@@ -246,7 +246,7 @@ impl Config {
             max_drift: [10, 40][rng.below(2)],
             waiting_bytes: Limits::default().waiting_bytes,
             one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
-            whole_at_end: calm || rng.chance(60),
+            restarts_all_at_end: calm || rng.chance(60),
             leases: true,
             calm,
             short_of_memory: !calm && rng.chance(15),
@@ -286,7 +286,7 @@ impl Config {
             steps,
             crashes: rng.chance(40),
             flapping: 45,
-            whole_at_end: true,
+            restarts_all_at_end: true,
             ..Config::scripted(3)
         }
     }
@@ -319,7 +319,7 @@ impl Config {
             waiting_bytes: Limits::default().waiting_bytes,
             one_step_bytes: 0,
             small_key_entries: 128,
-            whole_at_end: false,
+            restarts_all_at_end: false,
             snapshots: false,
             damaged_disks: false,
             flipped_bits: false,
@@ -403,7 +403,7 @@ impl Config {
 }
 
 /// Draws a valid declaration. Last-writer-wins is the most frequent policy, as in practice.
-fn some_declaration(rng: &mut Rng) -> TableConfig {
+fn some_table_config(rng: &mut Rng) -> TableConfig {
     let kind = match rng.below(10) {
         0..6 => Kind::Set,
         6..8 => Kind::OrderedSet,
@@ -456,7 +456,7 @@ fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
 
 /// Draws an alteration of `declaration`. The kind of table and its storage cannot be altered.
 pub(crate) fn some_alteration(rng: &mut Rng, declaration: &TableConfig) -> TableConfig {
-    let mut altered = some_declaration(rng);
+    let mut altered = some_table_config(rng);
     altered.kind = declaration.kind;
     // `per` decides under which key of a bag an object is stored, so it cannot change either.
     if altered.policy.per() != declaration.policy.per() {

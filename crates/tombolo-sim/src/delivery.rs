@@ -1,13 +1,13 @@
 //! Delivery of frames, steps of sync responses, and queues that overflow.
 
+use crate::coverage::Situation;
 use crate::driver::table_to_hold;
 use crate::fault::Fault;
-use crate::invariant::{apart, check_rest, room};
+use crate::invariant::{blocked_merge, check_idle_tick, sync_memory};
 use crate::network::{Channel, Lane};
 use crate::oracle::Cause;
 use crate::process::Process;
-use crate::sight::Sight;
-use crate::tables::WantedWrite;
+use crate::tables::PlannedWrite;
 use crate::world::World;
 use std::rc::Rc;
 use tombolo_core::{
@@ -33,14 +33,14 @@ impl World {
                 break;
             }
             self.set_silent(channel.to, channel.from, false);
-            let held = apart::before(self, channel.to, channel.from);
-            let memory = room::before(self, channel.to);
+            let held = blocked_merge::before(self, channel.to, channel.from);
+            let memory = sync_memory::before(self, channel.to);
             let to = &mut self.procs[channel.to];
             to.used_before_frame = to.node.tables().memory().map_or(0, |memory| memory.used);
             let delivered = self.arrive(channel, &bytes);
-            let checked = apart::after(self, channel.to, channel.from, &held);
+            let checked = blocked_merge::after(self, channel.to, channel.from, &held);
             let checked =
-                checked.and_then(|()| room::after(self, channel.to, channel.from, memory));
+                checked.and_then(|()| sync_memory::after(self, channel.to, channel.from, memory));
             if let Err(violation) = checked {
                 self.found.get_or_insert(violation);
             }
@@ -179,11 +179,11 @@ impl World {
         });
         let Some(((attached, arrival, children), _)) = taken else { return };
         if !children.is_empty() && self.are_far(channel.to, self.by_incarnation[&origin]) {
-            self.sight(Sight::FarOpPassedOn);
+            self.cover(Situation::RemoteOpRelayed);
         }
         self.pass_on(channel, &children, table, ops);
         if arrival == Arrival::Paused {
-            self.sight(Sight::HeldBack);
+            self.cover(Situation::OpAtPausedTable);
         } else if attached {
             let truth = self.procs[channel.to].truth.entry(table).or_default();
             truth.early.extend(ops.iter().map(|op| (from, op.entry.dot)));
@@ -209,7 +209,7 @@ impl World {
             });
         }
         if waits {
-            self.sight(Sight::OpWaits);
+            self.cover(Situation::OpWaits);
         }
     }
 
@@ -233,7 +233,7 @@ impl World {
 
     /// Sends a timer tick to a node. A client's write may run between two steps of the node's work,
     /// because in production the node releases the table's lock between steps.
-    pub fn tick(&mut self, process: usize, between: Option<(usize, WantedWrite)>) {
+    pub fn tick(&mut self, process: usize, between: Option<(usize, PlannedWrite)>) {
         self.local(process);
         let steady = self.steady();
         let between = between.filter(|(_, w)| self.procs[process].writable.contains(&w.table));
@@ -248,17 +248,17 @@ impl World {
         let awaited = self.procs[process].node.members().awaited().len();
         let wall = self.wall(process);
         let effects = self.procs[process].node.handle(steady, Event::Tick { wall });
-        if let Err(violation) = check_rest(self.procs[process].slot, &resting, &effects) {
+        if let Err(violation) = check_idle_tick(self.procs[process].slot, &resting, &effects) {
             self.found.get_or_insert(violation);
         }
         if self.procs[process].node.members().awaited().len() < awaited {
-            self.fault(Fault::Forgotten, &[self.procs[process].slot]);
+            self.fault(Fault::NodeForgotten, &[self.procs[process].slot]);
         }
         if let Some(reading) = self.procs[process].node.tables().before_planned.take() {
             self.observe_reading(process, reading);
         }
         for sent in self.procs[process].node.tables().take_done() {
-            self.fault(Fault::WriteBetween, &[self.procs[process].slot]);
+            self.fault(Fault::WriteDuringTick, &[self.procs[process].slot]);
             self.send_ops(process, sent, Cause::Client, None);
         }
         self.carry_out(process, effects);
@@ -286,7 +286,7 @@ impl World {
             (0..steps).take_while(|_| step() == Some(true)).for_each(drop);
         }
         if self.config.database {
-            self.keep_up_database(process, steps);
+            self.collect_database_garbage(process, steps);
         }
         if self.config.leases {
             self.free_ended_leases(process, steps);
@@ -305,7 +305,7 @@ impl World {
             let side = link.side(process);
             link.suspended[side] = true;
         }
-        self.fault(Fault::Overflow, &[self.procs[process].slot, self.procs[peer].slot]);
+        self.fault(Fault::QueueOverflow, &[self.procs[process].slot, self.procs[peer].slot]);
     }
 
     /// Returns the links whose queue has overflowed and is empty again, from sender to receiver.

@@ -24,12 +24,12 @@ pub struct Recording {
     /// The messages that are not written yet.
     pub(crate) rest: tombolo_store::Recording,
     /// The table when the snapshot began.
-    pub(crate) moment: Moment,
+    pub(crate) moment: TableState,
 }
 
 /// The state of a table at one moment.
 #[derive(PartialEq, Default, Debug)]
-pub(crate) struct Moment {
+pub(crate) struct TableState {
     pub(crate) seen: VersionVector,
     pub(crate) removed_ahead: Dots,
     /// Every entry with its key, sorted by dot.

@@ -4,12 +4,12 @@
 //! A random number decides everything that depends on chance in production: the arrival of a frame,
 //! or the thread that gets a lock first.
 
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::invariant::{check_begin, check_lost, check_open, check_site_restart};
 use crate::network::{Channel, Lane};
 use crate::process::Process;
 use crate::requests::ReceivedRequest;
-use crate::sight::Sight;
 use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +73,7 @@ impl World {
         self.trace.name(format!("{incarnation:?}"), format!("n{slot}.{nth}"));
         self.trace.say(self.now, &[slot], || format!("starts as {incarnation:?}"));
         if self.alive().len() > 8 {
-            self.sight(Sight::Crowd);
+            self.cover(Situation::LargeCluster);
         }
         self.tick(process, None);
         process
@@ -142,7 +142,7 @@ impl World {
         });
         match self.procs[process].node.create(now, &name, declaration) {
             Ok((_, effects)) => self.carry_out(process, effects),
-            Err(_) => self.sight(Sight::DeclaredOtherwise),
+            Err(_) => self.cover(Situation::ConfigMismatch),
         }
     }
 
@@ -193,7 +193,7 @@ impl World {
             && ask.purpose != Purpose::Join
             && ask.purpose != Purpose::Look
         {
-            self.sight(Sight::FillInParts);
+            self.cover(Situation::ParallelInitialSync);
             self.procs[process].fills.insert((*table, peer));
         }
         if let Some(table) = table_to_hold(message) {
@@ -256,7 +256,7 @@ impl World {
             }
             Notice::SiteRestarted => {
                 self.procs[process].joined = true;
-                self.sight(Sight::SiteRestart);
+                self.cover(Situation::SiteRestart);
                 if let Err(violation) = check_site_restart(self, process) {
                     self.found.get_or_insert(violation);
                 }
@@ -271,7 +271,7 @@ impl World {
                 truth.synced_open |= open;
             }
             Notice::Lost { table, missing } => {
-                self.sight(Sight::Lost);
+                self.cover(Situation::WritesLost);
                 self.oracle.logs.entry(table).or_default().lost.join(&missing);
                 if let Err(violation) = check_lost(self, process, table, &missing) {
                     self.found.get_or_insert(violation);
@@ -288,18 +288,18 @@ impl World {
             // was not known when a newer tombstone was dropped, or a dot whose origin ended before
             // any node had all earlier dots.
             Notice::Differs { .. } => self.counts.differing += 1,
-            Notice::Clock { wrong: true, .. } => self.sight(Sight::WrongClock),
-            Notice::Apart { .. } => self.sight(Sight::Hold),
+            Notice::Clock { wrong: true, .. } => self.cover(Situation::WrongClock),
+            Notice::Apart { .. } => self.cover(Situation::MergeBlocked),
             Notice::Short { table, peer, .. } => self.held_for_memory(process, table, peer),
-            Notice::Overruled(_) => self.sight(Sight::Overruled),
-            Notice::Dropped { .. } => self.sight(Sight::DropHeard),
-            Notice::Rejoined { .. } => self.sight(Sight::Rejoin),
+            Notice::Overruled(_) => self.cover(Situation::ConfigOverruled),
+            Notice::Dropped { .. } => self.cover(Situation::DropLearned),
+            Notice::Rejoined { .. } => self.cover(Situation::MergeUnblocked),
             _ => {}
         }
     }
 
     fn held_for_memory(&mut self, process: usize, table: TableId, peer: Incarnation) {
-        self.sight(Sight::NoRoomToMerge);
+        self.cover(Situation::MergeBlockedByMemory);
         let peer = self.by_incarnation[&peer];
         self.procs[process].short.insert((table, peer));
         self.detach(process, table, peer);

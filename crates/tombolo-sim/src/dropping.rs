@@ -1,6 +1,6 @@
 //! Drops of tables (rule 14), and tables that are created again.
 
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use crate::world::World;
 use tombolo_core::TableId;
 
@@ -17,7 +17,7 @@ impl World {
         let number = self.rng.below(self.config.tables.len());
         if !self.drop_table(process, number) {
             self.create(process, number);
-            self.sight(Sight::Anew);
+            self.cover(Situation::TableRecreated);
         }
     }
 
@@ -25,7 +25,7 @@ impl World {
     pub fn drop_table(&mut self, process: usize, number: usize) -> bool {
         let name = World::table_name(number);
         let Ok(effects) = self.procs[process].node.drop_table(&name) else { return false };
-        self.sight(Sight::Drop);
+        self.cover(Situation::TableDropped);
         self.carry_out(process, effects);
         true
     }

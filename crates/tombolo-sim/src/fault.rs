@@ -14,7 +14,7 @@ listed! {
     /// The network from one node to another was cut. The other direction works.
     OneWayCut,
     /// A firewall cut two nodes apart with resets, so that each seems to the other to have ended.
-    Reject,
+    CutWithResets,
     /// A cut was repaired.
     Heal,
     /// One end of a link found the link broken while the other end still used it.
@@ -22,7 +22,7 @@ listed! {
     /// A lane was blocked for a while.
     Delay,
     /// Writers stopped waiting for a linked peer, because it was silent.
-    Silence,
+    UnresponsivePeer,
     /// A message overtook an older one that used another lane or link to the same node.
     Reorder,
     /// A process ended without a goodbye.
@@ -32,7 +32,7 @@ listed! {
     /// A node was restarted as a new process with empty memory.
     Restart,
     /// The queue of a slow peer was dropped.
-    Overflow,
+    QueueOverflow,
     /// A link was replaced while it was up.
     LinkReplaced,
     /// A link broke during a sync.
@@ -46,15 +46,15 @@ listed! {
     /// The failure detector declared a running process down.
     WrongSuspicion,
     /// A client's write ran between two locked steps of one tick.
-    WriteBetween,
+    WriteDuringTick,
     /// A member was down for longer than `forget_after`, and was forgotten.
-    Forgotten,
+    NodeForgotten,
     /// A clock jumped by more than `max_drift`.
-    WildClock,
+    WrongClock,
     /// A link broke for less time than the failure detector needs to notice.
-    ShortLoss,
+    BriefLinkLoss,
     /// A process was started while an older one of its name still ran.
-    Twin,
+    DuplicateName,
     /// One node received everything late.
     SlowPeer,
     /// A table was paused.
@@ -62,7 +62,7 @@ listed! {
     /// A bit of a packet was flipped in transit.
     FlippedBit,
     /// A dialled process accepted the connection, but never answered.
-    Mute,
+    HandshakeHangs,
 }
 
 /// Number of times that each kind of fault occurred.

@@ -1,7 +1,7 @@
 //! Links: dials, handshakes, network cuts, and the detection of broken links.
 
+use crate::coverage::Situation;
 use crate::fault::Fault;
-use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::{Event, Met};
 
@@ -21,7 +21,7 @@ impl World {
             Some(peer) if peer == dialer => self.met(peer),
             // The dialled process hangs, or closes the connection.
             Some(_) if !self.ending && self.rng.chance(self.config.mute) => {
-                self.fault(Fault::Mute, &[mine, slot]);
+                self.fault(Fault::HandshakeHangs, &[mine, slot]);
                 Met::Process
             }
             Some(peer) if self.agree(dialer, peer) => {
@@ -33,7 +33,7 @@ impl World {
             }
             Some(peer) if self.time_apart(dialer, peer).is_some() => {
                 let ahead = self.time_apart(dialer, peer).unwrap_or_default();
-                self.sight(Sight::TimeRefused);
+                self.cover(Situation::TimeRefused);
                 let address = format!("n{slot}:1");
                 let offset = self.procs[dialer].node.clock().ahead();
                 self.event(dialer, Event::TimeRefused { address, ahead, offset });
@@ -197,7 +197,7 @@ impl World {
             let synced = me.truth.get(&fill.0).is_some_and(|truth| truth.synced);
             // Only a filling that was still in progress counts as interrupted.
             if asks && !synced {
-                self.sight(Sight::FillCut);
+                self.cover(Situation::InitialSyncCut);
             }
         }
     }
@@ -236,7 +236,7 @@ impl World {
     pub fn reject(&mut self, a: usize, b: usize) {
         self.network.cut.extend([(a, b), (b, a)]);
         self.network.rejects.extend([(a, b), (b, a)]);
-        self.fault(Fault::Reject, &[a, b]);
+        self.fault(Fault::CutWithResets, &[a, b]);
     }
 
     /// Cuts the network from one node to another.

@@ -1,13 +1,13 @@
 //! Rare random events: crashes, wrong clocks, full queues, commands of operators.
 
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::network::{Channel, LANES};
-use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::Event;
 
 /// Length of a delay from which its receiver takes the sender for silent.
-const SILENT_AFTER: u64 = 45;
+const UNRESPONSIVE_AFTER: u64 = 45;
 
 impl World {
     pub(crate) fn some_other_fault(&mut self, process: usize) {
@@ -80,7 +80,7 @@ impl World {
         let distance = self.rng.between(2 * far, 4 * far + 400);
         let jump = if self.rng.chance(40) { -distance } else { distance };
         self.clocks[slot].wrong = if wrong.is_some() { 0 } else { jump };
-        self.fault(Fault::WildClock, &[slot]);
+        self.fault(Fault::WrongClock, &[slot]);
     }
 
     /// Starts a second process with a node's name while the first one is still running, unaware of
@@ -88,8 +88,8 @@ impl World {
     fn some_twin(&mut self) {
         let slot = self.rng.below(self.config.nodes);
         if self.current[slot].is_some() {
-            self.fault(Fault::Twin, &[slot]);
-            self.sight(Sight::Twins);
+            self.fault(Fault::DuplicateName, &[slot]);
+            self.cover(Situation::DuplicateNames);
             self.bring_up(slot);
         }
     }
@@ -100,7 +100,7 @@ impl World {
         let (Some(a), Some(b)) = (self.rng.pick(&alive), self.rng.pick(&alive)) else { return };
         let up = self.network.up(a, b).is_some() && self.network.up(b, a).is_some();
         if up && !self.is_cut(self.procs[a].slot, self.procs[b].slot) {
-            self.fault(Fault::ShortLoss, &[self.procs[a].slot, self.procs[b].slot]);
+            self.fault(Fault::BriefLinkLoss, &[self.procs[a].slot, self.procs[b].slot]);
             self.close_end(a, b);
             self.close_end(b, a);
             self.now += self.rng.below(4) as u64;
@@ -137,8 +137,11 @@ impl World {
         if let Some(queue) = self.network.queue_mut(channel) {
             queue.held_until = until;
             self.fault(Fault::Delay, &[self.procs[process].slot, self.procs[peer].slot]);
-            if until >= self.now + SILENT_AFTER && self.procs[peer].alive {
-                self.fault(Fault::Silence, &[self.procs[peer].slot, self.procs[process].slot]);
+            if until >= self.now + UNRESPONSIVE_AFTER && self.procs[peer].alive {
+                self.fault(
+                    Fault::UnresponsivePeer,
+                    &[self.procs[peer].slot, self.procs[process].slot],
+                );
                 self.set_silent(peer, process, true);
                 // In half of these cases the sender takes the delay for a pause of its own.
                 if until.is_multiple_of(2) {
@@ -186,7 +189,7 @@ impl World {
     /// Crashes every process at once, and starts some nodes again. Only the data on their disks
     /// survives.
     fn stop_all(&mut self) {
-        self.sight(Sight::AllStopped);
+        self.cover(Situation::AllStopped);
         for process in self.alive() {
             self.fault(Fault::Crash, &[self.procs[process].slot]);
             self.crash(process);

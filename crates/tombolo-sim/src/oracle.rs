@@ -20,7 +20,7 @@ pub enum Cause {
     /// A renewal is deleted, because its value was deleted concurrently.
     Overtaken,
     /// The upkeep of collections frees what readers do not see any more.
-    Upkeep,
+    GarbageCollection,
 }
 
 /// A write or delete.
@@ -96,7 +96,7 @@ impl Exemptions {
 
 /// All writes of one table.
 #[derive(Default, Debug)]
-pub struct Log {
+pub struct WriteLog {
     ops: Vec<Op>,
     index: HashMap<Dot, usize>,
     by_key: BTreeMap<Box<[u8]>, Vec<usize>>,
@@ -114,7 +114,7 @@ pub struct Log {
     pub exemptions: Exemptions,
 }
 
-impl Log {
+impl WriteLog {
     /// Records the declaration that a process uses.
     pub fn declared(&mut self, declaration: &TableConfig, epochs: &Epochs) {
         // Keep every declaration: two islands may alter a table differently within one epoch.
@@ -278,7 +278,7 @@ impl Log {
 
 /// The simulator's own record of one table on one process, independent of the core.
 #[derive(Default, Debug)]
-pub struct Truth {
+pub struct ReplicaLog {
     /// The ops that the process applied, its own included, also those beyond a gap.
     pub applied: BTreeSet<Dot>,
     /// The ops that have arrived and wait for earlier writes, each with the peer that sent it.
@@ -310,7 +310,7 @@ pub struct Truth {
 #[derive(Default, Debug)]
 pub struct Oracle {
     /// The writes of each table.
-    pub logs: BTreeMap<TableId, Log>,
+    pub logs: BTreeMap<TableId, WriteLog>,
     /// Latest time that any clock showed. No record that expires later may have expired anywhere.
     pub latest: Millis,
 }

@@ -1,6 +1,6 @@
 //! A process: a node of the shipping core, with its tables and its clock.
 
-use crate::oracle::{Op, Truth};
+use crate::oracle::{Op, ReplicaLog};
 use crate::requests::{ReceivedRequest, UnansweredRequest};
 use crate::summary::Summary;
 use crate::tables::{SimTable, SimTables};
@@ -44,7 +44,7 @@ pub struct Process {
     /// The recipients of each table's ops, as process numbers.
     pub fan_out: BTreeSet<(TableId, usize)>,
     /// The simulator's own record of each table.
-    pub truth: BTreeMap<TableId, Truth>,
+    pub truth: BTreeMap<TableId, ReplicaLog>,
     /// The summary of each table at the last check of its records.
     pub(crate) checked: BTreeMap<TableId, Summary>,
     /// True after discovery has returned addresses.

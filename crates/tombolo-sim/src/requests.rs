@@ -1,6 +1,6 @@
 //! Records of the requests for atomic operations.
 
-use crate::clients::Work;
+use crate::clients::ClientBatch;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Millis, Refused, Reply, Request, RequestId, TableId};
@@ -52,7 +52,7 @@ pub struct RequestState {
     /// The operation, if the request has only one.
     pub(crate) operation: Option<AtomicOp>,
     /// The commands, if the request is that of a database's client.
-    pub(crate) work: Option<Work>,
+    pub(crate) work: Option<ClientBatch>,
     /// The answer of each execution, by its last write.
     pub(crate) answers: BTreeMap<Dot, Arc<[u8]>>,
     /// The writes that executed the request, each with the process that made it.

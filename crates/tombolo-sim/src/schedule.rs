@@ -4,7 +4,7 @@ use crate::config::{Config, some_alteration};
 use crate::fault::Fault;
 use crate::invariant::{check, is_settled};
 use crate::network::Channel;
-use crate::tables::WantedWrite;
+use crate::tables::PlannedWrite;
 use crate::violation::Checked;
 use crate::world::World;
 use tombolo_core::{Event, Kind, TableConfig};
@@ -193,7 +193,7 @@ impl World {
     }
 
     /// Draws a client's next write.
-    pub fn wanted(&mut self, process: usize) -> WantedWrite {
+    pub fn wanted(&mut self, process: usize) -> PlannedWrite {
         let number = self.rng.below(self.config.tables.len());
         let letter = b'a' + self.rng.below(self.config.keys) as u8;
         let delete = self.rng.chance(35);
@@ -207,7 +207,7 @@ impl World {
         let object = b'0' + self.rng.below(3) as u8;
         let key: Box<[u8]> = if bag { [letter, object].into() } else { [letter].into() };
         let value = if bag && !per { vec![object] } else { self.some_value() };
-        WantedWrite {
+        PlannedWrite {
             table: self.table_id(process, number),
             key,
             value: (!delete).then(|| value.into()),

@@ -1,10 +1,10 @@
 //! The end phase of a schedule: all faults are repaired, and the cluster must settle in bounded
 //! time.
 
+use crate::coverage::Situation;
 use crate::invariant::{check, check_end, is_settled};
 use crate::network::Channel;
 use crate::process::Process;
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::Policy;
@@ -14,7 +14,7 @@ use tombolo_core::Policy;
 const ROUNDS: usize = 1_200;
 
 /// Number of rounds after which an operator decides about merges that are held.
-const PATIENCE: usize = 100;
+const OPERATOR_ROUNDS: usize = 100;
 
 /// Largest number of frames in a round. A walk over the concurrent store has 256 steps, each of
 /// which may send a frame, and a dozen nodes sync with each other.
@@ -37,7 +37,7 @@ impl World {
         }
         self.network.cut.clear();
         for slot in 0..self.config.nodes {
-            if self.current[slot].is_none() && self.config.whole_at_end {
+            if self.current[slot].is_none() && self.config.restarts_all_at_end {
                 self.restart(slot);
             }
         }
@@ -75,7 +75,7 @@ impl World {
         for round in 1..=ROUNDS {
             self.round()?;
             self.forget_dropped();
-            if round % PATIENCE == 0 {
+            if round % OPERATOR_ROUNDS == 0 {
                 self.decide_all();
             }
             let is_quiet = self.now > earliest && self.has_settled();
@@ -85,7 +85,7 @@ impl World {
                 break;
             }
         }
-        self.note_ledgers();
+        self.note_conflict_logs();
         self.pull_all();
         // Check all records once more, in case a change has escaped their summary.
         self.procs.iter_mut().for_each(|process| process.checked.clear());
@@ -118,17 +118,17 @@ impl World {
     }
 
     fn is_database_settled(&self) -> bool {
-        !self.config.database || self.check_leftovers().is_ok()
+        !self.config.database || self.check_garbage().is_ok()
     }
 
-    fn note_ledgers(&mut self) {
+    fn note_conflict_logs(&mut self) {
         let noted = |process: &Process| {
             let tables = process.node.tables();
             let entries = |id| tables.look(id, |t| t.ledger().noted()).unwrap_or(0);
             tables.ids().into_iter().any(|id| entries(id) > 0)
         };
         if self.procs.iter().any(noted) {
-            self.sight(Sight::Noted);
+            self.cover(Situation::ConflictLogged);
         }
     }
 
@@ -173,7 +173,7 @@ impl World {
             self.settle_step()?;
         }
         let text = format!("{FRAMES} frames arrived at one moment, and more are on their way");
-        Err(Violation { invariant: Invariant::ComesToRest, slots: Vec::new(), text })
+        Err(Violation { invariant: Invariant::MessagesQuiesce, slots: Vec::new(), text })
     }
 
     /// Plays one pending event that is not blocked. Returns false if there is none.

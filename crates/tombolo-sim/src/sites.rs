@@ -1,7 +1,7 @@
 //! Rule 21: no write of a zonal table waits for another site, each crosses once, and each site is
 //! one Redis.
 
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ impl World {
         let Some(old) = declared.filter(TableConfig::is_leased) else { return };
         let consistency = if old.is_zonal() { Consistency::Ordered } else { Consistency::Zonal };
         if self.alter(process, &World::table_name(number), TableConfig { consistency, ..old }) {
-            self.sight(Sight::Rescope);
+            self.cover(Situation::ZonalToggled);
         }
     }
 

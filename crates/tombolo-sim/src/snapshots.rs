@@ -1,7 +1,7 @@
 //! Snapshots that nodes write to disk, and processes that start from them.
 
-use crate::disk::{Moment, Recording, Snapshot};
-use crate::sight::Sight;
+use crate::coverage::Situation;
+use crate::disk::{Recording, Snapshot, TableState};
 use crate::tables::SimTable;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -143,22 +143,22 @@ impl World {
         self.procs[process].look(id, |t| t.store_mut().take_steps());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
         if matches!(came, Replayed::Complete(report) if report.brought > 0) {
-            self.sight(Sight::FromSnapshot);
+            self.cover(Situation::FromSnapshot);
         }
     }
 }
 
 /// Returns the state of a table, by the reference store.
-fn held(table: &SimTable) -> Moment {
+fn held(table: &SimTable) -> TableState {
     let mut entries = Vec::new();
     table.store().each(&mut |key, entry| entries.push((key.into(), entry.to_entry())));
     entries.sort_by_key(|(_, entry)| entry.dot);
-    Moment { seen: table.seen(), removed_ahead: table.origins().removed_ahead(), entries }
+    TableState { seen: table.seen(), removed_ahead: table.origins().removed_ahead(), entries }
 }
 
 /// Returns the state that a snapshot holds.
-fn saved(snapshot: &Snapshot) -> Moment {
-    let mut moment = Moment::default();
+fn saved(snapshot: &Snapshot) -> TableState {
+    let mut moment = TableState::default();
     for frame in &snapshot.frames {
         match decode(frame) {
             SyncBody::Begin(begin) => moment.seen = begin.seen.into_iter().collect(),

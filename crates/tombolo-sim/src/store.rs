@@ -1,6 +1,6 @@
 //! The store of a simulated table: the shipping store, beside the core's reference store.
 
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -23,7 +23,7 @@ pub struct SimStore {
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
     /// The situations that the store has reached, and that are not counted yet.
-    pub(crate) sights: Vec<Sight>,
+    pub(crate) situations: Vec<Situation>,
     /// Number of changes so far.
     pub(crate) changes: u64,
     steps: Steps,
@@ -61,7 +61,7 @@ impl SimStore {
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
         let (shipped, reader) = Records::open(Order::Hashed, 0);
         let reference = BTreeStore::default();
-        let sights = Vec::new();
+        let situations = Vec::new();
         let steps = Steps::default();
         (
             SimStore {
@@ -69,7 +69,7 @@ impl SimStore {
                 reference,
                 walks_shipped,
                 journal: None,
-                sights,
+                situations,
                 changes: 0,
                 steps,
             },
@@ -127,7 +127,7 @@ struct CheckedCursor<'s, C> {
     reference: &'s mut BTreeStore,
     journal: &'s mut Option<Vec<SavedKey>>,
     changes: &'s mut u64,
-    sights: &'s mut Vec<Sight>,
+    situations: &'s mut Vec<Situation>,
     steps: &'s mut Steps,
 }
 
@@ -180,7 +180,7 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
 
     fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         if !self.shipped.adopt(page, records) {
-            self.sights.push(Sight::PageMergedByRecord);
+            self.situations.push(Situation::PageMergedByRecord);
             return false;
         }
         for (key, entry) in records.iter() {
@@ -191,7 +191,7 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
         let added =
             |(_, entry): (_, EntryRef<'_>)| Exchange { removed: vec![], added: Some(entry.dot) };
         self.steps.add(records.iter().map(added).collect());
-        self.sights.push(Sight::PageAdopted);
+        self.situations.push(Situation::PageAdopted);
         *self.changes += 1;
         true
     }
@@ -207,8 +207,15 @@ impl Store for SimStore {
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
-        let SimStore { shipped, reference, journal, changes, sights, steps, .. } = self;
-        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes, sights, steps }
+        let SimStore { shipped, reference, journal, changes, situations, steps, .. } = self;
+        CheckedCursor {
+            shipped: shipped.open_key(key),
+            reference,
+            journal,
+            changes,
+            situations,
+            steps,
+        }
     }
 
     fn begin(&mut self, kind: BatchKind) {
@@ -233,7 +240,7 @@ impl Store for SimStore {
         self.shipped.roll_back(savepoint);
         self.steps.batch.iter_mut().for_each(|batch| batch.truncate(savepoint));
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
-        self.sights.extend((!undone.is_empty()).then_some(Sight::DirectRollback));
+        self.situations.extend((!undone.is_empty()).then_some(Situation::DirectRollback));
         for (key, entries) in undone.iter().rev() {
             let record = RecordKey::string(key);
             let mut cursor = self.reference.open_key(key);
@@ -250,8 +257,8 @@ impl Store for SimStore {
     fn commit(&mut self) {
         let journal = self.journal.take().unwrap_or_default();
         let keys: BTreeSet<_> = journal.iter().map(|(record, _)| Subject::of(record).key).collect();
-        self.sights.extend((!keys.is_empty()).then_some(Sight::DirectCommit));
-        self.sights.extend((keys.len() > 1).then_some(Sight::DirectCommitOfSeveralKeys));
+        self.situations.extend((!keys.is_empty()).then_some(Situation::DirectCommit));
+        self.situations.extend((keys.len() > 1).then_some(Situation::DirectCommitOfSeveralKeys));
         self.steps.shown.extend(self.steps.batch.take());
         self.shipped.commit();
     }

@@ -21,7 +21,7 @@ pub(crate) type SimWriter<'w> = Writer<'w, 'w, SimStore>;
 
 /// A completed local write, with all fields of its op.
 #[derive(Clone, Debug)]
-pub(crate) struct DoneWrite {
+pub(crate) struct RecordedWrite {
     pub(crate) table: TableId,
     pub(crate) key: Box<[u8]>,
     /// The value, or `None` for a delete.
@@ -36,7 +36,7 @@ pub(crate) struct DoneWrite {
     pub(crate) asker: Option<Incarnation>,
 }
 
-impl DoneWrite {
+impl RecordedWrite {
     /// Returns the process that must own the record: the one that asked for the write. An
     /// outcome or an island's value repeats an earlier value, and the core chooses its owner.
     pub(crate) fn owner(&self) -> Incarnation {
@@ -51,10 +51,10 @@ impl DoneWrite {
 }
 
 /// A packet of ops that a writer has sent.
-pub(crate) struct Sent {
+pub(crate) struct SentPacket {
     pub(crate) table: TableId,
     pub(crate) packet: Rc<[u8]>,
-    pub(crate) ops: Vec<DoneWrite>,
+    pub(crate) ops: Vec<RecordedWrite>,
     pub(crate) is_batch: bool,
     /// `seen` of the writer before the write, if it was the leader.
     pub(crate) leader_had: Option<VersionVector>,
@@ -62,18 +62,18 @@ pub(crate) struct Sent {
 
 /// An outbox that keeps the packets for the simulated network. Each commit gets a packet of its
 /// own, so that faults can come between any two commits.
-struct Gathered {
+struct PacketOutbox {
     table: TableId,
     encoder: tombolo_wire::OpsEncoder,
-    ops: Vec<DoneWrite>,
-    sent: Vec<Sent>,
+    ops: Vec<RecordedWrite>,
+    sent: Vec<SentPacket>,
     leader_had: Option<VersionVector>,
 }
 
-impl Outbox for Gathered {
+impl Outbox for PacketOutbox {
     fn add(&mut self, op: &OpRef<'_>) {
         self.encoder.add(op);
-        self.ops.push(DoneWrite {
+        self.ops.push(RecordedWrite {
             table: self.table,
             key: op.key.into(),
             value: op.entry.value.map(Box::from),
@@ -93,13 +93,13 @@ impl Outbox for Gathered {
         let packet = self.encoder.finish().into();
         let ops = std::mem::take(&mut self.ops);
         let leader_had = self.leader_had.clone();
-        self.sent.push(Sent { table: self.table, packet, ops, is_batch, leader_had });
+        self.sent.push(SentPacket { table: self.table, packet, ops, is_batch, leader_had });
     }
 }
 
 /// A write that a client is about to make.
 #[derive(Clone, Debug)]
-pub struct WantedWrite {
+pub struct PlannedWrite {
     /// The table.
     pub table: TableId,
     /// The key.
@@ -110,7 +110,7 @@ pub struct WantedWrite {
     pub expires: Option<Millis>,
 }
 
-impl WantedWrite {
+impl PlannedWrite {
     /// Makes the write, unless the table refuses it. A real client would then wait, or ask the
     /// leader.
     pub(crate) fn put(&self, writer: &mut SimWriter<'_>) {
@@ -120,7 +120,7 @@ impl WantedWrite {
 }
 
 /// One table of a process.
-struct Hosted {
+struct HostedTable {
     table: SimTable,
     keyspace: Keyspace,
     reader: Reader,
@@ -131,7 +131,7 @@ pub struct SimTables {
     me: Incarnation,
     limits: Limits,
     walks_shipped: bool,
-    tables: RefCell<BTreeMap<TableId, Hosted>>,
+    tables: RefCell<BTreeMap<TableId, HostedTable>>,
     declared: RefCell<BTreeMap<TableId, (TableConfig, Epochs)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
@@ -143,8 +143,8 @@ pub struct SimTables {
     pub(crate) limit: Cell<Option<u64>>,
     /// Writes of client threads that take a table's lock between two steps of the node, each with
     /// the number of steps to wait.
-    planned: RefCell<VecDeque<(usize, WantedWrite)>>,
-    done: RefCell<Vec<Sent>>,
+    planned: RefCell<VecDeque<(usize, PlannedWrite)>>,
+    done: RefCell<Vec<SentPacket>>,
     /// The table just before the last of those writes, if it had leases. A write may make room by
     /// freeing a lease that an earlier step of the same tick has stored.
     pub(crate) before_planned: Cell<Option<TableReading>>,
@@ -182,15 +182,15 @@ impl SimTables {
         &self,
         id: TableId,
         work: impl FnOnce(&mut SimWriter<'_>) -> R,
-    ) -> Option<(R, Vec<Sent>)> {
+    ) -> Option<(R, Vec<SentPacket>)> {
         let mut tables = self.tables.borrow_mut();
-        let Hosted { table, keyspace, reader } = tables.get_mut(&id)?;
+        let HostedTable { table, keyspace, reader } = tables.get_mut(&id)?;
         let now = self.wall.get();
         table.set_wall(now);
         let encoder = tombolo_wire::OpsEncoder::new(id);
         let leader_had = table.leads().then(|| table.seen());
         let mut outbox =
-            Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };
+            PacketOutbox { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };
         let result = work(&mut Writer {
             table,
             keyspace,
@@ -259,12 +259,12 @@ impl SimTables {
     }
 
     /// Schedules a write for the time after the next `after_steps` steps of the node.
-    pub fn plan(&self, after_steps: usize, wanted: WantedWrite) {
+    pub fn plan(&self, after_steps: usize, wanted: PlannedWrite) {
         self.planned.borrow_mut().push_back((after_steps, wanted));
     }
 
     /// Returns the scheduled writes that were made, and cancels the others.
-    pub(crate) fn take_done(&self) -> Vec<Sent> {
+    pub(crate) fn take_done(&self) -> Vec<SentPacket> {
         self.planned.borrow_mut().clear();
         self.done.take()
     }
@@ -297,7 +297,7 @@ impl Tables for SimTables {
         let keyspace = Keyspace::new(Rules::of(declaration));
         self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
         self.made.borrow_mut().push(id);
-        let before = self.tables.borrow_mut().insert(id, Hosted { table, keyspace, reader });
+        let before = self.tables.borrow_mut().insert(id, HostedTable { table, keyspace, reader });
         assert!(before.is_none(), "a table was made twice");
     }
 

@@ -5,7 +5,7 @@ use tombolo_core::{Cursor, Incarnation, TableId};
 
 /// Selection of keys that a watcher follows.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Wanted {
+pub enum KeyFilter {
     /// The watcher follows all keys.
     All,
     /// The watcher follows one key.
@@ -16,14 +16,14 @@ pub enum Wanted {
     Range(Box<[u8]>, Box<[u8]>),
 }
 
-impl Wanted {
+impl KeyFilter {
     /// Tests if the selection contains a key.
     pub fn has(&self, key: &[u8]) -> bool {
         match self {
-            Wanted::All => true,
-            Wanted::Key(only) => **only == *key,
-            Wanted::Prefix(prefix) => key.starts_with(prefix),
-            Wanted::Range(from, to) => **from <= *key && *key < **to,
+            KeyFilter::All => true,
+            KeyFilter::Key(only) => **only == *key,
+            KeyFilter::Prefix(prefix) => key.starts_with(prefix),
+            KeyFilter::Range(from, to) => **from <= *key && *key < **to,
         }
     }
 }
@@ -36,7 +36,7 @@ pub struct Watcher {
     /// The table.
     pub table: TableId,
     /// The keys that the watcher follows.
-    pub wanted: Wanted,
+    pub wanted: KeyFilter,
     /// The watcher's position in the change feed: the process, and the number of the last change
     /// read.
     pub cursor: Option<(Incarnation, u64)>,

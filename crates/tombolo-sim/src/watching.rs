@@ -1,10 +1,10 @@
 //! The steps of watchers, which scan the table whenever they must start over. Watchers have their
 //! own random generator, so that a schedule is the same without them.
 
+use crate::coverage::Situation;
 use crate::invariant::{check_watcher, shown_by};
-use crate::sight::Sight;
 use crate::violation::Checked;
-use crate::watcher::{Wanted, Watcher};
+use crate::watcher::{KeyFilter, Watcher};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
@@ -17,7 +17,7 @@ const WATCHERS: usize = 5;
 const READS: u32 = 4;
 
 /// Number of pending changes at which a watcher counts as lagging.
-const FAR: usize = 4;
+const LAGGING_CHANGES: usize = 4;
 
 impl World {
     /// Takes a step of a random watcher, or starts one.
@@ -61,7 +61,7 @@ impl World {
         self.watchers.push(Watcher {
             slot,
             table,
-            wanted: Wanted::All,
+            wanted: KeyFilter::All,
             cursor: None,
             unread: None,
             map: BTreeMap::new(),
@@ -81,11 +81,11 @@ impl World {
         let bag = self.config.tables.iter().any(|d| d.kind == Kind::Bag);
         let wanted = match self.watch_rng.below(6) {
             // In a bag, the key in the store also contains the object.
-            0 if bag => Wanted::Key([letter, b'1'].into()),
-            0 => Wanted::Key([letter].into()),
-            1 => Wanted::Prefix([letter].into()),
-            2 => Wanted::Range([letter].into(), [letter + 2].into()),
-            _ => Wanted::All,
+            0 if bag => KeyFilter::Key([letter, b'1'].into()),
+            0 => KeyFilter::Key([letter].into()),
+            1 => KeyFilter::Prefix([letter].into()),
+            2 => KeyFilter::Range([letter].into(), [letter + 2].into()),
+            _ => KeyFilter::All,
         };
         let number = self.watch_rng.below(self.config.tables.len());
         Watcher {
@@ -107,7 +107,7 @@ impl World {
             // Each process numbers its own changes, so a restart invalidates the watcher's
             // position.
             Some((incarnation, _)) if incarnation != self.procs[process].incarnation => {
-                self.sight(Sight::WatchReset);
+                self.cover(Situation::WatchReset);
                 watcher.begin(self, process)
             }
             None => watcher.begin(self, process),
@@ -151,11 +151,11 @@ impl Watcher {
         let changes = world.procs[process].look(self.table, |t| t.changes_since(number, most));
         // The feed is bounded, and has dropped changes that this watcher had not read.
         let Some(Ok(changes)) = changes else {
-            world.sight(Sight::WatchReset);
+            world.cover(Situation::WatchReset);
             return self.begin(world, process);
         };
-        if changes.len() >= FAR {
-            world.sight(Sight::WatchLagged);
+        if changes.len() >= LAGGING_CHANGES {
+            world.cover(Situation::WatchLagged);
         }
         for change in changes.iter().filter(|change| self.wanted.has(&change.key)) {
             let shown = match change.kind {

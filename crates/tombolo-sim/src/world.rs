@@ -2,16 +2,16 @@
 
 use crate::clients::Clients;
 use crate::config::Config;
+use crate::coverage::{Situation, SituationCounts};
 use crate::disk::Disks;
 use crate::fault::{Fault, FaultCounts};
-use crate::judge::Judge;
 use crate::leases::{LeaseClients, LeaseModel, lease_of};
 use crate::network::{Channel, Network};
 use crate::oracle::{Op, Oracle};
+use crate::policies::ConflictFn;
 use crate::process::Process;
 use crate::requests::Requests;
 use crate::rng::Rng;
-use crate::sight::{Sight, SightCounts};
 use crate::stream_clients::StreamClients;
 use crate::trace::Trace;
 use crate::violation::{InvariantFilter, Violation};
@@ -43,7 +43,7 @@ pub struct Counts {
     /// Number of faults of each kind.
     pub faults: FaultCounts,
     /// Situations that the schedules reached.
-    pub sights: SightCounts,
+    pub situations: SituationCounts,
 }
 
 impl Counts {
@@ -57,7 +57,7 @@ impl Counts {
         self.dropped += other.dropped;
         self.differing += other.differing;
         self.faults.add(&other.faults);
-        self.sights.add(&other.sights);
+        self.situations.add(&other.situations);
     }
 }
 
@@ -105,7 +105,7 @@ pub struct World {
     /// True from the beginning of the end phase.
     pub ending: bool,
     /// The user's conflict function, which replaces those that tables declare by name.
-    pub resolver: Option<Judge>,
+    pub resolver: Option<ConflictFn>,
     /// All requests for atomic operations.
     pub requests: Requests,
     /// The clients of the database, if the schedule has one.
@@ -211,8 +211,8 @@ impl World {
     }
 
     /// Counts a situation that the schedule reached.
-    pub fn sight(&mut self, sight: Sight) {
-        self.counts.sights.count(sight);
+    pub fn cover(&mut self, situation: Situation) {
+        self.counts.situations.count(situation);
     }
 
     /// Tests if a newer process of the same node was ever started.

@@ -1,11 +1,11 @@
 //! Writes. Each goes through the shipping [`tombolo_data::Writer`], and this module sends and
 //! records its ops.
 
+use crate::coverage::Situation;
 use crate::invariant::{check_write, is_hidden};
 use crate::network::{Channel, Lane};
-use crate::oracle::{Cause, Op, Truth};
-use crate::sight::Sight;
-use crate::tables::{DoneWrite, Sent, SimWriter, WantedWrite};
+use crate::oracle::{Cause, Op, ReplicaLog};
+use crate::tables::{PlannedWrite, RecordedWrite, SentPacket, SimWriter};
 use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ impl World {
     ) -> Option<(R, Vec<Vec<Dot>>)> {
         self.local(process);
         let (result, packets) = self.procs[process].node.tables().write(table, work)?;
-        let send = |sent: Sent| self.send_ops(process, sent, cause, asker);
+        let send = |sent: SentPacket| self.send_ops(process, sent, cause, asker);
         let dots: Vec<Vec<Dot>> = packets.into_iter().map(send).collect();
         Some((result, dots))
     }
@@ -48,24 +48,24 @@ impl World {
         let done = self.with_writer(process, table, (Cause::Client, owner), work);
         let wrote = done.is_some_and(|((), packets)| !packets.is_empty());
         if wrote {
-            self.sight_of_table(process, table);
+            self.cover_table(process, table);
         }
         wrote
     }
 
     /// Makes a plain write as a client of `process`. Returns true if something was written.
-    pub fn write(&mut self, process: usize, wanted: &WantedWrite) -> bool {
+    pub fn write(&mut self, process: usize, wanted: &PlannedWrite) -> bool {
         self.as_client(process, wanted.table, None, |writer| wanted.put(writer))
     }
 
     /// Writes random keys of one table in a transaction, as a client of `process`.
     pub(crate) fn some_batch(&mut self, process: usize) -> bool {
-        let mut wanted: Vec<WantedWrite> = (0..WRITES).map(|_| self.wanted(process)).collect();
+        let mut wanted: Vec<PlannedWrite> = (0..WRITES).map(|_| self.wanted(process)).collect();
         let table = wanted[0].table;
         wanted.retain(|wanted| wanted.table == table);
         self.as_client(process, table, None, |writer| {
             let mut transaction = writer.begin();
-            for WantedWrite { key, value, expires, .. } in &wanted {
+            for PlannedWrite { key, value, expires, .. } in &wanted {
                 let done = match value {
                     Some(value) => transaction.put(key, value, expires.map(moment)),
                     None => transaction.delete_stored(key).map(drop),
@@ -98,7 +98,7 @@ impl World {
             let _ = writer.commit(transaction.finish(), Order::Table);
         });
         if wrote {
-            self.sight(Sight::Renewal);
+            self.cover(Situation::TtlUpdated);
         }
         wrote
     }
@@ -119,7 +119,7 @@ impl World {
             let tables = self.procs[process].node.tables();
             let done = tables.write(table, |writer| writer.delete_overtaken());
             for sent in done.into_iter().flat_map(|(_, packets)| packets) {
-                self.sight(Sight::Overtaken);
+                self.cover(Situation::TtlUpdateDeleted);
                 self.send_ops(process, sent, Cause::Overtaken, None);
             }
         }
@@ -130,13 +130,13 @@ impl World {
     pub(crate) fn send_ops(
         &mut self,
         process: usize,
-        Sent { table, packet, ops, is_batch, leader_had }: Sent,
+        SentPacket { table, packet, ops, is_batch, leader_had }: SentPacket,
         cause: Cause,
         asker: Option<Incarnation>,
     ) -> Vec<Dot> {
         let dots: Vec<Dot> = ops.iter().map(|done| done.dot).collect();
         if is_batch && dots.len() > 1 {
-            self.sight(Sight::Batch);
+            self.cover(Situation::Batch);
         }
         let mut linked = Vec::new();
         let mut receivers = Vec::new();
@@ -157,7 +157,7 @@ impl World {
         }
         for done in ops {
             let ends = !is_batch || dots.last() == Some(&done.dot);
-            let done = DoneWrite { cause, asker, ..done };
+            let done = RecordedWrite { cause, asker, ..done };
             self.note_written(process, done, (ends, leader_had.clone()), linked.clone());
         }
         if self.config.database {
@@ -176,7 +176,7 @@ impl World {
     fn note_written(
         &mut self,
         process: usize,
-        done: DoneWrite,
+        done: RecordedWrite,
         (ends_transaction, leader_had): (bool, Option<VersionVector>),
         linked: Vec<(usize, u64)>,
     ) {
@@ -184,7 +184,7 @@ impl World {
         self.counts.ops += 1;
         let me = self.procs[process].slot;
         self.trace.say(self.now, &[me], || format!("writes {done:?}"));
-        let truth: &mut Truth = self.procs[process].truth.entry(done.table).or_default();
+        let truth: &mut ReplicaLog = self.procs[process].truth.entry(done.table).or_default();
         truth.applied.insert(done.dot);
         // A process that knows no other node may drop a tombstone in the step that writes it, so
         // record the dot here.
@@ -229,7 +229,7 @@ impl World {
                 let is_earlier = dot.origin != done.dot.origin || dot.seq < done.dot.seq;
                 is_earlier && (me.has(done.table, dot) || is_live(dot) || was_live(dot))
             });
-            self.sight(Sight::Cleared);
+            self.cover(Situation::RangeTombstoneWritten);
         }
     }
 

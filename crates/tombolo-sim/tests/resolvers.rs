@@ -61,7 +61,7 @@ fn one_that_counts_its_calls_is_not_deterministic() {
 }
 
 #[test]
-fn one_that_goes_by_time_may_and_is_told_so() {
+fn one_that_goes_by_time_may_and_gets_a_warning() {
     let first = |_: &[u8], siblings: &[Sibling<'_>]| Resolution::Value(siblings[0].value.to_vec());
     let checked = check(first).expect("it may");
     assert!(checked.warnings.iter().any(|warning| warning.contains("written later")));

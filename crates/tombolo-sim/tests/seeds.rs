@@ -70,19 +70,19 @@ fn the_oracles_allow_what_the_rules_do() {
 
 /// A sync brings a renewed lifetime after the members that it hides, and nobody reads the key.
 #[test]
-fn the_upkeep_finds_the_members_of_an_earlier_collection() {
+fn the_garbage_collection_finds_the_elements_of_an_earlier_collection() {
     passes(102_744_985_883_048);
 }
 
 /// One peer has dropped a clear marker, while another still sends its members.
 #[test]
-fn a_sync_keeps_a_clear_marker_until_seen_covers_its_members() {
+fn a_sync_keeps_a_range_tombstone_until_seen_covers_its_elements() {
     passes(332_807_801_440_936);
 }
 
 /// A full node gets new members first, and then a smaller value that makes up for them.
 #[test]
-fn a_sync_needs_room_for_its_peak() {
+fn a_sync_needs_memory_for_its_peak() {
     passes(211_013_831_130_146);
 }
 
@@ -106,13 +106,13 @@ fn two_lone_nodes_link_once_their_clocks_are_corrected() {
 
 /// A sync of the island has broken off, and a new node has adopted the writes that it reflects.
 #[test]
-fn an_island_with_a_part_of_the_other_one_still_yields() {
+fn a_side_with_a_part_of_the_other_one_still_yields() {
     passes(7_700_000_249);
 }
 
 /// The source of a new node crashes, and the other island has only its earlier writes.
 #[test]
-fn a_new_node_whose_source_has_ended_does_not_wait_for_a_held_peer() {
+fn a_new_node_whose_source_has_ended_does_not_wait_for_a_blocked_peer() {
     passes(110_677_691_741_595);
 }
 
@@ -130,25 +130,25 @@ fn an_op_that_an_attachment_has_overtaken_counts_as_seen() {
 
 /// The peer trims a stream between two surveys of a node that is far above its limit.
 #[test]
-fn a_join_stays_checked_while_pruning_makes_progress() {
+fn a_merge_stays_checked_while_pruning_makes_progress() {
     passes(190_443_044_426_146);
 }
 
 /// A third peer brings a lifetime, after the survey has measured its successor.
 #[test]
-fn pruning_spares_a_record_that_arrives_during_the_survey() {
+fn pruning_keeps_a_record_that_arrives_during_the_size_estimate() {
     passes(110_677_691_745_208);
 }
 
 /// One site shortens an expiry within its millisecond, while another adds a member.
 #[test]
-fn a_repeated_lifetime_does_not_undo_its_successor() {
+fn a_repeated_ttl_record_does_not_undo_its_successor() {
     passes(155_446_587_985_208);
 }
 
 /// A tree turns into a page during a survey, and the next join would make it a tree again.
 #[test]
-fn a_join_stays_checked_if_memory_was_freed_during_its_survey() {
+fn a_merge_stays_checked_if_memory_was_freed_during_its_size_estimate() {
     passes(155_446_587_992_204);
 }
 
@@ -160,19 +160,19 @@ fn a_hidden_reset_stays_until_it_is_stable() {
 
 /// A member gets an expiry in an altered table, beside a write of the earlier epoch.
 #[test]
-fn a_renewal_stays_in_the_epoch_of_its_value() {
+fn a_ttl_update_stays_in_the_config_version_of_its_value() {
     passes(204_089_527_253_456);
 }
 
 /// A field gets an expiry while its newer sibling is cleared, but not freed yet.
 #[test]
-fn a_renewal_does_not_copy_a_cleared_value() {
+fn a_ttl_update_does_not_copy_a_cleared_value() {
     passes(78_815_008_690_296);
 }
 
 /// The sum of an ended process has a reset beside it, and waits to be folded.
 #[test]
-fn a_seal_takes_in_the_reset_beside_its_sum() {
+fn a_freeze_includes_the_reset_beside_its_counter_shard() {
     passes(173_105_453_244_352);
 }
 
@@ -190,7 +190,7 @@ fn a_new_group_keeps_a_delivery_that_has_overtaken_its_group() {
 
 /// The asker has a lifetime without members. The leader has members, and is past the deadline.
 #[test]
-fn a_proposal_revives_no_expired_members() {
+fn a_proposal_revives_no_expired_elements() {
     passes(45_732_806_592_178);
 }
 
@@ -202,7 +202,7 @@ fn a_late_commit_leaves_no_value_that_it_replaced() {
 
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
-fn a_proposal_folds_no_run() {
+fn a_proposal_compacts_no_run() {
     passes(158_338_516_450_338);
 }
 
@@ -220,31 +220,31 @@ fn the_resets_of_an_eviction_are_not_charged_to_the_chunk() {
 
 /// The last key that a full node evicts for a sync is deleted by a clear marker.
 #[test]
-fn an_eviction_frees_as_much_as_its_clear_marker_takes() {
+fn an_eviction_frees_as_much_as_its_range_tombstone_takes() {
     passes(114_502_157_384_904);
 }
 
 /// An expired stream has a consumer whose write follows one that was lost with its process.
 #[test]
-fn a_leftover_that_never_becomes_stable_holds_up_no_others() {
+fn garbage_that_never_becomes_stable_holds_up_no_others() {
     passes(62_916_036_948_114);
 }
 
 /// A full node needs the room of a dead clear marker for a lifetime that arrives before it goes.
 #[test]
-fn a_sync_may_take_the_room_that_its_end_frees() {
+fn a_sync_may_take_the_memory_that_its_end_frees() {
     passes(14_508_358_000_944);
 }
 
 /// Without its dead lifetime a collection would be a page again, but not with its new member.
 #[test]
-fn a_survey_expects_no_room_from_the_lifetime_of_a_growing_collection() {
+fn a_size_estimate_does_not_count_the_ttl_record_of_a_growing_collection_as_freed() {
     passes(1_316_525_668_172);
 }
 
 /// The peer has reclaimed the members of a stream that this side has renewed.
 #[test]
-fn a_survey_expects_no_room_from_members_that_are_alive_here() {
+fn a_size_estimate_does_not_count_elements_that_are_alive_here_as_freed() {
     passes(23_021_890_066_882);
 }
 
@@ -256,12 +256,12 @@ fn each_claim_decides_whether_a_missing_entry_may_arrive() {
 
 /// One site sets a field, while another writes the field's sum again without its expiry.
 #[test]
-fn a_reset_ends_the_increments_that_a_concurrent_renewal_repeats() {
+fn a_reset_ends_the_increments_that_a_concurrent_ttl_update_repeats() {
     passes(1_316_525_733_944);
 }
 
 #[test]
-fn the_faults_of_zonal_tables_stay_mended() {
+fn the_faults_of_zonal_tables_stay_fixed() {
     for (seed, case) in [
         (1_302_444, "the leaders of two sites seal the same sums"),
         (1_305_070, "a table opens before its filling has begun"),
@@ -274,19 +274,19 @@ fn the_faults_of_zonal_tables_stay_mended() {
 
 /// A member is reclaimed ahead of a response's walk, and replaced behind it.
 #[test]
-fn a_response_names_a_member_that_was_reclaimed_only_for_a_while() {
+fn a_response_names_an_element_that_was_reclaimed_only_for_a_while() {
     passes(15_209_223_201_128);
 }
 
 /// A node gets a grant while it lags behind, and renews that lease after its link has broken.
 #[test]
-fn a_member_that_confirms_no_writes_may_know_a_new_lease() {
+fn a_node_that_confirms_no_writes_may_know_a_new_lease() {
     passes(2_822);
 }
 
 /// One site deletes the count of a second, whose increments have not reached the third.
 #[test]
-fn a_reset_stays_until_every_member_has_the_increments_that_it_cancels() {
+fn a_reset_stays_until_every_node_has_the_increments_that_it_cancels() {
     passes(65_904_650_761_456);
 }
 

@@ -52,7 +52,7 @@ pub(super) const NODES: Simulator = Simulator {
     max_seeds: 1_000,
     can_isolate_oracle: false,
     seed_series: &[("sites", SeedSeries { first: 5, step: 8 })],
-    oracle_enum: ("crates/tombolo-nodesim/src/verdict.rs", "pub enum Promise {"),
+    oracle_enum: ("crates/tombolo-nodesim/src/report.rs", "pub enum Promise {"),
 };
 
 /// The seeds `first`, `first + step` and so on. A simulator chooses the kind of schedule by the

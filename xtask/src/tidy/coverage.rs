@@ -30,7 +30,7 @@ const OPERATIONS: [&str; 8] =
 /// The files that declare the oracles of the two simulators, each on a line of its own:
 /// `Name = "title",` or `Name,`.
 const ORACLE_FILES: [&str; 2] =
-    ["crates/tombolo-sim/src/violation.rs", "crates/tombolo-nodesim/src/verdict.rs"];
+    ["crates/tombolo-sim/src/violation.rs", "crates/tombolo-nodesim/src/report.rs"];
 
 /// A feature's heading, and its items.
 struct Feature<'a> {

@@ -5,8 +5,8 @@ use super::faults::end;
 use super::{Director, seconds};
 use crate::client::{Client, Outcome};
 use crate::cluster::{Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use tokio::time::sleep;
 use tombolo_cli::client::Reply;
 use tombolo_world::chance::{self, one_of, percent};
@@ -98,9 +98,9 @@ impl Director {
         let mut others = self.cluster.members();
         let idle = others.remove(chance::within(0..others.len() as u64) as usize);
         let Some(busy) = chance::pick(others.iter().copied()) else { return false };
-        let is_judged = self.play_absence(idle, busy, others).await.is_ok();
-        self.mend_all().await;
-        is_judged
+        let is_checked = self.play_absence(idle, busy, others).await.is_ok();
+        self.repair_and_wait().await;
+        is_checked
     }
 
     async fn play_absence(
@@ -136,7 +136,7 @@ impl Director {
             leases.abandon();
             self.let_start_first(others).await;
         }
-        self.mend_all().await;
+        self.repair_and_wait().await;
         // The upkeep of the returned node has its turn.
         sleep(seconds(5)).await;
         for node in self.cluster.members() {
@@ -151,8 +151,8 @@ impl Director {
                 }
             }
         }
-        see(Sight::AbsenceJudged);
-        leases.judge(self).await?;
+        cover(Situation::AbsenceChecked);
+        leases.check_records(self).await?;
         client.ask(&format!("TOMBOLO DROP {table}")).await.map(drop).or(Ok(()))
     }
 
@@ -180,9 +180,9 @@ impl Director {
 
     /// Stops the `others` in order, and ends the absence, so that the idle node is alone.
     async fn let_start_first(&mut self, others: Vec<&'static Node>) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let down = end(Action::Stop, others).await;
-        self.mend_each().await;
+        self.repair_all().await;
         self.faults.push(down);
         sleep(seconds(one_of([1, 15, 45]))).await;
     }

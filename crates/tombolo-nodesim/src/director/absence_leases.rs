@@ -10,8 +10,8 @@
 use super::{Director, seconds};
 use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::{Cluster, Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -132,7 +132,7 @@ impl LeaseTable {
     }
 
     /// Checks the records on every node after the return, and drops the table.
-    pub(super) async fn judge(mut self, director: &Director) -> Outcome<()> {
+    pub(super) async fn check_records(mut self, director: &Director) -> Outcome<()> {
         let shown = self.shown.iter().map(|record| (record, true));
         let expected: Vec<_> = shown.chain(self.hidden.iter().map(|it| (it, false))).collect();
         for node in director.cluster.members() {
@@ -147,10 +147,10 @@ impl LeaseTable {
             }
         }
         if !self.shown.is_empty() && !self.renewer.is_finished() {
-            see(Sight::RenewedLeaseJudged);
+            cover(Situation::RenewedLeaseChecked);
         }
         self.abandon();
-        let mut client = Client::connect(director.cluster, director.cluster.any_member()).await?;
+        let mut client = Client::connect(director.cluster, director.cluster.any_node()).await?;
         client.ask(&format!("TOMBOLO DROP {}", self.name)).await.map(drop)
     }
 }

@@ -9,8 +9,8 @@ use super::faults::{Fault, split};
 use super::{Director, seconds};
 use crate::client::{self, Client, Outcome, field, text};
 use crate::cluster::Node;
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -43,9 +43,9 @@ impl Director {
         self.calm_down().await;
         let mut others = self.cluster.members();
         let victim = others.remove(chance::within(0..others.len() as u64) as usize);
-        let is_judged = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
-        self.mend_all().await;
-        is_judged
+        let is_checked = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
+        self.repair_and_wait().await;
+        is_checked
     }
 
     async fn watch_fault(
@@ -72,7 +72,7 @@ impl Director {
             None => sleep(2 * SILENT_WITHIN).await,
         }
         self.check_reported_members().await;
-        self.mend_each().await;
+        self.repair_all().await;
         self.expect_state(others, victim, "up", now() + SETTLED_WITHIN).await?;
         sleep(seconds(1)).await;
         let expected = outage.map(|_| ["down", "up"].map(|it| format!("{it} {}", victim.name())));
@@ -82,10 +82,10 @@ impl Director {
             let events = events(listener).await?;
             if events != expected {
                 let text = format!("{} tells {events:?}, not {expected:?}", listener.node.name());
-                fail(Promise::Detection, text);
+                fail(Promise::FailureDetection, text);
             }
         }
-        see(if outage.is_some() { Sight::OutageJudged } else { Sight::DetourJudged });
+        cover(if outage.is_some() { Situation::OutageChecked } else { Situation::RelayChecked });
         Ok(())
     }
 
@@ -100,7 +100,7 @@ impl Director {
         let action = one_of([Kill, Stop, Freeze, Isolate, PowerCut, Reset, CutLinks, CutLinks]);
         if action == CutLinks {
             // The victim keeps only its link to the first of the others, which must relay.
-            self.cluster.end_whole();
+            self.cluster.end_healthy();
             self.breaks += 2;
             self.faults.extend(split(&[victim], &others[1..]));
         } else {
@@ -132,7 +132,7 @@ impl Director {
                 if asked > deadline {
                     let [observer, member] = [observer.name(), member.name()];
                     let text = format!("{observer} has {member} as {found:?}, not as {state}");
-                    fail(Promise::Detection, text);
+                    fail(Promise::FailureDetection, text);
                 }
                 sleep(POLL).await;
             }
@@ -149,7 +149,7 @@ impl Director {
         for node in members {
             while let Some(WrongState { text, may_settle }) = self.find_wrong_state(node).await {
                 if !may_settle || now() > deadline {
-                    fail(Promise::Detection, text);
+                    fail(Promise::FailureDetection, text);
                 }
                 sleep(seconds(1)).await;
             }

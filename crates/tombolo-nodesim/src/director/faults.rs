@@ -4,8 +4,8 @@ use super::{Director, seconds};
 use crate::client::{self, field, text};
 use crate::cluster::{Cluster, Node, names, tell_of};
 use crate::plan::Plan;
+use crate::report::Action;
 use crate::story::tell;
-use crate::verdict::Action;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
@@ -42,7 +42,7 @@ impl Fault {
 impl Director {
     /// Injects a fault. Returns false if the cluster has no place for it now.
     pub(super) async fn inject(&mut self, action: Action) -> bool {
-        let node = if percent(50) { self.leader().await } else { self.cluster.any_member() };
+        let node = if percent(50) { self.leader().await } else { self.cluster.any_node() };
         if percent(70) {
             self.cluster.rush(Duration::from_millis(300));
             sleep(chance::millis(20..200)).await;
@@ -57,7 +57,7 @@ impl Director {
             Action::Isolate | Action::Kill | Action::PowerCut | Action::Stop | Action::Freeze => {
                 self.cluster.lose_node(node);
             }
-            _ => self.cluster.end_whole(),
+            _ => self.cluster.end_healthy(),
         }
         self.breaks += breaks(action);
         let others: Vec<_> = all.iter().filter(|it| it.name() != node.name()).copied().collect();
@@ -105,7 +105,7 @@ impl Director {
             sleep(chance::millis(20..200)).await;
             self.strike(one_of([Action::Freeze, Action::Freeze, Action::Isolate]), leader).await;
             sleep(chance::millis(1_000..6_000)).await;
-            self.mend_each().await;
+            self.repair_all().await;
             sleep(chance::millis(500..3_000)).await;
             self.repeat_refused_create().await;
         }
@@ -132,13 +132,13 @@ impl Director {
         Some(Fault::Memory(node))
     }
 
-    pub(super) async fn mend(&mut self, fault: Fault) {
-        self.cluster.mending.notify_waiters();
+    pub(super) async fn repair(&mut self, fault: Fault) {
+        self.cluster.repairing.notify_waiters();
         sleep(chance::millis(0..50)).await;
         match fault {
             Fault::Cut(number, text) => {
                 tell(format_args!("mended: {text}"));
-                network::mend(number);
+                network::repair(number);
             }
             Fault::Slow(one, other) => {
                 tell_of(&[one, other], "the link is fast again");

@@ -2,10 +2,10 @@
 
 use super::faults::Fault;
 use super::{Director, seconds};
-use crate::client::{self, Client, Miss, Outcome, field, number, text};
+use crate::client::{self, Client, Outcome, RequestError, field, number, text};
 use crate::cluster::{Cluster, Node, names};
-use crate::story::{fail, see, tell};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail, tell};
 use crate::work::Database;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,20 +20,20 @@ use tombolo_world::{network, now};
 const RETRIED_WITHIN: Duration = Duration::from_secs(75);
 
 /// Time after the last fault within which the cluster must be whole.
-const WHOLE_WITHIN: Duration = Duration::from_secs(100);
+const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 
 /// Time after its start within which a node without `expect` stops waiting for silent peers. That
 /// is the 30 s of `bootstrap-timeout`, and the time to fill the tables.
-const BEGUN_WITHIN: Duration = Duration::from_secs(40);
+const BOOTSTRAPPED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Time for which nothing changes before a cluster with faults is judged.
-const STILL: Duration = Duration::from_secs(25);
+const QUIET_PERIOD: Duration = Duration::from_secs(25);
 
 /// Number of tasks that an idle node may have: for itself, and for each member.
 const TASKS: (usize, usize) = (60, 15);
 
 /// A promise that does not hold at the moment.
-struct Lack(Promise, String);
+struct Unmet(Promise, String);
 
 /// The tables of a node, each with its declaration and its fingerprint.
 pub type Listing = BTreeMap<String, (String, String)>;
@@ -43,7 +43,7 @@ pub async fn serves(cluster: &'static Cluster, node: &'static Node, database: &s
     let mut client = Client::connect(cluster, node).await?;
     client.select(database).await?;
     match client.ask("INCR probes").await {
-        Err(Miss::Refused(why)) if why.starts_with("OOM") => Ok(()),
+        Err(RequestError::Refused(why)) if why.starts_with("OOM") => Ok(()),
         outcome => outcome.map(drop),
     }
 }
@@ -98,41 +98,41 @@ fn distrusts_its_disk(node: &Node, served: &Outcome<()>) -> bool {
         && served.as_ref().is_err_and(|miss| miss.text().contains("because it cannot use"))
 }
 
-fn unanswered(node: &Node) -> impl FnOnce(Miss) -> Lack {
-    move |miss| Lack(Promise::Serves, format!("{} answers {:?}", node.name(), miss.text()))
+fn unanswered(node: &Node) -> impl FnOnce(RequestError) -> Unmet {
+    move |miss| Unmet(Promise::MajorityServes, format!("{} answers {:?}", node.name(), miss.text()))
 }
 
 impl Director {
     /// Waits until every node serves every database, the voters are complete, and all Sentinels
     /// name a master. No fault may last.
-    pub(super) async fn wait_until_whole(&mut self) {
+    pub(super) async fn wait_until_healthy(&mut self) {
         self.wait_for(async |director| {
             director.forget_the_gone().await;
-            director.check_whole().await
+            director.check_healthy().await
         })
         .await;
-        self.was_whole = now();
+        self.was_healthy = now();
         let doubt = self.breaks.checked_sub(2).map_or(0, |more| 60.min(2 << more.min(5)));
-        self.cluster.begin_whole(self.clocks_settle.max(now() + seconds(doubt)));
+        self.cluster.begin_healthy(self.clocks_settle.max(now() + seconds(doubt)));
     }
 
     /// Waits for the same, without the promises of an ordered database.
     pub(super) async fn wait_until_serving(&mut self) {
-        self.wait_for(async |director| director.check_whole().await).await;
+        self.wait_for(async |director| director.check_healthy().await).await;
     }
 
-    async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Lack>) {
-        let deadline = now() + WHOLE_WITHIN;
-        while let Err(Lack(promise, text)) = check(self).await {
+    async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Unmet>) {
+        let deadline = now() + HEALTHY_WITHIN;
+        while let Err(Unmet(promise, text)) = check(self).await {
             if now() > deadline {
-                let text = format!("{} s after the last fault, {text}", WHOLE_WITHIN.as_secs());
+                let text = format!("{} s after the last fault, {text}", HEALTHY_WITHIN.as_secs());
                 fail(promise, text);
             }
             sleep(seconds(1)).await;
         }
     }
 
-    async fn check_whole(&mut self) -> Result<(), Lack> {
+    async fn check_healthy(&mut self) -> Result<(), Unmet> {
         let members = self.cluster.members();
         for database in self.cluster.live_databases() {
             for node in &members {
@@ -146,7 +146,7 @@ impl Director {
             let voters = voters(self.cluster, node).await.map_err(unanswered(node))?;
             if has_voters && !are_enough(&voters, &members) {
                 let text = format!("{} has the voters {voters:?}", node.name());
-                return Err(Lack(Promise::Voters, text));
+                return Err(Unmet(Promise::Voters, text));
             }
             self.voters = voters.into_iter().map(|(name, _)| name).collect();
             let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await;
@@ -158,7 +158,7 @@ impl Director {
             {
                 let promise = if is_whole { Promise::Sentinel } else { Promise::Convergence };
                 let text = format!("{} is not whole, or names no master: {summary}", node.name());
-                return Err(Lack(promise, text));
+                return Err(Unmet(promise, text));
             }
         }
         Ok(())
@@ -167,8 +167,8 @@ impl Director {
     /// Lets the faults last, and then checks the service that is left.
     pub(super) async fn hold_still(&mut self) {
         let cluster = self.cluster;
-        tell(format_args!("nothing changes for {} s", STILL.as_secs()));
-        sleep(STILL).await;
+        tell(format_args!("nothing changes for {} s", QUIET_PERIOD.as_secs()));
+        sleep(QUIET_PERIOD).await;
         let asked = now();
         let running: Vec<_> = cluster.members().into_iter().filter(|node| node.runs()).collect();
         let probe = |node| async move {
@@ -195,11 +195,11 @@ impl Director {
         });
         let waits = |node: &Node| waiting.clone().any(|(it, ..)| it.name() == node.name());
         if probed.iter().any(|(_, served, _)| served.is_ok()) {
-            see(Sight::ProbedMajority);
+            cover(Situation::ProbedMajority);
         } else if let Some(majority) = self.healthy_majority(waits).await {
             let answers: Vec<_> = probed.iter().map(|(node, it, _)| (node.name(), it)).collect();
             let text = format!("{} are healthy and linked: {answers:?}", names(&majority));
-            fail(Promise::Serves, text);
+            fail(Promise::MajorityServes, text);
         }
         for (sentinel, _, master) in &probed {
             let is_master = |node: &Node| Some(node.name()) == master.map(Node::name);
@@ -237,14 +237,14 @@ impl Director {
     /// for others (`docs/reference/startup.md`).
     fn is_starting(&self, node: &Node, served: &Outcome<()>) -> bool {
         let says_so = |text: &str| text.starts_with("LOADING") || text.contains("has started");
-        node.started.get() > self.was_whole && served.as_ref().is_err_and(|it| says_so(it.text()))
+        node.started.get() > self.was_healthy && served.as_ref().is_err_and(|it| says_so(it.text()))
     }
 
     /// Returns true if a node may refuse because it could lack a change of the users
     /// (`docs/reference/security.md`).
     fn awaits_users(&self, node: &Node, served: &Outcome<()>, asked: Duration) -> bool {
         self.cluster.has_users.get()
-            && (self.cluster.plan.expects || asked < node.started.get() + BEGUN_WITHIN)
+            && (self.cluster.plan.expects || asked < node.started.get() + BOOTSTRAPPED_WITHIN)
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
@@ -261,7 +261,7 @@ impl Director {
             |it: &Node| it.runs() && network::between(node.machine.ip, it.machine.ip).is_none();
         let surely_counts = |it: &Node| {
             it.machine.process().is_some()
-                && it.started.get().max(node.started.get()) <= self.was_whole
+                && it.started.get().max(node.started.get()) <= self.was_healthy
         };
         electorate.retain(|it| is_present(it) || surely_counts(it));
         let present = electorate.iter().filter(|it| is_present(it)).count();
@@ -294,7 +294,7 @@ impl Director {
             && let Ok(later) = client::ask(self.cluster, node, "TOMBOLO STATUS").await
             && field(field(&later, "strict"), "alarms").elements().is_empty()
         {
-            fail(Promise::Alarm, format!("{} has a full disk, and no alarm", node.name()));
+            fail(Promise::DiskAlarm, format!("{} has a full disk, and no alarm", node.name()));
         }
     }
 
@@ -320,14 +320,14 @@ impl Director {
     }
 
     /// Checks the cluster after the faults and the clients have ended.
-    pub(super) async fn judge_end(&mut self) {
+    pub(super) async fn check_final_state(&mut self) {
         self.wait_for(async |director| director.check_convergence().await).await;
         self.check_tables().await;
         self.wait_for(async |director| director.check_content().await).await;
-        self.wait_for(async |director| director.check_rest()).await;
+        self.wait_for(async |director| director.check_task_count()).await;
     }
 
-    async fn check_convergence(&self) -> Result<(), Lack> {
+    async fn check_convergence(&self) -> Result<(), Unmet> {
         let members = self.cluster.members();
         let first = listing(self.cluster, members[0]).await.map_err(unanswered(members[0]))?;
         for node in &members[1..] {
@@ -337,14 +337,14 @@ impl Director {
                 let [one, other] = [members[0].name(), node.name()];
                 let [its, theirs] = [first.get(name), own.get(name)];
                 let text = format!("{name} is {its:?} on {one}, and {theirs:?} on {other}");
-                return Err(Lack(Promise::Convergence, text));
+                return Err(Unmet(Promise::Convergence, text));
             }
         }
         Ok(())
     }
 
-    async fn check_content(&self) -> Result<(), Lack> {
-        let node = self.cluster.any_member();
+    async fn check_content(&self) -> Result<(), Unmet> {
+        let node = self.cluster.any_node();
         self.check_merging_tables(node).await.map_err(unanswered(node))?;
         for database in self.cluster.live_databases() {
             for node in self.cluster.members() {
@@ -359,21 +359,21 @@ impl Director {
         Ok(())
     }
 
-    fn check_rest(&self) -> Result<(), Lack> {
+    fn check_task_count(&self) -> Result<(), Unmet> {
         let members = self.cluster.members();
         for process in members.iter().filter_map(|node| node.machine.process()) {
             if process.tasks() > TASKS.0 + TASKS.1 * members.len() {
                 let text = format!("{} has {} tasks", process.machine.name, process.tasks());
-                return Err(Lack(Promise::Rest, text));
+                return Err(Unmet(Promise::NoTaskLeak, text));
             }
         }
         Ok(())
     }
 }
 
-impl Lack {
-    fn of(self, database: &Database) -> Lack {
+impl Unmet {
+    fn of(self, database: &Database) -> Unmet {
         let text = format!("in database {} ({}) {}", database.selector, database.name, self.1);
-        Lack(self.0, text)
+        Unmet(self.0, text)
     }
 }

@@ -8,8 +8,8 @@ use super::health::serves;
 use super::{Director, seconds};
 use crate::client;
 use crate::cluster::{DATA_DIR, Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use std::path::Path;
 use tokio::time::sleep;
 use tombolo_platform::disk::Drive;
@@ -17,7 +17,7 @@ use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
 /// Largest number of members.
-const MOST: usize = 7;
+const MAX_NODES: usize = 7;
 
 /// Ends a node, and gives it an empty disk. It stays down until the result is mended.
 pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
@@ -32,8 +32,8 @@ pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
 impl Director {
     /// Mends all faults, and returns a node whose disk the cluster can spare.
     async fn spare_disk(&mut self) -> Option<&'static Node> {
-        self.mend_all().await;
-        self.cluster.end_whole();
+        self.repair_and_wait().await;
+        self.cluster.end_healthy();
         let with_disk = self.cluster.members().into_iter().filter(|node| node.has_disk);
         chance::pick(with_disk).filter(|_| self.voters.len() >= 3)
     }
@@ -43,18 +43,18 @@ impl Director {
         // The lost disk then has writes that another node lacks, and a third may be away next.
         let is_amid_cuts = percent(60);
         if is_amid_cuts {
-            self.strike(Action::Isolate, self.cluster.any_member()).await;
+            self.strike(Action::Isolate, self.cluster.any_node()).await;
             sleep(seconds(4)).await;
         }
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let down = swap_disk(node, one_of([Action::Kill, Action::PowerCut])).await;
         if is_amid_cuts {
-            self.mend_each().await;
-            self.strike(Action::Isolate, self.cluster.any_member()).await;
+            self.repair_all().await;
+            self.strike(Action::Isolate, self.cluster.any_node()).await;
         }
-        self.mend(down).await;
+        self.repair(down).await;
         sleep(seconds(if is_amid_cuts { 12 } else { 0 })).await;
-        self.mend_all().await;
+        self.repair_and_wait().await;
         true
     }
 
@@ -74,7 +74,7 @@ impl Director {
         });
         tell_of(&[node], &format!("a bit of {} flips", path.display()));
         node.saved.lock().clear();
-        self.mend(down).await;
+        self.repair(down).await;
         sleep(seconds(10)).await;
         let down = end(Action::Kill, vec![node]).await;
         sleep(seconds(1)).await;
@@ -91,23 +91,23 @@ impl Director {
             let _ = disk.remove_file(&path);
         }
         disk.sync_dir(Path::new(DATA_DIR)).expect("the directory is there");
-        self.mend(down).await;
-        self.wait_until_whole().await;
+        self.repair(down).await;
+        self.wait_until_healthy().await;
         true
     }
 
     /// Starts a new node. Faults may last meanwhile.
     pub(super) async fn add_node(&mut self) -> bool {
-        if self.cluster.members().len() >= MOST {
+        if self.cluster.members().len() >= MAX_NODES {
             return false;
         }
-        self.mend_all().await;
+        self.repair_and_wait().await;
         self.start_new_node().await;
         true
     }
 
     async fn start_new_node(&mut self) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let node = self.cluster.add(true).await;
         tell_of(&[node], "added");
         self.wait_until_ready(node).await;
@@ -121,7 +121,7 @@ impl Director {
     }
 
     pub(super) async fn remove_node(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let members = self.cluster.members();
         let node = *chance::pick(&members).expect("a cluster has a member");
         let disks = members.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
@@ -133,15 +133,15 @@ impl Director {
         } else {
             self.remove(node).await;
         }
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     async fn remove(&mut self, node: &'static Node) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         node.is_member.set(false);
         let command = format!("TOMBOLO REMOVE {}", node.name());
-        let asked = self.cluster.any_member();
+        let asked = self.cluster.any_node();
         tell_of(&[asked], &command);
         if let Err(miss) = client::ask(self.cluster, asked, &command).await {
             fail(Promise::Voters, format!("{command}: {}", miss.text()));
@@ -159,7 +159,7 @@ impl Director {
 
     /// Adds as many nodes as there are, and stops the old ones together.
     pub(super) async fn move_cluster(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let old = self.cluster.members();
         if old.len() != 3 {
             return false;
@@ -171,15 +171,15 @@ impl Director {
         end(Action::Stop, old.clone()).await;
         old.iter().for_each(|node| node.is_member.set(false));
         self.gone.extend(old);
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     /// Replaces machines as a scaling group does, which knows only whether a node is ready.
     pub(super) async fn replace_machines(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let mut old = self.cluster.members();
-        if old.len() >= MOST || self.voters.len() < 3 {
+        if old.len() >= MAX_NODES || self.voters.len() < 3 {
             return false;
         }
         old.truncate(one_of([1, 2, 3, 5]));
@@ -187,10 +187,10 @@ impl Director {
         for node in old {
             let how = one_of([Action::PowerCut, Action::PowerCut, Action::Stop]);
             if keeps_names {
-                see(Sight::NameReused);
-                self.cluster.end_whole();
+                cover(Situation::NameReused);
+                self.cluster.end_healthy();
                 let down = swap_disk(node, how).await;
-                self.mend(down).await;
+                self.repair(down).await;
                 self.wait_until_ready(node).await;
                 sleep(seconds(15)).await;
             } else {
@@ -200,12 +200,12 @@ impl Director {
                 sleep(seconds(5)).await;
             }
         }
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     async fn retire(&mut self, node: &'static Node, how: Action) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         end(how, vec![node]).await;
         tell_of(&[node], "gone for good");
         node.is_member.set(false);
@@ -215,7 +215,7 @@ impl Director {
     /// Has the members forget those that are gone, as far as they count them as down.
     pub(super) async fn forget_the_gone(&mut self) {
         for gone in std::mem::take(&mut self.gone) {
-            let node = self.cluster.any_member();
+            let node = self.cluster.any_node();
             let command = format!("TOMBOLO FORGET {}", gone.name());
             match client::ask(self.cluster, node, &command).await {
                 Ok(_) => {

@@ -5,8 +5,8 @@ use super::Director;
 use super::health::listing;
 use crate::client::{Client, Outcome, number};
 use crate::cluster::{Holder, Node, tell_of};
+use crate::report::{Action, Promise};
 use crate::story::fail;
-use crate::verdict::{Action, Promise};
 use tombolo_world::chance::{self, one_of, percent};
 
 /// The limit that an alteration sets, in bytes.
@@ -58,7 +58,7 @@ impl Director {
         tell_of(&[node], &format!("Drop {name}: OK"));
         self.merging.push(Merging { name, step: Step::Drop, by });
         self.strike(Action::StopAll, node).await;
-        self.mend_all().await;
+        self.repair_and_wait().await;
         Ok(())
     }
 

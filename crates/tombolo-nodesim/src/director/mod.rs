@@ -14,9 +14,9 @@ mod tables;
 
 use crate::cluster::{Cluster, Holder, Node};
 use crate::plan::{Plan, RunKind};
+use crate::report::Action;
 use crate::story::{self, tell};
-use crate::verdict::Action;
-use crate::work::{self, ancestors::Program};
+use crate::work::{self, extensions::Program};
 use faults::Fault;
 use std::time::Duration;
 use tables::Tables;
@@ -27,7 +27,7 @@ use tombolo_world::now;
 use tombolo_world::process::Process;
 
 /// Number of faults that may last at the same time.
-const AT_ONCE: usize = 3;
+const MAX_ACTIVE_FAULTS: usize = 3;
 
 /// Breaks the cluster as life does, and administers it as the docs say.
 struct Director {
@@ -42,7 +42,7 @@ struct Director {
     /// for a while, although the cluster is whole (`docs/reference/failures.md`).
     breaks: u32,
     /// The last time at which the cluster was found whole.
-    was_whole: Duration,
+    was_healthy: Duration,
     /// The time by which all nodes have noticed that the clocks were set right.
     clocks_settle: Duration,
     tables: Tables,
@@ -82,7 +82,7 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
         voters: Vec::new(),
         gone: Vec::new(),
         breaks: 0,
-        was_whole: Duration::ZERO,
+        was_healthy: Duration::ZERO,
         clocks_settle: Duration::ZERO,
         tables: Tables::default(),
         merging: Vec::new(),
@@ -92,10 +92,10 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
 async fn direct(mut director: Director) {
     let cluster = director.cluster;
     if cluster.plan.nodes >= 3 && percent(10) {
-        director.found_alone().await;
+        director.create_strict_alone().await;
     }
     director.create_databases().await;
-    director.wait_until_whole().await;
+    director.wait_until_healthy().await;
     let mut clients: Vec<_> =
         (0..cluster.plan.clients).map(|_| spawn_local(work::client(cluster))).collect();
     clients.extend(cluster.plan.has_ballast.then(|| spawn_local(work::ballast(cluster))));
@@ -103,7 +103,7 @@ async fn direct(mut director: Director) {
     clients.push(spawn_local(work::listening::caches(cluster)));
     clients.push(spawn_local(work::programs::programs(cluster)));
     clients.push(spawn_local(work::listening::observers(cluster)));
-    clients.extend(Program::ALL.map(|it| spawn_local(work::ancestors::programs(cluster, it))));
+    clients.extend(Program::ALL.map(|it| spawn_local(work::extensions::programs(cluster, it))));
     for node in cluster.members() {
         spawn_local(work::late_reader(cluster, node));
     }
@@ -119,13 +119,13 @@ async fn direct(mut director: Director) {
     if percent(if cluster.plan.disks < cluster.plan.nodes { 60 } else { 5 }) {
         director.restart_one_voter().await;
     }
-    director.mend_all().await;
+    director.repair_and_wait().await;
     sleep(seconds(2)).await;
     cluster.is_over.set(true);
     for client in clients {
         client.await.expect("a panic ends the run");
     }
-    director.judge_end().await;
+    director.check_final_state().await;
 }
 
 impl Director {
@@ -140,9 +140,9 @@ impl Director {
         if lasting > 0 && percent(8) {
             return self.hold_still().await;
         }
-        if lasting >= AT_ONCE || lasting > 0 && percent(45) {
+        if lasting >= MAX_ACTIVE_FAULTS || lasting > 0 && percent(45) {
             let fault = self.faults.remove(chance::within(0..lasting as u64) as usize);
-            return self.mend(fault).await;
+            return self.repair(fault).await;
         }
         let action = *chance::pick(&self.cluster.plan.actions).expect("a plan has actions");
         let is_done = match action {
@@ -171,7 +171,7 @@ impl Director {
 
     /// Leaves a whole cluster alone: until all nodes have written their snapshots, if that is soon.
     async fn rest(&mut self) {
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         let time = now();
         self.cluster.rush(200 * self.cluster.plan.tick);
         let saved_within = self.cluster.plan.snapshot_every + seconds(5);
@@ -187,14 +187,14 @@ impl Director {
     }
 
     /// Ends all faults, and waits until the cluster is whole.
-    async fn mend_all(&mut self) {
-        self.mend_each().await;
-        self.wait_until_whole().await;
+    async fn repair_and_wait(&mut self) {
+        self.repair_all().await;
+        self.wait_until_healthy().await;
     }
 
-    async fn mend_each(&mut self) {
+    async fn repair_all(&mut self) {
         while let Some(fault) = self.faults.pop() {
-            self.mend(fault).await;
+            self.repair(fault).await;
         }
     }
 }

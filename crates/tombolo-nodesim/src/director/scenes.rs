@@ -6,8 +6,8 @@ use super::faults::{Fault, split};
 use super::{Director, seconds};
 use crate::client::{self, Client, Outcome, number, text};
 use crate::cluster::Node;
+use crate::report::{Action, Promise};
 use crate::story::fail;
-use crate::verdict::{Action, Promise};
 use crate::work::lock::check_absolute_expiry;
 use std::fmt::Display;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
 /// Most packets that a write and the probe of a silent follower need, one after the other.
-const WAYS: u32 = 8;
+const MAX_HOPS: u32 = 8;
 
 impl Director {
     /// Ends all faults, and waits until writers wait for all nodes.
     pub(super) async fn calm_down(&mut self) {
-        self.mend_all().await;
-        sleep(self.cluster.whole_since().unwrap_or_default().saturating_sub(now())).await;
+        self.repair_and_wait().await;
+        sleep(self.cluster.healthy_since().unwrap_or_default().saturating_sub(now())).await;
     }
 
     pub(super) async fn client_of(
@@ -60,7 +60,7 @@ impl Director {
         self.strike(Action::Freeze, follower).await;
         let given_up = [format!("SET {state} old"), format!("LPOP {jobs}")];
         for (mut leaver, command) in leavers.into_iter().zip(given_up) {
-            leaver.patience = chance::millis(1..100);
+            leaver.reply_timeout = chance::millis(1..100);
             let _ = leaver.ask(&command).await;
         }
         let began = now();
@@ -71,10 +71,10 @@ impl Director {
         }
         let set = writer.ask(&format!("SET {state} second")).await;
         let plan = &self.cluster.plan;
-        let ways = WAYS * (1 + u32::from(creates));
+        let ways = MAX_HOPS * (1 + u32::from(creates));
         if set.is_err() || now() - began > seconds(1) + ways * plan.delay.max(plan.tick) {
             let text = format!("{} answers {set:?} after {:?}", other.name(), now() - began);
-            fail(Promise::Pauses, text);
+            fail(Promise::FrozenFollowerHarmless, text);
         }
         drop(no_ballast);
         writer.ask(&format!("RPUSH {jobs} job")).await?;
@@ -83,19 +83,22 @@ impl Director {
         writer.ask(&format!("SET {state} new")).await?;
         let get = format!("GET {state}");
         let read = spawn_local(async move { reader.ask(&get).await });
-        self.mend_all().await;
+        self.repair_and_wait().await;
         match read.await.expect("a panic ends the run") {
             Ok(shown) if text(&shown) == "new" => {}
             // The node may have disconnected its clients, so that they ask a Sentinel again.
             Err(miss) if self.cluster.plan.has_sentinels && miss.text() == "no reply" => {}
-            shown => fail(Promise::Pauses, format!("{} wakes with {shown:?}", follower.name())),
+            shown => fail(
+                Promise::FrozenFollowerHarmless,
+                format!("{} wakes with {shown:?}", follower.name()),
+            ),
         }
         let mut client = self.client_of(other, 2).await?;
         let value = client.ask(&format!("GET {state}")).await?;
         let waiting = number(&client.ask(&format!("LLEN {jobs}")).await?);
         if text(&value) != "new" || waiting != 1 {
             let text = format!("{} has left {value:?}, and {waiting} jobs", follower.name());
-            fail(Promise::Pauses, text);
+            fail(Promise::FrozenFollowerHarmless, text);
         }
         Ok(())
     }
@@ -112,24 +115,24 @@ impl Director {
         self.strike(Action::Freeze, leader).await;
         let _ = client.ask(&format!("SET {key} early NX")).await;
         let late = client.ask(&format!("SET {key} late NX")).await?;
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let holder = self.client_of(leader, 2).await?.ask(&format!("GET {key}")).await?;
         if text(&late) == "OK" && text(&holder) == "early" {
-            fail(Promise::OneHolder, format!("{} has given {key} away again", leader.name()));
+            fail(Promise::OneLockHolder, format!("{} has given {key} away again", leader.name()));
         }
         Ok(())
     }
 
     /// Cuts off a node of a cluster that has no strict table yet. It must not create one.
-    pub(super) async fn found_alone(&mut self) {
-        let node = self.cluster.any_member();
+    pub(super) async fn create_strict_alone(&mut self) {
+        let node = self.cluster.any_node();
         sleep(seconds(5)).await;
         self.strike(Action::Isolate, node).await;
         sleep(seconds(6)).await;
         if client::ask(self.cluster, node, "TOMBOLO CREATE lone CONSISTENCY strict").await.is_ok() {
             fail(Promise::OneOrder, format!("{} has created a strict table alone", node.name()));
         }
-        self.mend_each().await;
+        self.repair_all().await;
     }
 
     /// Stops all nodes, and starts those without a disk and a single voter, whose disk is slow.
@@ -149,7 +152,7 @@ impl Director {
             self.faults.extend(split(&[first[1]], &[voter]));
         }
         self.strike(Action::SlowDisk, voter).await;
-        self.mend(Fault::Down(first)).await;
+        self.repair(Fault::Down(first)).await;
         let name = &self.cluster.live_databases()[0].name;
         let deadline = now() + seconds(30);
         while let Err(miss) = self.client_of(voter, name).await
@@ -161,7 +164,7 @@ impl Director {
             sleep(Duration::from_millis(20)).await;
         }
         let slow = self.faults.pop().expect("the disk was sound");
-        self.mend(slow).await;
+        self.repair(slow).await;
         self.hold_still().await;
         if let Some(learner) = learner
             && let Err(miss) = self.client_of(learner, name).await
@@ -175,8 +178,8 @@ impl Director {
     /// must last, and an absolute expiry must be right from the first moment on.
     pub(super) async fn turn_clocks_and_back(&mut self) -> bool {
         self.calm_down().await;
-        let node = self.cluster.any_member();
-        let is_judged = self.cluster.keeps_strict_time();
+        let node = self.cluster.any_node();
+        let is_checked = self.cluster.keeps_strict_time();
         self.strike(Action::ClockJumpAll, node).await;
         sleep(chance::millis(0..one_of([2_000, 15_000]))).await;
         let lease = async { self.client_of(node, 1).await?.ask("SET held 1 EX 50").await };
@@ -187,11 +190,11 @@ impl Director {
             // The clocks are mended first.
             self.faults.reverse();
         }
-        self.mend_each().await;
+        self.repair_all().await;
         sleep(Duration::from_millis(one_of([0, 0, 300, 1_000]))).await;
         while now() < held + seconds(40) {
             match self.complaint_about_time(node, is_held).await {
-                Ok(Some(text)) if is_judged => fail(Promise::OneHolder, text),
+                Ok(Some(text)) if is_checked => fail(Promise::OneLockHolder, text),
                 Ok(_) => return true,
                 Err(_) => sleep(Duration::from_millis(20)).await,
             }

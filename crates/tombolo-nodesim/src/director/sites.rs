@@ -7,9 +7,9 @@ use super::lifecycle::swap_disk;
 use super::{Director, seconds};
 use crate::client::{self, Client, number};
 use crate::cluster::{Node, tell_of};
-use crate::story::{fail, see, tell};
-use crate::verdict::{Action, Promise, Sight};
-use crate::work::sites::{DATABASE, Site, Weather};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail, tell};
+use crate::work::sites::{DATABASE, Site, SiteCondition};
 use crate::work::{self, Database};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -72,7 +72,7 @@ pub(super) async fn direct(director: Director) {
     }
     sleep(seconds(5)).await;
     run.check_end().await;
-    run.director.judge_end().await;
+    run.director.check_final_state().await;
 }
 
 impl Run {
@@ -85,21 +85,25 @@ impl Run {
         }
     }
 
-    fn set_weather(&self, weather: Weather) {
-        self.sites.iter().for_each(|site| site.set_weather(weather));
+    fn set_condition(&self, condition: SiteCondition) {
+        self.sites.iter().for_each(|site| site.set_condition(condition));
     }
 
     /// Sends a command to the database of the sites, which must not fail.
     async fn ask(&self, node: &'static Node, line: &str) -> Reply {
         let asking = async { self.director.client_of(node, DATABASE).await?.ask(line).await };
-        let text = |miss: client::Miss| format!("{} answers {line:.40} with {miss:?}", node.name());
-        asking.await.unwrap_or_else(|miss| fail(Promise::Serves, text(miss)))
+        let text = |miss: client::RequestError| {
+            format!("{} answers {line:.40} with {miss:?}", node.name())
+        };
+        asking.await.unwrap_or_else(|miss| fail(Promise::MajorityServes, text(miss)))
     }
 
     async fn status(&self, node: &'static Node) -> Value {
         let body = client::http(self.director.cluster, node, "GET /api/v1/status", &[]).await;
         let status = body.ok().and_then(|body| serde_json::from_slice(&body).ok());
-        status.unwrap_or_else(|| fail(Promise::Serves, format!("{} has no status", node.name())))
+        status.unwrap_or_else(|| {
+            fail(Promise::MajorityServes, format!("{} has no status", node.name()))
+        })
     }
 
     /// Returns a counter of the links of a node, summed over those to other sites.
@@ -131,7 +135,7 @@ impl Run {
             let create = format!("TOMBOLO CREATE {name} CONSISTENCY {level} INDEX {number}");
             while let Err(miss) = client::ask(cluster, self.sites[0].nodes[0], &create).await {
                 if now() > seconds(60) {
-                    fail(Promise::Serves, format!("{create}: {}", miss.text()));
+                    fail(Promise::MajorityServes, format!("{create}: {}", miss.text()));
                 }
                 sleep(Duration::from_millis(300)).await;
             }
@@ -149,7 +153,7 @@ impl Run {
             let loading =
                 async { self.director.client_of(node, DATABASE).await?.last_of(load).await };
             if let Err(miss) = loading.await {
-                fail(Promise::Serves, format!("SCRIPT LOAD: {}", miss.text()));
+                fail(Promise::MajorityServes, format!("SCRIPT LOAD: {}", miss.text()));
             }
         }
     }
@@ -166,12 +170,15 @@ impl Run {
             let taken = client.ask(&format!("SET lock:{} me NX", node.name())).await;
             if taken.is_err() || now() - began > 2 * longest {
                 let text = format!("{} answers {taken:?} after {:?}", node.name(), now() - began);
-                fail(Promise::FarLocks, text);
+                fail(Promise::StrictAcrossSites, text);
             }
             leaders.insert(self.status(node).await["strict"]["leader"].to_string());
         }
         if leaders.len() > 1 {
-            fail(Promise::FarLocks, format!("without a fault, the leaders are {leaders:?}"));
+            fail(
+                Promise::StrictAcrossSites,
+                format!("without a fault, the leaders are {leaders:?}"),
+            );
         }
     }
 
@@ -190,7 +197,7 @@ impl Run {
                 let taken = client.ask(&format!("SET lock:{name}:{number} me NX")).await;
                 if taken.is_err() || now() - began > limit {
                     let text = format!("{name} answers {taken:?} after {:?}", now() - began);
-                    fail(Promise::FarLocks, text);
+                    fail(Promise::StrictAcrossSites, text);
                 }
             }
         };
@@ -201,11 +208,11 @@ impl Run {
 
     /// Ends all faults, and lets some time pass in which all promises hold.
     async fn calm(&mut self) {
-        self.director.mend_each().await;
+        self.director.repair_all().await;
         self.director.wait_until_serving().await;
         sleep(seconds(6)).await;
         tell("the sites are calm");
-        self.set_weather(Weather::Calm);
+        self.set_condition(SiteCondition::NoFault);
         let mut before = Vec::new();
         for node in self.director.cluster.members() {
             before.push((node, self.got_from_afar(node, "ops_in").await));
@@ -223,7 +230,7 @@ impl Run {
         if lag > seconds(1) {
             fail(Promise::SiteLag, format!("a healthy site lags by {lag:?}"));
         }
-        self.set_weather(Weather::Stormy);
+        self.set_condition(SiteCondition::RemoteFault);
     }
 
     async fn check_sentinel(&self, node: &'static Node) {
@@ -269,12 +276,12 @@ impl Run {
             fail(Promise::SiteLag, format!("{cut:?} into a cut, {} lags by {lag:?}", site.name));
         }
         if let Err(miss) = serves(self.director.cluster, rest[0], "1").await {
-            fail(Promise::FarLocks, format!("without {}: {}", site.name, miss.text()));
+            fail(Promise::StrictAcrossSites, format!("without {}: {}", site.name, miss.text()));
         }
-        self.director.mend_each().await;
+        self.director.repair_all().await;
         self.director.wait_until_serving().await;
         self.check_crossed(&site.nodes, missed * 19 / 10).await;
-        see(Sight::SiteCutOff);
+        cover(Situation::SiteCutOff);
     }
 
     /// Cuts two sites from each other. Their writes must go through the third.
@@ -292,7 +299,7 @@ impl Run {
                 );
             }
         }
-        see(Sight::SitesParted);
+        cover(Situation::TwoSitesCut);
     }
 
     async fn slow_down(&self, site: &Site) {
@@ -303,33 +310,33 @@ impl Run {
         }
         sleep(seconds(one_of([3, 20]))).await;
         self.set_distances();
-        see(Sight::SiteSlowed);
+        cover(Situation::SiteSlowed);
     }
 
     /// Gives a node an empty disk. It must be filled by its neighbour.
     async fn refill(&mut self, site: &Site) {
         let node = *chance::pick(&site.nodes).expect("a site has nodes");
         let size = self.load(node).await;
-        site.set_weather(Weather::Harmed);
+        site.set_condition(SiteCondition::LocalFault);
         let down = swap_disk(node, one_of([Action::Kill, Action::Stop])).await;
-        self.director.mend(down).await;
+        self.director.repair(down).await;
         self.director.wait_until_serving().await;
         self.check_crossed(&[node], size / 2).await;
-        see(Sight::SiteRefilled);
+        cover(Situation::SiteNodeResynced);
     }
 
     async fn kill(&mut self, site: &Site) {
-        site.set_weather(Weather::Harmed);
+        site.set_condition(SiteCondition::LocalFault);
         let is_recent = |(time, _): &&(Duration, u64)| *time + seconds(1) > now();
         self.may_be_lost += site.counted.borrow().iter().filter(is_recent).count() as u64;
         self.director.faults.push(end(Action::Kill, site.nodes.clone()).await);
         sleep(seconds(one_of([1, 10]))).await;
-        see(Sight::SiteKilled);
+        cover(Situation::SiteKilled);
     }
 
     /// Makes the database ordered, and zonal again. In between, no two increments get one reply.
     async fn rescope(&self, site: &Site) {
-        self.set_weather(Weather::Altered);
+        self.set_condition(SiteCondition::Altered);
         tell_of(&site.nodes[..1], "makes the sessions ordered");
         self.ask(site.nodes[0], "TOMBOLO ALTER sessions CONSISTENCY ordered").await;
         let known = now() + self.round_trips[2];
@@ -341,12 +348,12 @@ impl Run {
                 fail(Promise::OneOrder, format!("two leaders of an ordered table count {reply}"));
             }
         }
-        let node = self.director.cluster.any_member();
+        let node = self.director.cluster.any_node();
         tell_of(&[node], "makes the sessions zonal");
         // A node that has not heard of the first alteration would find nothing to change.
         sleep(known.saturating_sub(now())).await;
         self.ask(node, "TOMBOLO ALTER sessions CONSISTENCY zonal").await;
-        see(Sight::Rescoped);
+        cover(Situation::ZonalToggled);
     }
 
     /// Checks that the increments of all sites add up, and that no limiter has lost its expiry.

@@ -2,10 +2,10 @@
 
 use super::health::{listing, voters};
 use super::{Director, seconds};
-use crate::client::{self, Client, Miss, Outcome, text};
+use crate::client::{self, Client, Outcome, RequestError, text};
 use crate::cluster::{Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use crate::work::Database;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +40,7 @@ struct Table {
     number: Option<u8>,
     /// The strict table of this name, from an acknowledged create until a drop is sent.
     strict: Option<&'static Database>,
-    due: Due,
+    due: ExpectedState,
     /// The time of the change that is due.
     changed: Duration,
     /// True if a create may have made an ordered table of this name.
@@ -49,7 +49,7 @@ struct Table {
 
 /// The state of a strict table that acknowledged changes have promised. Refused ones leave it.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
-enum Due {
+enum ExpectedState {
     Unknown,
     #[default]
     Gone,
@@ -83,7 +83,7 @@ impl Tables {
 
 /// Returns true if a command has been refused, and so must have no effect.
 fn is_refused(outcome: &Outcome<()>) -> bool {
-    matches!(outcome, Err(Miss::Refused(_)))
+    matches!(outcome, Err(RequestError::Refused(_)))
         || outcome.as_ref().is_err_and(|it| it.text().starts_with("ERR"))
 }
 
@@ -94,11 +94,11 @@ impl Director {
             let first = if is_altered { "eventual" } else { level };
             let create = format!("TOMBOLO CREATE {name} CONSISTENCY {first} INDEX {number}");
             let alter = is_altered.then(|| format!("TOMBOLO ALTER {name} CONSISTENCY {level}"));
-            let node = self.cluster.any_member();
+            let node = self.cluster.any_node();
             for command in [create].into_iter().chain(alter) {
                 while let Err(miss) = client::ask(self.cluster, node, &command).await {
                     if now() > seconds(60) {
-                        fail(Promise::Serves, format!("{command}: {}", miss.text()));
+                        fail(Promise::MajorityServes, format!("{command}: {}", miss.text()));
                     }
                     sleep(Duration::from_millis(300)).await;
                 }
@@ -127,7 +127,7 @@ impl Director {
                 (None, 4..7) | (Some(_), 4..8) => self.drop(node, name, &mut table).await,
                 _ => self.create_ordered(node, name, &mut table).await,
             }
-            let is_promised = table.due != Due::Unknown && table.changed == now();
+            let is_promised = table.due != ExpectedState::Unknown && table.changed == now();
             self.tables.by_name.insert(name.to_owned(), table);
             if crash.is_some() && is_promised {
                 // No later change is to hide what the crash does to this one.
@@ -136,7 +136,7 @@ impl Director {
             }
         }
         if let Some(crash) = crash {
-            self.strike(crash, self.cluster.any_member()).await;
+            self.strike(crash, self.cluster.any_node()).await;
         }
         true
     }
@@ -144,7 +144,7 @@ impl Director {
     /// Cuts a node off, and creates one table on both sides. Each side picks a level. After the
     /// heal the leader changes, so that either side may get the say.
     async fn create_on_both_sides(&mut self) -> bool {
-        let one = self.cluster.any_member();
+        let one = self.cluster.any_node();
         let others = self.cluster.members().into_iter().filter(|it| it.name() != one.name());
         let Some(other) = chance::pick(others) else { return false };
         self.strike(Action::Isolate, one).await;
@@ -163,7 +163,7 @@ impl Director {
             self.drop(one_of([one, other]), &name, &mut table).await;
         }
         self.tables.by_name.insert(name, table);
-        self.mend_each().await;
+        self.repair_all().await;
         self.fail_over().await
     }
 
@@ -174,7 +174,7 @@ impl Director {
         };
         let mut table = self.tables.by_name.remove(&name).unwrap_or_default();
         if table.strict.is_none() {
-            see(Sight::CreateRepeated);
+            cover(Situation::CreateRepeated);
             self.create_strict(node, &name, &mut table).await;
         }
         self.tables.by_name.insert(name, table);
@@ -196,15 +196,15 @@ impl Director {
             self.tables.refused = Some((node, name.to_owned()));
         }
         if created.is_ok() {
-            see(Sight::StrictCreated);
+            cover(Situation::StrictCreated);
             let database = Database::new(number, name, true);
             database.has_namesake.set(table.has_namesake);
             self.cluster.databases.borrow_mut().push(database);
             table.strict = Some(database);
-            table.due = Due::There;
+            table.due = ExpectedState::There;
             table.changed = now();
         } else if !is_refused(&created) {
-            table.due = Due::Unknown;
+            table.due = ExpectedState::Unknown;
         }
     }
 
@@ -227,11 +227,11 @@ impl Director {
         let is_strict = self.is_strict_on(node, name).await;
         let altered = self.command(node, &format!("TOMBOLO ALTER {name} MAX_MEMORY {limit}")).await;
         if altered.is_ok() && is_strict {
-            see(Sight::StrictAltered);
-            table.due = Due::Limit(limit);
+            cover(Situation::StrictAltered);
+            table.due = ExpectedState::Limit(limit);
             table.changed = now();
         } else if !is_refused(&altered) {
-            table.due = Due::There;
+            table.due = ExpectedState::There;
         }
     }
 
@@ -256,10 +256,10 @@ impl Director {
             let is_gone = dropped.is_ok()
                 && (is_shown && table.strict.is_some()
                     || !table.has_namesake && (is_shown || !name.starts_with("db")));
-            table.due = if is_gone { Due::Gone } else { Due::Unknown };
+            table.due = if is_gone { ExpectedState::Gone } else { ExpectedState::Unknown };
             table.changed = now();
             table.strict = None;
-            is_gone.then(|| see(Sight::StrictDropped));
+            is_gone.then(|| cover(Situation::StrictDropped));
         }
     }
 
@@ -297,10 +297,12 @@ impl Director {
             // A late `SELECT 7` creates an ordered `db7`.
             let may_merge = table.has_namesake || name.starts_with("db");
             let holds = match table.due {
-                Due::Unknown => true,
-                Due::Gone => strict.is_none() && (may_merge || declaration.is_none()),
-                Due::There => strict.is_some(),
-                Due::Limit(limit) => strict.is_some_and(|it| it.contains(&limit.to_string())),
+                ExpectedState::Unknown => true,
+                ExpectedState::Gone => strict.is_none() && (may_merge || declaration.is_none()),
+                ExpectedState::There => strict.is_some(),
+                ExpectedState::Limit(limit) => {
+                    strict.is_some_and(|it| it.contains(&limit.to_string()))
+                }
             };
             if !holds {
                 let text = format!("{name} is {declaration:?}, and should be {:?}", table.due);
@@ -325,7 +327,7 @@ impl Director {
 
     /// Returns the keys and values before the backup, and after the restore.
     async fn try_restore(&self) -> Outcome<[String; 2]> {
-        let any = || self.cluster.any_member();
+        let any = || self.cluster.any_node();
         let mut client = Client::connect(self.cluster, any()).await?;
         client.ask(&format!("TOMBOLO CREATE archive CONSISTENCY strict INDEX {RESTORED}")).await?;
         client.select(RESTORED).await?;

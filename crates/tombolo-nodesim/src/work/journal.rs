@@ -1,11 +1,11 @@
 //! A list in a database that merges. It shows each request that was executed twice, or although it
 //! was refused.
 
-use super::ledger::{LONG, SCRIPT};
+use super::append_list::{LONG, SCRIPT};
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Holder};
-use crate::verdict::Promise;
+use crate::report::Promise;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_cli::client::Batch;
@@ -59,7 +59,7 @@ impl Journal {
                     let text = format!("the journal lacks {value}, which {holder} had");
                     database.broken(Promise::NothingLost, text);
                 }
-                (Err(Miss::Refused(why)), true) => {
+                (Err(RequestError::Refused(why)), true) => {
                     let text = format!("the journal has {value}, which got {why:?}");
                     database.broken(Promise::AtMostOnce, text);
                 }

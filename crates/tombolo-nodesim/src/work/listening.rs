@@ -3,8 +3,8 @@
 use super::next;
 use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::Cluster;
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -40,7 +40,7 @@ pub async fn observers(cluster: &'static Cluster) {
 
 /// Follows the members by the events of one node, which must agree with its status when that rests.
 async fn observe(cluster: &'static Cluster) -> Outcome<()> {
-    let mut listener = Client::connect(cluster, cluster.any_member()).await?;
+    let mut listener = Client::connect(cluster, cluster.any_node()).await?;
     let mut asker = listener.to(listener.node).await?;
     listener.ask("SUBSCRIBE __tombolo__:node").await?;
     let mut before = members(&mut asker).await?;
@@ -50,7 +50,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
         while let Some(message) = listener.pushed(ARRIVES_WITHIN / 2).await? {
             let (state, name) = text(&message.elements()[2]).split_once(' ').expect("two words");
             told.insert(name.to_owned(), state == "up");
-            see(Sight::NodeEventHeard);
+            cover(Situation::NodeEventReceived);
         }
         let after = members(&mut asker).await?;
         let has_run = stretch.is_some() && stretch == listener.process.stretch();
@@ -58,7 +58,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
             if has_run && state.0 != (told.get(name) == Some(&true)) {
                 let node = listener.node.name();
                 fail(
-                    Promise::Messages,
+                    Promise::NoMessageLost,
                     format!("{node} has {name} as {state:?}, and told {told:?}"),
                 );
             }
@@ -66,7 +66,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
         let is_gone = |name: &String| !before.contains_key(name) && !after.contains_key(name);
         if has_run && told.iter().any(|(name, is_up)| *is_up && is_gone(name)) {
             fail(
-                Promise::Messages,
+                Promise::NoMessageLost,
                 format!("{} has {after:?}, and told {told:?}", asker.node.name()),
             );
         }
@@ -85,27 +85,27 @@ async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> 
 
 /// Subscribes while the cluster is whole, and publishes numbers through whatever comes then.
 async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
-    let since = cluster.whole_since();
+    let since = cluster.healthy_since();
     if since.is_none() {
         return Ok(());
     }
     let channel = format!("news:{}", next());
-    let mut subscriber = Client::connect(cluster, cluster.any_member()).await?;
+    let mut subscriber = Client::connect(cluster, cluster.any_node()).await?;
     let mut publisher = subscriber.to_any_node().await?;
     subscriber.ask(&format!("SUBSCRIBE {channel}")).await?;
     // The confirmation does not wait for other sites, so a publisher there waits by itself.
     let deadline = now() + ARRIVES_WITHIN;
     while publisher.node.site() != subscriber.node.site()
-        && cluster.whole_since() == since
+        && cluster.healthy_since() == since
         && number(&publisher.ask(&format!("PUBSUB NUMSUB {channel}")).await?.elements()[1]) == 0
     {
-        if now() > deadline && cluster.whole_since() == since {
+        if now() > deadline && cluster.healthy_since() == since {
             let [near, far] = [subscriber.node.name(), publisher.node.name()];
-            fail(Promise::Messages, format!("{far} does not learn that {near} has {channel}"));
+            fail(Promise::NoMessageLost, format!("{far} does not learn that {near} has {channel}"));
         }
         sleep(Duration::from_millis(20)).await;
     }
-    if cluster.whole_since() != since {
+    if cluster.healthy_since() != since {
         return Ok(());
     }
     let mut published = 0;
@@ -120,14 +120,14 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let way = format!("{channel} from {} to {}", publisher.node.name(), subscriber.node.name());
     let mut due = 1;
     while due <= published {
-        let since = cluster.whole_since();
+        let since = cluster.healthy_since();
         let pushed = subscriber.pushed(ARRIVES_WITHIN).await;
-        match pushed.inspect_err(|_| see(Sight::SubscriberCutOff))? {
+        match pushed.inspect_err(|_| cover(Situation::SubscriberCutOff))? {
             Some(message) if number(&message.elements()[2]) == due => due += 1,
-            Some(other) => fail(Promise::Messages, format!("{way}: {other:?}, not {due}")),
+            Some(other) => fail(Promise::NoMessageLost, format!("{way}: {other:?}, not {due}")),
             None if publisher.process.has_ended() || subscriber.process.has_ended() => break,
-            None if since.is_some() && since == cluster.whole_since() => {
-                fail(Promise::Messages, format!("{way}: {due} does not come"));
+            None if since.is_some() && since == cluster.healthy_since() => {
+                fail(Promise::NoMessageLost, format!("{way}: {due} does not come"));
             }
             None => {}
         }
@@ -137,7 +137,7 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
 
 /// Caches a key, and changes it through any node. Once the cache's node shows that, it must tell.
 async fn cache(cluster: &'static Cluster) -> Outcome<()> {
-    let mut told = Client::connect(cluster, cluster.any_member()).await?;
+    let mut told = Client::connect(cluster, cluster.any_node()).await?;
     let mut reader = told.to(told.node).await?;
     let mut witness = told.to(told.node).await?;
     let mut writer = told.to_any_node().await?;
@@ -161,12 +161,12 @@ async fn cache(cluster: &'static Cluster) -> Outcome<()> {
     }
     let stretch = told.process.stretch();
     if told.pushed(ARRIVES_WITHIN).await?.is_some() {
-        see(Sight::Invalidated);
+        cover(Situation::Invalidated);
     } else if stretch.is_some() && stretch == told.process.stretch() {
         reader.ask("PING").await?;
         let node = told.node.name();
         let text = format!("{node} has changed {key} of database {database}, and tells no cache");
-        fail(Promise::Messages, text);
+        fail(Promise::NoMessageLost, text);
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 use super::{Database, next};
 use crate::client::{Client, Outcome, number};
 use crate::cluster::Cluster;
-use crate::story::{at, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{at, cover};
 use std::cell::RefCell;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -60,17 +60,19 @@ impl Lock {
 
     /// Checks a new holder, who asked at the moment `asked`.
     fn taken(&self, database: &Database, asked: u64, new: Holder) {
-        see(Sight::LockTaken);
+        cover(Situation::LockTaken);
         let mut holders = self.0.borrow_mut();
         for old in holders.iter() {
             if old.token == new.token || old.got < asked && old.token > new.token {
                 let tokens = format!("with the tokens {} and {}", old.token, new.token);
-                database
-                    .broken(Promise::OneHolder, format!("{}; {}; {tokens}", old.text, new.text));
+                database.broken(
+                    Promise::OneLockHolder,
+                    format!("{}; {}; {tokens}", old.text, new.text),
+                );
             }
             if now() < old.until.min(new.until) {
                 let text = format!("{}, and before its release {}", old.text, new.text);
-                database.broken(Promise::OneHolder, text);
+                database.broken(Promise::OneLockHolder, text);
             }
         }
         holders.push(new);

@@ -3,10 +3,10 @@
 //! A write must stay as long as a process that has shown it runs, or has saved it.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Holder};
-use crate::story::see;
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::cover;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_cli::client::Reply;
@@ -41,7 +41,7 @@ impl State {
 
 impl Merging {
     pub async fn step(&self, database: &Database, cluster: &Cluster, client: &mut Client) {
-        if cluster.whole_since().is_some_and(|since| since <= now()) && chance::percent(50) {
+        if cluster.healthy_since().is_some_and(|since| since <= now()) && chance::percent(50) {
             let _ = self.read_elsewhere(database, cluster, client).await;
             return;
         }
@@ -71,7 +71,7 @@ impl Merging {
             6..9 => {
                 let outcome = client.ask("INCR counter").await;
                 let mut state = self.0.borrow_mut();
-                state.tried += u64::from(!matches!(outcome, Err(Miss::Refused(_))));
+                state.tried += u64::from(!matches!(outcome, Err(RequestError::Refused(_))));
                 state.increments.extend(outcome.ok().map(|_| client.holder()));
             }
             9..11 => {
@@ -102,15 +102,15 @@ impl Merging {
         cluster: &Cluster,
         writer: &mut Client,
     ) -> Outcome<()> {
-        let since = cluster.whole_since();
+        let since = cluster.healthy_since();
         let mut reader = writer.to_any_node().await?;
         reader.select(&database.selector).await?;
         for _ in 0..3 {
             let value = next();
             writer.ask(&format!("SET fresh:{value} 1 EX 30")).await?;
             let found = number(&reader.ask(&format!("EXISTS fresh:{value}")).await?);
-            see(Sight::ReadElsewhere);
-            if found == 0 && cluster.whole_since() == since {
+            cover(Situation::ReadElsewhere);
+            if found == 0 && cluster.healthy_since() == since {
                 let [writer, reader] = [writer.node.name(), reader.node.name()];
                 let text = format!("{writer} said OK to fresh:{value}, and then {reader} lacks it");
                 database.broken(Promise::NothingLost, text);

@@ -1,8 +1,8 @@
 //! The clients. Each kind of work is its own oracle, and judges by replies alone.
 
-pub mod ancestors;
+mod append_list;
+pub mod extensions;
 mod journal;
-mod ledger;
 pub mod listening;
 pub mod lock;
 mod merging;
@@ -11,12 +11,12 @@ pub mod programs;
 mod queue;
 pub mod sites;
 
-use crate::client::{self, BOUND, Client, Miss, Outcome, field, text};
+use crate::client::{self, Client, Outcome, REPLY_TIMEOUT, RequestError, field, text};
 use crate::cluster::{Cluster, Node};
+use crate::report::Promise;
 use crate::story;
-use crate::verdict::Promise;
+use append_list::{AppendList, Reads};
 use journal::Journal;
-use ledger::{Ledger, Reads};
 use lock::Lock;
 use merging::Merging;
 use queue::Queue;
@@ -45,7 +45,7 @@ pub struct Database {
 
 #[expect(clippy::large_enum_variant, reason = "a run has few databases")]
 enum Content {
-    OneOrder { ledgers: [Ledger; 2], lock: Lock, queue: Queue },
+    OneOrder { append_lists: [AppendList; 2], lock: Lock, queue: Queue },
     Merging(Merging, Journal),
 }
 
@@ -73,7 +73,7 @@ impl Database {
         let id = next();
         let content = match one_order {
             Some(reads) => Content::OneOrder {
-                ledgers: [1, 2].map(|lists| Ledger::new(id, lists, reads)),
+                append_lists: [1, 2].map(|lists| AppendList::new(id, lists, reads)),
                 lock: Lock::default(),
                 queue: Queue::default(),
             },
@@ -110,17 +110,17 @@ impl Database {
     }
 
     pub fn is_strict(&self) -> bool {
-        let Content::OneOrder { ledgers, .. } = &self.content else { return false };
-        matches!(ledgers[0].reads, Reads::Linearizable)
+        let Content::OneOrder { append_lists, .. } = &self.content else { return false };
+        matches!(append_lists[0].reads, Reads::Linearizable)
     }
 
     async fn step(&self, cluster: &Cluster, client: &mut Client) {
         match &self.content {
             Content::Merging(_, journal) if percent(35) => journal.append(client).await,
             Content::Merging(merging, _) => merging.step(self, cluster, client).await,
-            Content::OneOrder { ledgers, lock, queue } => match chance::within(0..10) {
-                0..4 => ledgers[0].step(self, client).await,
-                4..6 => ledgers[1].step(self, client).await,
+            Content::OneOrder { append_lists, lock, queue } => match chance::within(0..10) {
+                0..4 => append_lists[0].step(self, client).await,
+                4..6 => append_lists[1].step(self, client).await,
                 6..8 => lock.step(self, cluster, client).await,
                 _ => queue.step(self, client).await,
             },
@@ -134,14 +134,14 @@ impl Database {
                 merging.check_end(self, cluster, client).await?;
                 journal.check_end(self, cluster, client).await
             }
-            Content::OneOrder { ledgers, queue, .. } => {
-                for ledger in ledgers {
-                    ledger.read_all(self, client).await?;
+            Content::OneOrder { append_lists, queue, .. } => {
+                for list in append_lists {
+                    list.read_all(self, client).await?;
                 }
                 // After clocks were set back, writes go on from the latest stamp, if that is at
                 // most a minute ahead (rule 9). A clock may have jumped in both directions.
                 let ahead = (2 * cluster.jumped.get()).min(Duration::from_secs(61));
-                let runs_from = match ledgers[0].reads {
+                let runs_from = match append_lists[0].reads {
                     Reads::Local(since) if !ahead.is_zero() => since + ahead,
                     _ => Duration::ZERO,
                 };
@@ -150,7 +150,7 @@ impl Database {
                 if self.is_strict()
                     && let Some(text) = lock::check_absolute_expiry(client).await?
                 {
-                    return Err(Miss::Refused(text));
+                    return Err(RequestError::Refused(text));
                 }
                 queue.check_end(self, client).await
             }
@@ -161,7 +161,8 @@ impl Database {
 /// Runs one client until the run is over. It changes its node and its database now and then.
 pub async fn client(cluster: &'static Cluster) {
     let asks_sentinels = cluster.plan.has_sentinels && percent(25);
-    let patience = one_of([BOUND, BOUND, Duration::from_secs(8), Duration::from_millis(300)]);
+    let reply_timeout =
+        one_of([REPLY_TIMEOUT, REPLY_TIMEOUT, Duration::from_secs(8), Duration::from_millis(300)]);
     let thinks = one_of([100, 600, 600, 1_500]);
     while !cluster.is_over.get() {
         sleep(chance::millis(20..200)).await;
@@ -171,7 +172,7 @@ pub async fn client(cluster: &'static Cluster) {
         }
         let Some(node) = node else { continue };
         let Ok(mut client) = Client::connect(cluster, node).await else { continue };
-        client.patience = patience;
+        client.reply_timeout = reply_timeout;
         for _ in 0..one_of([1, 1, 3]) {
             visit_a_database(cluster, &mut client, thinks).await;
         }
@@ -205,14 +206,16 @@ async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks
 /// node is then furthest behind, and the busy clients are all waiting or elsewhere.
 pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
     let database = cluster.live_databases()[0];
-    let Content::OneOrder { ledgers, .. } = &database.content else { unreachable!("it is strict") };
+    let Content::OneOrder { append_lists, .. } = &database.content else {
+        unreachable!("it is strict")
+    };
     while node.is_member.get() {
         if let Ok(mut client) = Client::connect(cluster, node).await
             && client.select(&database.selector).await.is_ok()
         {
             while client.is_open() {
-                cluster.mending.notified().await;
-                let _ = ledgers[0].read_length(database, &mut client).await;
+                cluster.repairing.notified().await;
+                let _ = append_lists[0].read_length(database, &mut client).await;
             }
         }
         sleep(Duration::from_secs(1)).await;

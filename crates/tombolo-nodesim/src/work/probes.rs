@@ -9,8 +9,8 @@
 
 use crate::client::{Client, MAX_WAIT, Outcome};
 use crate::cluster::{Cluster, Node};
+use crate::report::Promise;
 use crate::story::{at, fail};
-use crate::verdict::Promise;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -102,7 +102,7 @@ impl Probe {
             Some(client) => client,
             None => {
                 let mut client = Client::connect(self.cluster, self.node).await?;
-                client.patience = PROBE_TIMEOUT;
+                client.reply_timeout = PROBE_TIMEOUT;
                 client.select(&self.table).await?;
                 client
             }

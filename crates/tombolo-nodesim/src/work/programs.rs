@@ -6,8 +6,8 @@
 use super::next;
 use crate::client::{Client, Outcome, number, text};
 use crate::cluster::Cluster;
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -34,7 +34,7 @@ const ENDS: [(&str, &str); 2] = [("DEL ?", "del"), ("PEXPIRE ? 500", "expire exp
 /// One run of a program.
 struct Run {
     cluster: &'static Cluster,
-    whole_since: Duration,
+    healthy_since: Duration,
     /// The number of the strict or of the ordered database.
     database: u8,
     key: String,
@@ -43,45 +43,48 @@ struct Run {
 /// Has one program after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster) {
     // A jump of the clocks ends keys and tickets early.
-    let is_judged = !cluster.plan.has_clock_jumps();
+    let is_checked = !cluster.plan.has_clock_jumps();
     // Notifications change the writes of all clients, so most runs stay without them.
     let notifies = percent(40);
     while !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
-        let Some(whole_since) = cluster.whole_since() else { continue };
-        let is_whole = is_judged && whole_since <= now();
+        let Some(healthy_since) = cluster.healthy_since() else { continue };
+        let is_whole = is_checked && healthy_since <= now();
         let run = Run {
             cluster,
-            whole_since: if is_whole { whole_since } else { Duration::MAX },
+            healthy_since: if is_whole { healthy_since } else { Duration::MAX },
             database: one_of([1, 2]),
             key: format!("program:{}", next()),
         };
         let _ = match chance::within(0..5) {
             0 | 1 if notifies => run.listen().await,
-            0 | 2 => run.wait_in_line().await,
+            0 | 2 => run.check_waiter_order().await,
             3 => run.add_floats().await,
-            _ => run.send_again(is_judged).await,
+            _ => run.send_again(is_checked).await,
         };
     }
 }
 
 impl Run {
     async fn client(&self) -> Outcome<Client> {
-        let mut client = Client::connect(self.cluster, self.cluster.any_member()).await?;
+        let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         client.select(self.database).await.map(|()| client)
     }
 
     fn is_undisturbed(&self) -> bool {
-        self.cluster.whole_since() == Some(self.whole_since)
+        self.cluster.healthy_since() == Some(self.healthy_since)
     }
 
     /// Ends the run if the cluster has been whole all the time, and the two differ.
-    fn expect(&self, found: &str, expected: &str, sight: Sight) {
+    fn expect(&self, found: &str, expected: &str, situation: Situation) {
         if self.is_undisturbed() && found != expected {
             let Run { key, database, .. } = self;
-            fail(Promise::AsRedis, format!("{key} of {database} has {found:?}, not {expected:?}"));
+            fail(
+                Promise::MatchesRedis,
+                format!("{key} of {database} has {found:?}, not {expected:?}"),
+            );
         }
-        self.is_undisturbed().then(|| see(sight));
+        self.is_undisturbed().then(|| cover(situation));
     }
 
     /// Writes a key through several nodes, lets it end, and begins it anew.
@@ -106,12 +109,12 @@ impl Run {
         while let Some(message) = subscriber.pushed(2 * SETTLES).await? {
             found.push(text(&message.elements()[2]).to_owned());
         }
-        self.expect(&found.join(" "), &expected.join(" "), Sight::EventsJudged);
+        self.expect(&found.join(" "), &expected.join(" "), Situation::EventsChecked);
         Ok(())
     }
 
     /// Blocks workers on several nodes, one after the other, and gives them their jobs at once.
-    async fn wait_in_line(&self) -> Outcome<()> {
+    async fn check_waiter_order(&self) -> Outcome<()> {
         let mut workers = Vec::new();
         for _ in 0..3 {
             let mut worker = self.client().await?;
@@ -128,7 +131,7 @@ impl Run {
         // Ballast can keep the push from a node for over 0.5 s. Its waiters then lose their turn.
         let has_all = found.len() == 3 && "abc".chars().all(|job| found.contains(job));
         if !(self.cluster.plan.has_ballast && has_all) {
-            self.expect(&found, "abc", Sight::LineJudged);
+            self.expect(&found, "abc", Situation::WaiterOrderChecked);
         }
         Ok(())
     }
@@ -141,14 +144,14 @@ impl Run {
             let reply = self.client().await?.ask(&format!("ZINCRBY {} {by} a", self.key)).await?;
             sum += by;
             let found: f64 = text(&reply).parse().expect("a score is a number");
-            self.expect(&found.to_string(), &sum.to_string(), Sight::SumJudged);
+            self.expect(&found.to_string(), &sum.to_string(), Situation::FloatSumChecked);
         }
         self.client().await?.ask(&format!("DEL {}", self.key)).await.map(drop)
     }
 
     /// Sends a message again and again through any node. A strict stream takes it once, whatever
     /// fails meanwhile.
-    async fn send_again(&self, is_judged: bool) -> Outcome<()> {
+    async fn send_again(&self, is_checked: bool) -> Outcome<()> {
         let add = format!("XADD {} IDMP producer message * a 1", self.key);
         // A stream remembers a message for 100 s.
         let began = now();
@@ -158,7 +161,7 @@ impl Run {
         }
         let mut client = self.client().await?;
         let length = number(&client.ask(&format!("XLEN {}", self.key)).await?);
-        let is_promised = is_judged && self.database == 1 || self.is_undisturbed();
+        let is_promised = is_checked && self.database == 1 || self.is_undisturbed();
         if is_promised && length > 1 && now() - began < Duration::from_secs(90) {
             fail(Promise::AtMostOnce, format!("{} has one message {length} times", self.key));
         }

@@ -1,9 +1,9 @@
 //! A queue of jobs, whose workers block.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
-use crate::story::{at, see};
-use crate::verdict::{Promise, Sight};
+use crate::client::{Client, Outcome, RequestError, number};
+use crate::report::{Promise, Situation};
+use crate::story::{at, cover};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,25 +32,25 @@ impl Queue {
             let job = next();
             match client.ask(&format!("RPUSH {key} {job}")).await {
                 Ok(_) => _ = self.acknowledged.borrow_mut().insert(job),
-                Err(Miss::Refused(_)) => _ = self.refused.borrow_mut().insert(job),
-                Err(Miss::Uncertain(_)) => {}
+                Err(RequestError::Refused(_)) => _ = self.refused.borrow_mut().insert(job),
+                Err(RequestError::Uncertain(_)) => {}
             }
             return;
         }
         let asked = next();
         // A pop that the client gives up would excuse a lost job.
-        let blocks = (client.patience / 3).as_secs_f64().min(1.0);
+        let blocks = (client.reply_timeout / 3).as_secs_f64().min(1.0);
         match client.ask(&format!("BLPOP {key} {blocks}")).await {
             Ok(reply) => {
                 let Some(job) = reply.elements().last().map(number) else { return };
-                (job > asked).then(|| see(Sight::WaiterWoken));
+                (job > asked).then(|| cover(Situation::WaiterWoken));
                 let text = format!("{} gave it at {}", client.node.name(), at(now()));
                 if let Some(before) = self.delivered.borrow_mut().insert(job, text.clone()) {
                     database.broken(Promise::JobsOnce, format!("job {job}: {before}, and {text}"));
                 }
             }
-            Err(Miss::Refused(_)) => {}
-            Err(Miss::Uncertain(_)) => self.uncertain.update(|count| count + 1),
+            Err(RequestError::Refused(_)) => {}
+            Err(RequestError::Uncertain(_)) => self.uncertain.update(|count| count + 1),
         }
     }
 

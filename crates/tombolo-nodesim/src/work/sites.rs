@@ -1,9 +1,9 @@
 //! The clients of one site, which share a zonal database with those of the others.
 
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Node};
+use crate::report::Promise;
 use crate::story::{at, fail};
-use crate::verdict::Promise;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -23,27 +23,27 @@ const LIMITERS: [&str; 2] = [
 
 /// Returns the scripts of the other clients in a run with sites. They may be rare.
 pub fn scripts() -> [&'static str; 2] {
-    [super::lock::SCRIPT, super::ledger::SCRIPT]
+    [super::lock::SCRIPT, super::append_list::SCRIPT]
 }
 
 /// The promises that hold for a site, the weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Weather {
+pub enum SiteCondition {
     /// A node of the site itself has a fault.
-    Harmed,
+    LocalFault,
     /// The table is altered, or ordered. Requests take long, but none fails.
     Altered,
     /// Other sites have faults, or come back. No request takes a second.
-    Stormy,
+    RemoteFault,
     /// Nothing happens anywhere. Every request takes less than the way to another site and back.
-    Calm,
+    NoFault,
 }
 
 pub struct Site {
     pub name: &'static str,
     pub nodes: Vec<&'static Node>,
     /// Each change of the weather, with its time.
-    weather: RefCell<Vec<(Duration, Weather)>>,
+    condition: RefCell<Vec<(Duration, SiteCondition)>>,
     /// The increments of the common counter that were answered: the time of the request, and the
     /// reply.
     pub counted: RefCell<Vec<(Duration, u64)>>,
@@ -54,20 +54,20 @@ pub struct Site {
 impl Site {
     pub fn new(cluster: &Cluster, name: &'static str) -> &'static Site {
         let nodes = cluster.members().into_iter().filter(|node| node.site() == name).collect();
-        let weather = RefCell::new(vec![(now(), Weather::Stormy)]);
+        let condition = RefCell::new(vec![(now(), SiteCondition::RemoteFault)]);
         let counted = RefCell::default();
-        Box::leak(Box::new(Site { name, nodes, weather, counted, uncertain: Cell::new(0) }))
+        Box::leak(Box::new(Site { name, nodes, condition, counted, uncertain: Cell::new(0) }))
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.weather.borrow_mut().push((now(), weather));
+    pub fn set_condition(&self, condition: SiteCondition) {
+        self.condition.borrow_mut().push((now(), condition));
     }
 
     /// Returns the worst weather since a time.
-    fn weather_since(&self, time: Duration) -> Weather {
-        let all = self.weather.borrow();
+    fn condition_since(&self, time: Duration) -> SiteCondition {
+        let all = self.condition.borrow();
         let first = all.partition_point(|(since, _)| *since < time).saturating_sub(1);
-        all[first..].iter().map(|(_, weather)| *weather).min().expect("there is weather")
+        all[first..].iter().map(|(_, condition)| *condition).min().expect("there is weather")
     }
 
     async fn connect(&self, cluster: &'static Cluster) -> Outcome<Client> {
@@ -81,7 +81,7 @@ impl Site {
         while !cluster.is_over.get() {
             let began = now();
             if let Err(miss) = self.visit(cluster, round_trip).await
-                && self.weather_since(began) > Weather::Harmed
+                && self.condition_since(began) > SiteCondition::LocalFault
             {
                 fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, miss.text()));
             }
@@ -105,13 +105,17 @@ impl Site {
                     writer.last_of(limit).await.map(|_| None)?
                 }
             };
-            let weather = self.weather_since(began);
+            let condition = self.condition_since(began);
             let node = writer.node.name();
-            if let Some((_, text)) = complaint.filter(|(least, _)| weather >= *least) {
+            if let Some((_, text)) = complaint.filter(|(least, _)| condition >= *least) {
                 fail(Promise::SiteOrder, format!("since {}, {node} {text}", at(began)));
             }
-            let limit = if weather == Weather::Calm { round_trip } else { Duration::from_secs(1) };
-            if weather >= Weather::Stormy && now() - began >= limit {
+            let limit = if condition == SiteCondition::NoFault {
+                round_trip
+            } else {
+                Duration::from_secs(1)
+            };
+            if condition >= SiteCondition::RemoteFault && now() - began >= limit {
                 fail(Promise::LocalSpeed, format!("{node} has taken {:?}", now() - began));
             }
             sleep(chance::millis(0..150)).await;
@@ -119,38 +123,45 @@ impl Site {
         Ok(())
     }
 
-    async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+    async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<WrongResult> {
         let began = now();
         let count = writer.ask("INCR common").await.inspect_err(|miss| {
-            self.uncertain.update(|all| all + u64::from(matches!(miss, Miss::Uncertain(_))));
+            self.uncertain
+                .update(|all| all + u64::from(matches!(miss, RequestError::Uncertain(_))));
         });
         let count = number(&count?);
         self.counted.borrow_mut().push((began, count));
         // The leader has the difference after a cut before the others.
         let shown = reader.ask("GET common").await?;
         let text = || format!("counts {count}, and {} shows {shown:?}", reader.node.name());
-        Ok((shown == Reply::Bulk(None) || number(&shown) < count).then(|| (Weather::Calm, text())))
+        Ok((shown == Reply::Bulk(None) || number(&shown) < count)
+            .then(|| (SiteCondition::NoFault, text())))
     }
 
     /// Changes a key that only this site writes, under WATCH.
-    async fn watch(&self, client: &mut Client) -> Outcome<Complaint> {
+    async fn watch(&self, client: &mut Client) -> Outcome<WrongResult> {
         let key = format!("watched:{}", self.name);
         client.ask(&format!("WATCH {key}")).await?;
         let mut batch = Batch::of(["MULTI"]);
         batch.push(["INCR", &key]);
         batch.push(["EXEC"]);
         let is_aborted = client.last_of(batch).await?.elements().is_empty();
-        Ok(is_aborted.then(|| (Weather::Stormy, "aborts EXEC for another key".to_owned())))
+        Ok(is_aborted
+            .then(|| (SiteCondition::RemoteFault, "aborts EXEC for another key".to_owned())))
     }
 
-    async fn write_and_read(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+    async fn write_and_read(
+        &self,
+        writer: &mut Client,
+        reader: &mut Client,
+    ) -> Outcome<WrongResult> {
         let value = chance::any().to_string();
         writer.ask(&format!("SET own:{} {value}", self.name)).await?;
         let shown = reader.ask(&format!("GET own:{}", self.name)).await?;
         let text = format!("has set {value}, and {} shows {shown:?}", reader.node.name());
-        Ok((shown != Reply::Bulk(Some(value))).then_some((Weather::Stormy, text)))
+        Ok((shown != Reply::Bulk(Some(value))).then_some((SiteCondition::RemoteFault, text)))
     }
 }
 
 /// A wrong result, with the worst weather in which it counts.
-type Complaint = Option<(Weather, String)>;
+type WrongResult = Option<(SiteCondition, String)>;

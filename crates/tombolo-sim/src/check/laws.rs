@@ -1,10 +1,10 @@
 //! Tests of each [`Law`] on pairs and triples of the values that the user gave.
 
-use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, Written};
+use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, TestSibling};
 use tombolo_store::Resolution;
 
 /// The user's conflict function, wrapped so that a panic returns `None`.
-type Function<'a> = &'a dyn Fn(&[u8], &[Written]) -> Option<Resolution>;
+type Function<'a> = &'a dyn Fn(&[u8], &[TestSibling]) -> Option<Resolution>;
 
 /// The key that the conflict function is called with. Any key works, because the laws must hold for
 /// all keys.
@@ -21,9 +21,9 @@ pub(super) fn check(
     settings: &CheckSettings,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
-    let values: Vec<Written> = (1..)
+    let values: Vec<TestSibling> = (1..)
         .zip(&settings.values)
-        .map(|(stamp, value)| Written { value: value.clone(), stamp, outcome: false })
+        .map(|(stamp, value)| TestSibling { value: value.clone(), stamp, outcome: false })
         .collect();
     for a in &values {
         // Each value has a stamp of its own. So different stamps mean different values.
@@ -41,15 +41,15 @@ pub(super) fn check(
     bounded(function, &values)
 }
 
-fn ask(function: Function<'_>, siblings: &[Written]) -> Result<Resolution, LawBroken> {
+fn ask(function: Function<'_>, siblings: &[TestSibling]) -> Result<Resolution, LawBroken> {
     let verdict = function(KEY, siblings);
     verdict.ok_or_else(|| broken(Law::Total, format!("it panicked at {}", shown(siblings))))
 }
 
 fn pair(
     function: Function<'_>,
-    a: &Written,
-    b: &Written,
+    a: &TestSibling,
+    b: &TestSibling,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
     let both = [a.clone(), b.clone()];
@@ -61,7 +61,7 @@ fn pair(
     }
     // Try the same values with their stamps swapped.
     let exchanged =
-        [Written { stamp: b.stamp, ..a.clone() }, Written { stamp: a.stamp, ..b.clone() }];
+        [TestSibling { stamp: b.stamp, ..a.clone() }, TestSibling { stamp: a.stamp, ..b.clone() }];
     let turned = ask(function, &exchanged)?;
     if verdict != turned {
         let text = format!("{} gave {verdict:?}, in the other order {turned:?}", shown(&both));
@@ -72,9 +72,9 @@ fn pair(
     for with in [a, b] {
         settles(function, value.clone(), a.stamp.max(b.stamp) + 1, with)?;
     }
-    let outcome = Written { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
+    let outcome = TestSibling { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
     // Two leaders may resolve one conflict, and their outcomes meet later.
-    let twice = [outcome.clone(), Written { stamp: outcome.stamp + 1, ..outcome.clone() }];
+    let twice = [outcome.clone(), TestSibling { stamp: outcome.stamp + 1, ..outcome.clone() }];
     let verdict = ask(function, &twice)?;
     if matches!(&verdict, Resolution::Value(value) if *value != outcome.value) {
         let text = format!("an outcome with itself, {}, gave {verdict:?}", shown(&twice));
@@ -88,14 +88,14 @@ fn settles(
     function: Function<'_>,
     value: Vec<u8>,
     stamp: u64,
-    with: &Written,
+    with: &TestSibling,
 ) -> Result<(), LawBroken> {
-    let mut outcome = Written { value, stamp, outcome: true };
+    let mut outcome = TestSibling { value, stamp, outcome: true };
     for _ in 0..TIMES {
         match ask(function, &[with.clone(), outcome.clone()])? {
             // Each outcome is a new write, which meets the same value again.
             Resolution::Value(value) if value != outcome.value => {
-                outcome = Written { value, stamp: outcome.stamp + 1, outcome: true };
+                outcome = TestSibling { value, stamp: outcome.stamp + 1, outcome: true };
             }
             _ => return Ok(()),
         }
@@ -106,7 +106,7 @@ fn settles(
 
 fn triple(
     function: Function<'_>,
-    [a, b, c]: [&Written; 3],
+    [a, b, c]: [&TestSibling; 3],
     settings: &CheckSettings,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
@@ -138,16 +138,16 @@ fn triple(
 /// Resolves two values. The outcome gets the time of the later one.
 fn combined(
     function: Function<'_>,
-    a: &Written,
-    b: &Written,
-) -> Result<Option<Written>, LawBroken> {
+    a: &TestSibling,
+    b: &TestSibling,
+) -> Result<Option<TestSibling>, LawBroken> {
     let verdict = ask(function, &[a.clone(), b.clone()])?;
     let Resolution::Value(value) = verdict else { return Ok(None) };
-    Ok(Some(Written { value, stamp: a.stamp.max(b.stamp), outcome: true }))
+    Ok(Some(TestSibling { value, stamp: a.stamp.max(b.stamp), outcome: true }))
 }
 
 /// Tests that an outcome stops growing when it is repeatedly resolved with all values.
-fn bounded(function: Function<'_>, values: &[Written]) -> Result<(), LawBroken> {
+fn bounded(function: Function<'_>, values: &[TestSibling]) -> Result<(), LawBroken> {
     let Some(first) = values.first() else { return Ok(()) };
     let mut outcome = first.clone();
     let mut after = Vec::new();
@@ -157,7 +157,7 @@ fn bounded(function: Function<'_>, values: &[Written]) -> Result<(), LawBroken> 
         for with in values {
             let stamp = outcome.stamp + 1;
             if let Resolution::Value(value) = ask(function, &[with.clone(), outcome.clone()])? {
-                outcome = Written { value, stamp, outcome: true };
+                outcome = TestSibling { value, stamp, outcome: true };
             }
         }
         after.push(outcome.value.len());
@@ -182,11 +182,11 @@ fn broken(law: Law, text: String) -> LawBroken {
     LawBroken { law, seed: None, text }
 }
 
-fn shown(siblings: &[Written]) -> String {
+fn shown(siblings: &[TestSibling]) -> String {
     let texts: Vec<String> = siblings.iter().map(|one| format!("{:?}", text_of(one))).collect();
     texts.join(" and ")
 }
 
-fn text_of(sibling: &Written) -> String {
+fn text_of(sibling: &TestSibling) -> String {
     String::from_utf8_lossy(&sibling.value).into_owned()
 }

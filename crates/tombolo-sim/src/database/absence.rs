@@ -1,9 +1,9 @@
 //! Long absences. That of a node without clients must change nothing, however long it lasts.
 
-use crate::clients::{Form, Work};
+use crate::clients::{ClientBatch, SendMode};
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::model::Content;
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 
@@ -14,7 +14,7 @@ impl World {
     /// Gives the keys of a whole cluster an expiry, and cuts off or stops one node for longer than
     /// that. Notes what the others hold before its return.
     pub(crate) fn idle_absence(&mut self) -> Checked {
-        self.sight(Sight::IdleAbsence);
+        self.cover(Situation::IdleAbsence);
         self.rounds(20)?;
         let mut busy = self.alive();
         let idle = busy.swap_remove(self.rng.below(busy.len()));
@@ -100,7 +100,7 @@ impl World {
         let commands = vec![line.split(' ').map(str::to_string).collect()];
         self.send_work(
             process,
-            Work { form: Form::Pipeline, commands, watch: None, proposed: None },
+            ClientBatch { form: SendMode::Pipeline, commands, watch: None, proposed: None },
         );
         self.settle_step()
     }

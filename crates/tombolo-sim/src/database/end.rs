@@ -10,7 +10,7 @@ use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
 /// Lower bound of the memory that the upkeep counts for a leftover, in bytes.
-const LEFTOVER: usize = 400;
+const MIN_GARBAGE_BYTES: usize = 400;
 
 impl World {
     /// Checks that all nodes show the same, that the merge rules allow it, and that nothing else is
@@ -23,7 +23,7 @@ impl World {
         let Some(one) = alive.first() else { return Ok(()) };
         self.filter.apply(self.check_kept_alive(*one))?;
         if self.config.streams {
-            return self.check_streams_at_end(&alive).and_then(|()| self.check_leftovers());
+            return self.check_streams_at_end(&alive).and_then(|()| self.check_garbage());
         }
         let first = self.shown_at(*one, time).content;
         self.filter.apply(self.check_idle_absence(*one, &first, time))?;
@@ -41,12 +41,12 @@ impl World {
             let text = format!("a writer of {key} lacked an earlier write");
             return Err(self.broken(0, Invariant::LeaderOrdersWrites, text));
         }
-        self.check_leftovers()
+        self.check_garbage()
     }
 
     /// Tests if every write can become stable, which upkeep waits for. It cannot while a member is
     /// down, or if it follows one that was lost with its process.
-    fn is_upkeep_due(&self) -> bool {
+    fn is_gc_due(&self) -> bool {
         let alive = self.alive();
         let mut is_covered = true;
         self.procs[alive[0]].look(self.database(), |t| {
@@ -107,14 +107,14 @@ impl World {
 
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
     /// the others must fit the memory for leftovers.
-    pub(crate) fn check_leftovers(&self) -> Checked {
+    pub(crate) fn check_garbage(&self) -> Checked {
         // The last processes may all have been superseded, by twins that have crashed since.
         let Some(process) = self.alive().first().copied() else { return Ok(()) };
         // The only process that is left may never have heard of the database.
         if self.procs[process].look(self.database(), |_| ()).is_none() {
             return Ok(());
         }
-        let is_due = self.is_upkeep_due();
+        let is_due = self.is_gc_due();
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
         let streams = self.streams_at(process, time).keys;
@@ -163,12 +163,12 @@ impl World {
             });
         });
         // Each node lets the leftovers of its own writes wait.
-        let may_wait = self.config.waiting_bytes / LEFTOVER * self.config.nodes;
+        let may_wait = self.config.waiting_bytes / MIN_GARBAGE_BYTES * self.config.nodes;
         if left.len() <= if is_due { 0 } else { may_wait } {
-            return if is_due { self.check_folded(process) } else { Ok(()) };
+            return if is_due { self.check_compacted(process) } else { Ok(()) };
         }
         let text = format!("{left:?} is left beside {shown:?}");
-        Err(self.broken(process, Invariant::NothingHiddenIsLeft, text))
+        Err(self.broken(process, Invariant::NoGarbageLeft, text))
     }
 }
 

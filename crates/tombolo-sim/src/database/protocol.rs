@@ -1,7 +1,7 @@
 //! The commands of clients as calls of the shipping executor, and its answers as replies.
 
 use super::executor::{self, needs_leader};
-use crate::clients::{Form, Work};
+use crate::clients::{ClientBatch, SendMode};
 use crate::model::{Command, Reply, encode};
 use tombolo_data::Order;
 
@@ -24,11 +24,11 @@ pub(super) fn replies(answer: &[u8]) -> Vec<Reply> {
     executor::replies(answer, Reply::parse)
 }
 
-impl Work {
+impl ClientBatch {
     /// Encodes the work as the argument of [`executor::serve`].
     pub(super) fn call(&self) -> Vec<u8> {
-        if self.form != Form::Script {
-            return call(&self.commands, self.form != Form::Pipeline);
+        if self.form != SendMode::Script {
+            return call(&self.commands, self.form != SendMode::Pipeline);
         }
         let head = ["EVAL", SCRIPT, "0"].map(str::to_string).into_iter();
         call(&[head.chain(self.commands.iter().map(|words| words.join(" "))).collect()], false)
@@ -38,14 +38,14 @@ impl Work {
     pub(super) fn replies(&self, answer: &[u8]) -> Vec<Reply> {
         let all = replies(self.proposed.as_ref().map_or(answer, |(_, answer)| answer));
         match &all[..] {
-            [Reply::Array(of_script)] if self.form == Form::Script => of_script.clone(),
+            [Reply::Array(of_script)] if self.form == SendMode::Script => of_script.clone(),
             _ => all,
         }
     }
 
     /// Returns the node that must execute the commands, according to their rows.
     pub(super) fn order(&self) -> Order {
-        let is_local = self.form == Form::Pipeline && !self.commands.iter().any(needs_leader);
+        let is_local = self.form == SendMode::Pipeline && !self.commands.iter().any(needs_leader);
         if is_local { Order::Table } else { Order::Leader }
     }
 }

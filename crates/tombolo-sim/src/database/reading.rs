@@ -2,8 +2,8 @@
 
 use super::executor::serve;
 use super::protocol::{call, replies};
-use crate::clients::Shown;
-use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
+use crate::clients::Visible;
+use crate::model::{Applied, Command, Content, Item, Member, Observer, Reply, Type};
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
@@ -24,8 +24,8 @@ impl World {
     }
 
     /// Reads the whole content at `time`.
-    pub(super) fn shown_at(&self, process: usize, time: u64) -> Shown {
-        let mut shown = Shown { time, content: Content::default() };
+    pub(super) fn shown_at(&self, process: usize, time: u64) -> Visible {
+        let mut shown = Visible { time, content: Content::default() };
         let read = |line: String| {
             let command = line.split(' ').map(str::to_string).collect();
             self.read(process, time, &[command]).remove(0)
@@ -44,16 +44,16 @@ impl World {
     }
 
     /// Returns a process's knowledge of each transaction.
-    pub(super) fn knowledge(&self, process: usize) -> Vec<Known> {
+    pub(super) fn knowledge(&self, process: usize) -> Vec<Applied> {
         let me = &self.procs[process];
         let seen = me.look(self.database(), |t| t.seen()).unwrap_or_default();
         let truth = me.truth.get(&self.database());
         let has = |dot: &Dot| seen.covers(*dot) || truth.is_some_and(|it| it.applied.contains(dot));
         let holds = |dot: &Dot| has(dot) || truth.is_some_and(|it| it.live.contains_key(dot));
         let known = |dots: &Vec<Dot>| match dots.iter().all(has) {
-            true => Known::Wholly,
-            false if dots.iter().any(holds) => Known::Partly,
-            false => Known::No,
+            true => Applied::Fully,
+            false if dots.iter().any(holds) => Applied::Partly,
+            false => Applied::No,
         };
         self.clients.writes.iter().map(known).collect()
     }
@@ -62,7 +62,7 @@ impl World {
         Observer {
             knows: self.knowledge(process),
             unrestored: self.unrestored(process),
-            half_folded: self.half_folded(process),
+            half_compacted: self.half_compacted(process),
             synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
             time,
             latest: self.clients.latest.max(time),

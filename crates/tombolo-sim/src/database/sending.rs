@@ -1,12 +1,12 @@
 //! The steps of the database's clients, and the work that the library does for them.
 
+use super::commits::AttemptResult;
 use super::executor::{self, serve};
-use super::judging::Ending;
 use super::neighbour::displace;
-use crate::clients::{Form, Watch, Work};
+use crate::clients::{ClientBatch, SendMode, Watch};
+use crate::coverage::Situation;
 use crate::oracle::Cause;
 use crate::process::Process;
-use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::world::World;
 use std::convert::Infallible;
@@ -15,7 +15,7 @@ use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
 
 /// Largest number of steps that an upkeep may need before it has no more to do.
-const UPKEEP_STEPS: usize = 10_000;
+const MAX_GC_STEPS: usize = 10_000;
 
 impl World {
     /// Takes the step of a random client of `process`.
@@ -25,14 +25,14 @@ impl World {
         }
         let is_watching = self.clients.watching.contains_key(&process);
         let form = match self.rng.below(40) {
-            0..12 if is_watching => Form::Exec,
+            0..12 if is_watching => SendMode::Exec,
             0..3 => {
                 let key = self.clients.workload.any_key(&mut self.rng);
                 return self.watch_key(process, key);
             }
-            12..15 => Form::Exec,
-            15 => Form::Script,
-            16..20 => Form::Proposal,
+            12..15 => SendMode::Exec,
+            15 => SendMode::Script,
+            16..20 => SendMode::Proposal,
             20 if self.config.short_of_memory => return self.some_pressure(process),
             // Only sums of processes that have ended are folded.
             21 if self.config.crashes
@@ -41,17 +41,17 @@ impl World {
             {
                 return self.replace(process);
             }
-            _ => Form::Pipeline,
+            _ => SendMode::Pipeline,
         };
         let count = match form {
-            Form::Pipeline if self.rng.chance(80) => 1,
+            SendMode::Pipeline if self.rng.chance(80) => 1,
             _ => 1 + self.rng.below(4),
         };
         let now = self.local(process).0;
-        let is_validated = matches!(form, Form::Script | Form::Proposal);
+        let is_validated = matches!(form, SendMode::Script | SendMode::Proposal);
         let draw = |_| self.clients.workload.command(&mut self.rng, now, is_validated);
         let commands = (0..count).map(draw).collect();
-        self.send_work(process, Work { form, commands, watch: None, proposed: None });
+        self.send_work(process, ClientBatch { form, commands, watch: None, proposed: None });
     }
 
     /// Sends `WATCH` as a client of `process`. The next `EXEC` on that process is this client's.
@@ -67,36 +67,38 @@ impl World {
     }
 
     /// Executes a client's commands on its own node if that may write, or else asks the leader.
-    pub(crate) fn send_work(&mut self, process: usize, mut work: Work) {
+    pub(crate) fn send_work(&mut self, process: usize, mut work: ClientBatch) {
         let table = self.database();
         self.trace.say(self.now, &[self.procs[process].slot], || {
             format!("has a client with {:?} {:?}", work.form, work.commands)
         });
         let Some(condition) = self.end_watch(process, &mut work) else {
             let before = self.before_commit(process, None);
-            return self.judge_work(process, &work, before, Ending::Changed, Vec::new());
+            return self.check_attempt(process, &work, before, AttemptResult::Changed, Vec::new());
         };
         let tables = self.procs[process].node.tables();
         let pressure = tables.pressure.get();
         let may_write = tables.write(table, |writer| writer.may_write(work.order()).is_ok());
-        let is_short = matches!(work.form, Form::Pipeline | Form::Exec) && work.watch.is_none();
+        let is_short =
+            matches!(work.form, SendMode::Pipeline | SendMode::Exec) && work.watch.is_none();
         if is_short && may_write.is_some_and(|(may_write, _)| may_write) {
             return self.transact(process, &work);
         }
         let mut argument = work.call();
-        let call = if work.form == Form::Proposal {
+        let call = if work.form == SendMode::Proposal {
             self.propose(process, &mut work, &mut argument)
         } else {
             let procedure = executor::procedure();
-            let is_long = work.form == Form::Script || self.rng.chance(10) && !work.scans();
+            let is_long = work.form == SendMode::Script || self.rng.chance(10) && !work.scans();
             Call { procedure, is_long, condition, argument: &argument, ..Call::default() }
         };
         self.ask(process, table, &Call { pressure, ..call }, |asked| asked.work = Some(work));
     }
 
     /// Returns the condition of a client's commands. `None` if a watched key has changed already.
-    fn end_watch(&mut self, process: usize, work: &mut Work) -> Option<Reads> {
-        let watching = (work.form == Form::Exec).then(|| self.clients.watching.remove(&process));
+    fn end_watch(&mut self, process: usize, work: &mut ClientBatch) -> Option<Reads> {
+        let watching =
+            (work.form == SendMode::Exec).then(|| self.clients.watching.remove(&process));
         let Some((watched, watch)) = watching.flatten() else { return Some(Reads::default()) };
         work.watch = Some(watch);
         let now = self.local(process);
@@ -109,7 +111,7 @@ impl World {
     }
 
     /// Executes commands on the client's own node, under the table's lock.
-    fn transact(&mut self, process: usize, work: &Work) {
+    fn transact(&mut self, process: usize, work: &ClientBatch) {
         let before = self.before_commit(process, None);
         let done = self.with_writer(process, self.database(), (Cause::Client, None), |writer| {
             let mut answer = None;
@@ -118,25 +120,26 @@ impl World {
                 is_restarted = answer.replace(serve(transaction, &work.call())).is_some();
                 Ok::<_, Infallible>(())
             });
-            let mut sights = std::mem::take(&mut writer.table.store_mut().sights);
-            sights.extend(is_restarted.then_some(Sight::DirectRestart));
-            (answer.unwrap_or_default(), committed.map(|((), last)| last), sights)
+            let mut situations = std::mem::take(&mut writer.table.store_mut().situations);
+            situations.extend(is_restarted.then_some(Situation::DirectRestart));
+            (answer.unwrap_or_default(), committed.map(|((), last)| last), situations)
         });
-        let ((answer, committed, sights), packets) = done.expect("the process has the database");
-        sights.into_iter().for_each(|sight| self.sight(sight));
+        let ((answer, committed, situations), packets) =
+            done.expect("the process has the database");
+        situations.into_iter().for_each(|situation| self.cover(situation));
         let ending = match committed {
-            Ok(last) => Ending::Executed { answer: &answer, has_written: last.is_some() },
-            Err(Refusal::MemoryFull) => Ending::Full,
+            Ok(last) => AttemptResult::Executed { answer: &answer, has_written: last.is_some() },
+            Err(Refusal::MemoryFull) => AttemptResult::Full,
             Err(refusal) => panic!("a write that may run under the lock is refused: {refusal:?}"),
         };
-        self.judge_work(process, work, before, ending, packets);
+        self.check_attempt(process, work, before, ending, packets);
     }
 
     /// Runs commands as a program's transaction. `argument` has them, and gets the writes instead.
     fn propose<'a>(
         &mut self,
         process: usize,
-        work: &mut Work,
+        work: &mut ClientBatch,
         argument: &'a mut Vec<u8>,
     ) -> Call<'a> {
         self.local(process);
@@ -169,7 +172,7 @@ impl World {
 
     /// Carries out [`Effect::Evict`](tombolo_core::Effect::Evict).
     pub(crate) fn evict_for_sync(&mut self, process: usize, bytes: usize) {
-        self.sight(Sight::EvictionForSync);
+        self.cover(Situation::EvictionForSync);
         // The chunk may have removed records, so the memory need not be quite full any more.
         let tables = self.procs[process].node.tables();
         let before = self.procs[process].used_before_frame;
@@ -198,9 +201,10 @@ impl World {
     fn evict(&mut self, process: usize, evict: impl FnOnce(&mut SimWriter<'_>)) {
         let before = self.before_commit(process, None);
         let done = self.with_writer(process, self.database(), (Cause::Client, None), evict);
-        let work = Work { form: Form::Exec, commands: Vec::new(), watch: None, proposed: None };
+        let work =
+            ClientBatch { form: SendMode::Exec, commands: Vec::new(), watch: None, proposed: None };
         let packets = done.map(|((), packets)| packets).unwrap_or_default();
-        self.judge_work(process, &work, before, Ending::Nothing, packets);
+        self.check_attempt(process, &work, before, AttemptResult::Nothing, packets);
     }
 
     /// Returns those writes of a process's upkeep that may not have waited for another node: for
@@ -231,7 +235,7 @@ impl World {
     }
 
     /// Does up to `steps` steps of the database's upkeep, as the engine does.
-    pub(crate) fn keep_up_database(&mut self, process: usize, steps: usize) {
+    pub(crate) fn collect_database_garbage(&mut self, process: usize, steps: usize) {
         let table = self.database();
         if !self.procs[process].writable.contains(&table) {
             return;
@@ -242,16 +246,17 @@ impl World {
             self.procs[process].looked.get_or_insert(now);
         }
         for step in 0..steps {
-            assert!(step < UPKEEP_STEPS, "the upkeep never ends");
-            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
+            assert!(step < MAX_GC_STEPS, "the upkeep never ends");
+            let done = self
+                .with_writer(process, table, (Cause::GarbageCollection, None), |it| it.upkeep());
             let (upkeep, packets) = done.expect("the process has the database");
-            packets.iter().for_each(|_| self.sight(Sight::Cleaned));
-            packets.iter().for_each(|dots| self.note_folds(process, dots));
+            packets.iter().for_each(|_| self.cover(Situation::GarbageCollected));
+            packets.iter().for_each(|dots| self.note_compactions(process, dots));
             let early = self.unawaited(process, packets.concat());
             if !early.is_empty() {
                 self.note_freed_early(process, &early);
             }
-            upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
+            upkeep.conflicts.iter().for_each(|_| self.cover(Situation::TypeLost));
             if let Err(violation) = self.check_losers(process, &packets.concat()) {
                 self.found.get_or_insert(violation);
             }
@@ -267,7 +272,7 @@ impl World {
     }
 }
 
-impl Work {
+impl ClientBatch {
     /// Tests if a command reads the list of all keys, which no commit validates.
     fn scans(&self) -> bool {
         self.commands.iter().any(|command| command.len() == 1)

@@ -1,7 +1,7 @@
 //! The steps of a schedule with streams. Single faults seldom give two leaders, or a leader that
 //! lacks a part of a stream, so some steps play a whole episode.
 
-use crate::clients::{Form, Work};
+use crate::clients::{ClientBatch, SendMode};
 use crate::violation::Checked;
 use crate::world::World;
 
@@ -30,17 +30,17 @@ impl World {
             return Ok(());
         }
         let form = match self.rng.below(40) {
-            0..4 => Form::Exec,
-            4 => Form::Script,
-            5..9 => Form::Proposal,
-            _ => Form::Pipeline,
+            0..4 => SendMode::Exec,
+            4 => SendMode::Script,
+            5..9 => SendMode::Proposal,
+            _ => SendMode::Pipeline,
         };
         let now = self.local(process).0;
         let seen = self.streams_at(process, now);
         let count = [1, 1, 2, 3][self.rng.below(4)];
         let draw = |_| self.clients.of_streams.command(&mut self.rng, now, &seen);
         let commands = (0..count).map(draw).collect();
-        self.send_work(process, Work { form, commands, watch: None, proposed: None });
+        self.send_work(process, ClientBatch { form, commands, watch: None, proposed: None });
         self.settle_step()
     }
 

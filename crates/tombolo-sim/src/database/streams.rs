@@ -1,14 +1,14 @@
 //! The checks of a database whose keys are streams.
 
+use super::commits::AttemptResult;
 use super::executor::serve;
-use super::judging::Ending;
 use super::protocol::{call, replies};
-use crate::clients::Work;
+use crate::clients::ClientBatch;
+use crate::coverage::Situation;
 use crate::model::{
-    Command, Event, Id, Liberty, Reply, Stream, Streams, Witness, Writing, ids_read,
+    Command, Deviations, Event, Id, Reply, Stream, StreamCommit, StreamObserver, Streams, ids_read,
 };
-use crate::oracle::Log;
-use crate::sight::Sight;
+use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};
@@ -62,9 +62,9 @@ impl World {
         self.procs[process].look(self.database(), |t| t.is_catching_up()) == Some(true)
     }
 
-    fn witness(&self, process: usize) -> Witness {
+    fn witness(&self, process: usize) -> StreamObserver {
         let log = self.oracle.logs.get(&self.database());
-        Witness {
+        StreamObserver {
             knows: self.knowledge(process),
             has_holes: self.is_catching_up(process),
             latest: self.clients.latest,
@@ -73,15 +73,15 @@ impl World {
     }
 
     /// Checks and records an attempt to execute `work`, which has made the writes `dots`.
-    pub(super) fn judge_on_streams(
+    pub(super) fn check_stream_attempt(
         &mut self,
         process: usize,
-        work: &Work,
+        work: &ClientBatch,
         before: &StreamsBefore,
-        ending: Ending<'_>,
+        ending: AttemptResult<'_>,
         dots: &[Dot],
     ) -> Checked {
-        let Ending::Executed { answer, .. } = ending else { return Ok(()) };
+        let AttemptResult::Executed { answer, .. } = ending else { return Ok(()) };
         let found = work.replies(answer);
         let time = work.proposed.as_ref().map_or(before.time, |(time, _)| *time);
         let after = self.time_of_next(process);
@@ -104,8 +104,14 @@ impl World {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
                 let in_ids = !self.config.calm || self.was_zonal();
-                let liberty =
-                    Liberty { in_ids, is_tagged, in_deliveries, in_claims, in_groups, has_holes };
+                let liberty = Deviations {
+                    in_ids,
+                    is_tagged,
+                    in_deliveries,
+                    in_claims,
+                    in_groups,
+                    has_holes,
+                };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
@@ -139,11 +145,11 @@ impl World {
             return Ok(());
         }
         let has_holes = had_holes || witness.has_holes;
-        self.record_on_streams(process, time, Witness { has_holes, ..witness }, &model, dots)
+        self.record_on_streams(process, time, StreamObserver { has_holes, ..witness }, &model, dots)
     }
 
     fn was_zonal(&self) -> bool {
-        self.oracle.logs.get(&self.database()).is_some_and(Log::was_zonal)
+        self.oracle.logs.get(&self.database()).is_some_and(WriteLog::was_zonal)
     }
 
     pub(super) fn is_one_redis(&self) -> bool {
@@ -154,7 +160,7 @@ impl World {
         &mut self,
         process: usize,
         time: u64,
-        Witness { knows, has_holes, latest, .. }: Witness,
+        StreamObserver { knows, has_holes, latest, .. }: StreamObserver,
         model: &Streams,
         dots: &[Dot],
     ) -> Checked {
@@ -167,7 +173,7 @@ impl World {
             op.value.is_none() && Subject::of(&op.key).stream_part() == Some(StreamPart::Run)
         });
         let folds = drops_run && model.events.iter().all(|(_, event)| *event != Event::Delete);
-        let writing = Writing {
+        let writing = StreamCommit {
             process,
             site,
             time,
@@ -178,9 +184,11 @@ impl World {
         };
         self.clients.writes.push(dots.to_vec());
         let recorded = self.clients.stream_history.record(writing, model, latest);
-        for (is_seen, sight) in [(folds, Sight::RunsFolded), (has_holes, Sight::StreamWithHoles)] {
+        for (is_seen, situation) in
+            [(folds, Situation::RunsCompacted), (has_holes, Situation::StreamWithHoles)]
+        {
             if is_seen {
-                self.sight(sight);
+                self.cover(situation);
             }
         }
         recorded.map_err(|(rule, text)| self.broken(process, rule, text))
@@ -248,7 +256,7 @@ impl World {
                     return Err(self.broken(process, Invariant::DeliveryOrder, text));
                 }
                 if ids.first().is_some_and(|first| *first < group.last) {
-                    self.sight(Sight::DeliveredLate);
+                    self.cover(Situation::DeliveredLate);
                 }
                 let drained =
                     self.clients.stream_history.check_drained(&witness, key, stream, name, &ids);

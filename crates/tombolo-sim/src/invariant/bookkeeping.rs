@@ -15,7 +15,7 @@ use tombolo_core::{Dot, DotSet, Entry, Incarnation, LeaseId, fingerprint_of};
 pub(super) fn check(view: &View<'_>) -> Checked {
     let found = view.process.look(view.table, |table| compare(view, table));
     match found.flatten() {
-        Some(text) => Err(view.violation(Invariant::Bookkeeping, text)),
+        Some(text) => Err(view.violation(Invariant::CountersMatchStore, text)),
         None => integrity(view),
     }
 }
@@ -95,11 +95,11 @@ fn integrity(view: &View<'_>) -> Checked {
         });
         if written.is_none() {
             let text = format!("{key:?} holds {entry:?}, which nobody wrote");
-            return Err(view.violation(Invariant::Bookkeeping, text));
+            return Err(view.violation(Invariant::CountersMatchStore, text));
         }
         if view.log.is_always_lww() && view.entries[..at].iter().any(|(other, _)| other == key) {
             let text = format!("{key:?} holds more than one event");
-            return Err(view.violation(Invariant::Bookkeeping, text));
+            return Err(view.violation(Invariant::CountersMatchStore, text));
         }
     }
     Ok(())

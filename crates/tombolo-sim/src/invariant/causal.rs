@@ -15,7 +15,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
                 "the write {:?} of {:?} has a lower stamp than {:?}, which the writer has seen",
                 op.dot, op.key, other.dot
             );
-            return Err(view.violation(Invariant::CausalStamps, text));
+            return Err(view.violation(Invariant::CausalTimestamps, text));
         }
     }
     Ok(())

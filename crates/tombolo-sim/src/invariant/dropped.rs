@@ -30,7 +30,7 @@ pub(super) fn check_end(world: &World) -> Checked {
         if Some(&known) != expected.as_ref() {
             let text = format!("n{} knows of {known:?}, another node of {expected:?}", me.slot);
             return Err(Violation {
-                invariant: Invariant::DroppedForGood,
+                invariant: Invariant::DroppedStaysDropped,
                 slots: vec![me.slot],
                 text,
             });
@@ -44,5 +44,5 @@ pub(super) fn check_end(world: &World) -> Checked {
 
 fn violation(slot: usize, id: TableId) -> Violation {
     let text = format!("n{slot} has {id:?}, which was dropped");
-    Violation { invariant: Invariant::DroppedForGood, slots: vec![slot], text }
+    Violation { invariant: Invariant::DroppedStaysDropped, slots: vec![slot], text }
 }

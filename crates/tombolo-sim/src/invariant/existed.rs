@@ -3,9 +3,9 @@
 //! Nodes that wrote side by side may have no newest snapshot. Then the cluster has the transactions
 //! of all snapshots, merged as after a split.
 
-use super::{Checked, View, loss, whole};
+use super::{Checked, View, loss, transactions};
 use crate::blackout::Blackout;
-use crate::disk::Moment;
+use crate::disk::TableState;
 use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Incarnation, VersionVector};
@@ -23,7 +23,12 @@ pub(super) fn check(world: &World) -> Checked {
     Ok(())
 }
 
-fn check_view(world: &World, view: &View<'_>, blackout: &Blackout, moments: &[Moment]) -> Checked {
+fn check_view(
+    world: &World,
+    view: &View<'_>,
+    blackout: &Blackout,
+    moments: &[TableState],
+) -> Checked {
     let is_old = |origin: Incarnation| world.by_incarnation[&origin] < blackout.first;
     let seen: VersionVector = view.seen.iter().filter(|(origin, _)| is_old(*origin)).collect();
     let saved: VersionVector = moments.iter().flat_map(|moment| moment.seen.iter()).collect();
@@ -43,7 +48,7 @@ fn check_view(world: &World, view: &View<'_>, blackout: &Blackout, moments: &[Mo
         // The nodes themselves write after the restart: outcomes, and the upkeep of collections.
         let is_replaced = loss::beaters(view, op)
             .any(|by| !is_old(by.dot.origin) || view.log.lost.covers(by.dot));
-        if whole::is_gone(world, view, op) && !is_replaced {
+        if transactions::is_gone(world, view, op) && !is_replaced {
             return Err(view.violation(EXISTED, format!("{op:?} of the newest snapshot is gone")));
         }
     }

@@ -11,5 +11,6 @@ pub(super) fn check(view: &View<'_>) -> Checked {
     if truth.is_some_and(|truth| truth.synced || truth.opened_alone) {
         return Ok(());
     }
-    Err(view.violation(Invariant::FreshProcessesWait, "wrote before its first sync".to_string()))
+    Err(view
+        .violation(Invariant::NoWriteBeforeInitialSync, "wrote before its first sync".to_string()))
 }

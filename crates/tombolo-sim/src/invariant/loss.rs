@@ -23,7 +23,7 @@ use tombolo_core::Dot;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     for op in view.log.iter().filter(|op| op.value.is_some() && view.has(op.dot)) {
-        let over = world.oracle.may_be_over(op.expires) || is_banished(world, view, op);
+        let over = world.oracle.may_be_over(op.expires) || is_removed_with_owner(world, view, op);
         if !over && !view.is_live(op.dot) && !is_accounted_for(world, view, op) {
             let text = format!("{:?} of {:?} was taken in and is gone", op.dot, op.key);
             return Err(view.violation(Invariant::NoLoss, text));
@@ -50,7 +50,7 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
             return true;
         }
         for by in beaters(view, op) {
-            let ended = is_banished(world, view, by) || deletes_count && is_delete(by);
+            let ended = is_removed_with_owner(world, view, by) || deletes_count && is_delete(by);
             if ended || view.knows(by.dot) {
                 return true;
             }
@@ -80,7 +80,7 @@ pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item 
     replacers.chain(newer.filter(|other| log.may_beat(op.mark.epoch, other.mark.epoch)))
 }
 
-pub(super) fn is_banished(world: &World, view: &View<'_>, op: &Op) -> bool {
+pub(super) fn is_removed_with_owner(world: &World, view: &View<'_>, op: &Op) -> bool {
     view.log.ever_hid() && world.may_have_ended(op)
 }
 

@@ -4,46 +4,46 @@
 //! once, after all faults were repaired and the cluster has settled.
 
 mod acks;
-pub(crate) mod apart;
-mod begin;
+pub(crate) mod blocked_merge;
 mod bookkeeping;
+mod bootstrap;
 mod causal;
+mod conflict_log;
 mod convergence;
-mod dead_for_ever;
 mod dropped;
 mod existed;
 mod fresh;
 mod hide;
-mod ledger;
+mod idle_tables;
 mod loss;
-mod members;
+mod membership;
 mod memory;
 mod newest_wins;
 mod once;
 mod overtaken;
 mod paused;
-mod removed_ahead;
+mod pending_removals;
 mod resolved;
-mod rest;
-pub(crate) mod room;
 mod same_view;
 mod small_keys;
+mod stays_removed;
 mod stores;
 mod survival;
+pub(crate) mod sync_memory;
 mod tombstones;
+mod transactions;
 mod watch;
-mod whole;
 mod zombie;
 
-pub use begin::{check_begin, check_open, check_site_restart};
+pub use bootstrap::{check_begin, check_open, check_site_restart};
 pub use hide::is_hidden;
-pub(crate) use rest::check_rest;
+pub(crate) use idle_tables::check_idle_tick;
+pub(crate) use transactions::check_lost;
 pub use watch::{check_watcher, shown_by};
-pub(crate) use whole::check_lost;
 
-use crate::oracle::{Log, Op};
+use crate::coverage::Situation;
+use crate::oracle::{Op, WriteLog};
 use crate::process::Process;
-use crate::sight::Sight;
 use crate::summary::Summary;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
@@ -56,7 +56,7 @@ pub struct View<'a> {
     /// The table under check.
     pub table: TableId,
     /// All writes and deletes of the table so far.
-    pub log: &'a Log,
+    pub log: &'a WriteLog,
     /// All entries in the store.
     pub entries: Vec<(Box<[u8]>, Entry)>,
     /// `seen` of the process.
@@ -65,7 +65,7 @@ pub struct View<'a> {
 
 impl<'a> View<'a> {
     /// Reads the present state of a table.
-    pub fn of(world: &'a World, process: usize, table: TableId, log: &'a Log) -> View<'a> {
+    pub fn of(world: &'a World, process: usize, table: TableId, log: &'a WriteLog) -> View<'a> {
         let process = &world.procs[process];
         let mut entries = Vec::new();
         let seen = process.look(table, |t| {
@@ -112,7 +112,7 @@ pub fn check(world: &mut World) -> Checked {
         world.filter.apply(dropped::check(world, process))?;
         for table in world.procs[process].node.tables().ids() {
             if world.config.calm {
-                whole::note_waits(world, process, table);
+                transactions::note_waits(world, process, table);
             }
             world.filter.apply(world.check_gateway(process, table))?;
             check_records(world, process, table)?;
@@ -133,37 +133,38 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     }
     me.checked.insert(table, summary);
     // A table without any write has no log yet.
-    let empty = Log::default();
+    let empty = WriteLog::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = View::of(world, process, table, log);
     world.filter.apply(bookkeeping::check(&view))?;
     world.filter.apply(zombie::check(&view))?;
-    world.filter.apply(removed_ahead::check(&view))?;
+    world.filter.apply(pending_removals::check(&view))?;
     world.filter.apply(hide::check(&view))?;
     // Count the hidden records only further below, because `view` borrows the world until
     // then.
     let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
     world.filter.apply(paused::check(&view))?;
     world.filter.apply(loss::check(world, &view))?;
-    world.filter.apply(whole::check(world, &view))?;
+    world.filter.apply(transactions::check(world, &view))?;
     let exemptions = small_keys::check(world, &view)?;
     // An older write of a forgotten member may win over a delete (rule 7).
     if !world.config.forgetting {
         world.filter.apply(newest_wins::check(world, &view))?;
     }
-    let lives = dead_for_ever::check(world, &view)?;
+    let lives = stays_removed::check(world, &view)?;
     let banished = hide::banished(&view, &lives);
     if banished {
-        world.sight(Sight::Banished);
+        world.cover(Situation::RemovedWithOwner);
     }
     if hidden > 0 {
-        world.sight(Sight::Hidden);
+        world.cover(Situation::RecordHidden);
     }
-    let of_store = world.procs[process].look(table, |t| std::mem::take(&mut t.store_mut().sights));
-    of_store.into_iter().flatten().for_each(|sight| world.sight(sight));
+    let of_store =
+        world.procs[process].look(table, |t| std::mem::take(&mut t.store_mut().situations));
+    of_store.into_iter().flatten().for_each(|situation| world.cover(situation));
     // Record the new state last, because the checks above compare with the state at the
     // previous check.
-    dead_for_ever::remember(world, process, table, lives);
+    stays_removed::remember(world, process, table, lives);
     if let Some(log) = world.oracle.logs.get_mut(&table) {
         log.exemptions.add(exemptions);
     }
@@ -172,7 +173,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
 
 /// Checks a write when it is made.
 pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Checked {
-    let empty = Log::default();
+    let empty = WriteLog::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = View::of(world, process, table, log);
     world.filter.apply(fresh::check(&view))?;
@@ -184,30 +185,30 @@ pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Ch
 
 /// Checks the invariants that hold only after everything has settled.
 pub fn check_end(world: &World) -> Checked {
-    world.filter.apply(members::check(world))?;
+    world.filter.apply(membership::check(world))?;
     world.filter.apply(dropped::check_end(world))?;
     world.filter.apply(convergence::check(world))?;
-    world.filter.apply(whole::check_end(world))?;
+    world.filter.apply(transactions::check_end(world))?;
     world.filter.apply(existed::check(world))?;
     world.filter.apply(stores::check(world))?;
     world.filter.apply(same_view::check(world))?;
     world.filter.apply(survival::check(world))?;
     world.filter.apply(hide::check_end(world))?;
-    world.filter.apply(ledger::check(world))?;
+    world.filter.apply(conflict_log::check(world))?;
     world.filter.apply(watch::check_end(world))?;
     world.filter.apply(tombstones::check(world))?;
-    world.filter.apply(world.check_answered())
+    world.filter.apply(world.check_replied())
 }
 
 /// Tests if the cluster has settled, so that more waiting cannot change the result of a check.
 pub fn is_settled(world: &World) -> bool {
-    members::check(world).is_ok()
+    membership::check(world).is_ok()
         && dropped::check_end(world).is_ok()
         && convergence::check(world).is_ok()
-        && whole::check_end(world).is_ok()
+        && transactions::check_end(world).is_ok()
         && tombstones::check(world).is_ok()
         && hide::check_end(world).is_ok()
         && same_view::check(world).is_ok()
-        && world.check_answered().is_ok()
+        && world.check_replied().is_ok()
         && watch::is_settled(world)
 }

@@ -38,7 +38,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
                 "{:?} of {key:?} is live, but {:?} is newer and was seen",
                 entry.dot, op.dot
             );
-            return Err(view.violation(Invariant::NewestEventWins, text));
+            return Err(view.violation(Invariant::NewestVersionWins, text));
         }
     }
     Ok(())

@@ -14,7 +14,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.mark.outcome);
     if is_outcome(op) && !keeps_a_write && replaced.all(|op| op.mark.outcome) {
         let text = format!("{:?} takes the place of outcomes alone: {:?}", op.dot, op.replaces);
-        return Err(view.violation(Invariant::OutcomesAreFinal, text));
+        return Err(view.violation(Invariant::ResolutionsAreFinal, text));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Rule 9: a node deletes a renewal by itself only if a client has deleted its value.
 
 use super::{Checked, View};
-use crate::oracle::{Cause, Log, Op};
+use crate::oracle::{Cause, Op, WriteLog};
 use crate::violation::Invariant;
 use tombolo_core::{Dot, Stamp};
 use tombolo_data::Subject;
@@ -12,14 +12,15 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     }
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
-    let by_clients = deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::Upkeep));
+    let by_clients =
+        deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::GarbageCollection));
     let deleted: Vec<(Stamp, Dot)> =
         by_clients.flat_map(|op| &op.replaces).filter_map(|dot| written(log, *dot)).collect();
     let is_deleted = |renewal: Dot| written(log, renewal).is_some_and(|it| deleted.contains(&it));
     match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
         Some(renewal) => {
             let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
-            Err(view.violation(Invariant::OvertakenRenewals, text))
+            Err(view.violation(Invariant::TtlUpdateDeleteHasCause, text))
         }
         None => Ok(()),
     }
@@ -27,7 +28,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 
 /// Returns the stamp and the dot of the write that made the value of an event. A renewal is
 /// followed back to the newest visible value that it replaced.
-fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
+fn written(log: &WriteLog, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
     // A sum renews its last increment, and not a reset beside that.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));

@@ -23,5 +23,5 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         return Ok(());
     }
     let text = format!("{:?} is paused, held {before:?} and holds {now:?}", view.table);
-    Err(view.violation(Invariant::PausedTableIsStill, text))
+    Err(view.violation(Invariant::PausedTableUnchanged, text))
 }

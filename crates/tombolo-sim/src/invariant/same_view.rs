@@ -2,21 +2,21 @@
 //! key has the same visible value on every node.
 
 use super::{Checked, Violation};
-use crate::judge::shown;
+use crate::policies::shown;
 use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::TableId;
 
 /// The visible value of each key that has one.
-type Shown<'a> = BTreeMap<&'a [u8], Vec<u8>>;
+type Visible<'a> = BTreeMap<&'a [u8], Vec<u8>>;
 
 pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
     for (table, log) in &world.oracle.logs {
         // Check every key that was ever written, to catch a deleted key that is still visible.
         let keys: Vec<&[u8]> = log.keys().collect();
-        let mut first: Option<(usize, Shown<'_>)> = None;
+        let mut first: Option<(usize, Visible<'_>)> = None;
         for process in &alive {
             let found = shown_by(world, *process, *table, &keys);
             match &first {
@@ -36,7 +36,7 @@ pub(super) fn check(world: &World) -> Checked {
     Ok(())
 }
 
-fn shown_by<'a>(world: &World, process: usize, table: TableId, keys: &[&'a [u8]]) -> Shown<'a> {
+fn shown_by<'a>(world: &World, process: usize, table: TableId, keys: &[&'a [u8]]) -> Visible<'a> {
     let tables = world.procs[process].node.tables();
     let (Some(declared), now) = (tables.declared(table), tables.wall()) else {
         return BTreeMap::new();

@@ -16,7 +16,7 @@
 //! - The TTL record of a key that only loses records. A sync removes that after the elements.
 
 use super::View;
-use crate::oracle::{Exemptions, Log, Op};
+use crate::oracle::{Exemptions, Op, WriteLog};
 use crate::store::Exchange;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -67,7 +67,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Result<Exemptions, Violat
 /// Returns a write that a step has shown, and one of the same transaction and key that it has not.
 fn find_torn<'l>(
     world: &World,
-    log: &'l Log,
+    log: &'l WriteLog,
     [before, after]: [&BTreeSet<Dot>; 2],
     large_keys: &BTreeSet<Box<[u8]>>,
 ) -> Option<[&'l Op; 2]> {
@@ -87,7 +87,7 @@ fn find_torn<'l>(
 }
 
 /// Returns the keys that are not small in a store with these `live` dots.
-fn large_keys(world: &World, log: &Log, live: &BTreeSet<Dot>) -> Vec<Box<[u8]>> {
+fn large_keys(world: &World, log: &WriteLog, live: &BTreeSet<Dot>) -> Vec<Box<[u8]>> {
     let mut large = Vec::new();
     let mut sizes: BTreeMap<&[u8], (usize, usize)> = BTreeMap::new();
     for op in live.iter().filter_map(|dot| log.find(*dot)) {
@@ -123,7 +123,7 @@ fn incomplete_transactions(view: &View<'_>) -> BTreeSet<Dot> {
 
 /// Returns the writes that the transaction of `op` has made to the key of `op`, unless they are
 /// exempt. A reclaim is left out, because each node decides for itself whether to follow it.
-fn writes_to_key<'l>(log: &'l Log, op: &'l Op) -> impl Iterator<Item = &'l Op> {
+fn writes_to_key<'l>(log: &'l WriteLog, op: &'l Op) -> impl Iterator<Item = &'l Op> {
     let key = Subject::of(&op.key).key;
     let first = first_of_transaction(log, op.dot);
     let is_exempt =
@@ -134,7 +134,7 @@ fn writes_to_key<'l>(log: &'l Log, op: &'l Op) -> impl Iterator<Item = &'l Op> {
     all.filter(move |op| Subject::of(&op.key).key == key && !op.is_reclaim())
 }
 
-fn first_of_transaction(log: &Log, mut dot: Dot) -> Dot {
+fn first_of_transaction(log: &WriteLog, mut dot: Dot) -> Dot {
     while log.find(Dot { seq: dot.seq - 1, ..dot }).is_some_and(|op| !op.ends_transaction) {
         dot.seq -= 1;
     }
@@ -142,16 +142,16 @@ fn first_of_transaction(log: &Log, mut dot: Dot) -> Dot {
 }
 
 /// Returns the write that has replaced the value `dot`, if nothing else can have removed it.
-fn sole_end<'l>(world: &World, log: &'l Log, dot: Dot) -> Option<&'l Op> {
+fn sole_end<'l>(world: &World, log: &'l WriteLog, dot: Dot) -> Option<&'l Op> {
     let [by] = log.replacers(dot) else { return None };
     log.find(*by).filter(|_| !may_have_expired(world, log, dot))
 }
 
 /// Tests if the value `dot` was replaced, or may have expired, on any process.
-fn may_have_ended(world: &World, log: &Log, dot: Dot) -> bool {
+fn may_have_ended(world: &World, log: &WriteLog, dot: Dot) -> bool {
     !log.replacers(dot).is_empty() || may_have_expired(world, log, dot)
 }
 
-fn may_have_expired(world: &World, log: &Log, dot: Dot) -> bool {
+fn may_have_expired(world: &World, log: &WriteLog, dot: Dot) -> bool {
     log.was_reclaimed(dot) || log.find(dot).is_some_and(|op| world.oracle.may_be_over(op.expires))
 }

@@ -7,7 +7,7 @@
 //! walked.
 
 use super::{Checked, Violation};
-use crate::judge::shown;
+use crate::policies::shown;
 use crate::tables::SimTable;
 use crate::violation::Invariant;
 use crate::watcher::Watcher;

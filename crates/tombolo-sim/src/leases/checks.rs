@@ -261,7 +261,7 @@ impl World {
         let log = &self.oracle.logs[&self.lease_table()];
         let op = |dot: Dot| log.find(dot).expect("every entry was written");
         !self.oracle.may_be_over(op(record).expires)
-            && log.replacers(record).iter().all(|by| op(*by).cause == Cause::Upkeep)
+            && log.replacers(record).iter().all(|by| op(*by).cause == Cause::GarbageCollection)
     }
 
     /// Returns true if readers of `process` see a record, alone or as a sibling.

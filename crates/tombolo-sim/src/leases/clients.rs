@@ -4,9 +4,9 @@
 //! process, and tries the others if that process refuses, as a connection pool does. So during a
 //! partition, a lease is usually renewed on one side only.
 
+use crate::coverage::Situation;
 use crate::oracle::Cause;
-use crate::sight::Sight;
-use crate::tables::WantedWrite;
+use crate::tables::PlannedWrite;
 use crate::world::World;
 use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, LeaseId, TableId};
@@ -134,7 +134,7 @@ impl World {
             Some(_) => self.lease_clients.last_lease = self.grant_and_write(process, TERMS[0]),
         }
         if self.lease_clients.last_lease.is_some() && self.alive().len() < self.config.nodes {
-            self.sight(Sight::LeaseBesideDeadNode);
+            self.cover(Situation::LeaseBesideDeadNode);
         }
         false
     }
@@ -156,7 +156,7 @@ impl World {
 
     /// Writes a key that other clients write too, or a key that nobody will overwrite.
     fn write_with_lease(&mut self, process: usize, lease: LeaseId) {
-        let WantedWrite { mut key, value, expires, .. } = self.wanted(process);
+        let PlannedWrite { mut key, value, expires, .. } = self.wanted(process);
         if value.is_some() && self.rng.chance(60) {
             key = [b'z', self.counts.ops as u8].into();
         }
@@ -202,7 +202,8 @@ impl World {
         }
         for step in 0..steps {
             assert!(step < 10_000, "the garbage collection of leases never ends");
-            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
+            let done = self
+                .with_writer(process, table, (Cause::GarbageCollection, None), |it| it.upkeep());
             if !done.is_some_and(|(upkeep, _)| upkeep.has_more) {
                 return;
             }

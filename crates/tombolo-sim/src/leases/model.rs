@@ -4,8 +4,8 @@
 //! is live. A lease consists of a *grant*, which is written once, a *term*, which each renewal
 //! writes again, and the *records* that its client has written with it.
 
+use crate::coverage::Situation;
 use crate::oracle::{Cause, Op};
-use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -139,7 +139,9 @@ impl LeaseModel {
         if let Some((_, lease)) = revoked.filter(|_| op.value.is_none()) {
             lease.revocations.push(op.dot);
         }
-        if op.cause == Cause::Upkeep || op.cause != Cause::Client && is_grant_or_term(&op.key) {
+        if op.cause == Cause::GarbageCollection
+            || op.cause != Cause::Client && is_grant_or_term(&op.key)
+        {
             self.unchecked.push(op.clone());
         }
     }
@@ -215,7 +217,7 @@ impl World {
             }
             let copy = lease.copies.entry(process).or_default();
             if copy.had_grant && !copy.stored.has_grant && stored.has_grant {
-                self.counts.sights.count(Sight::LeaseRestored);
+                self.counts.situations.count(Situation::LeaseRestored);
             }
             if !stored.has_grant {
                 let removed = copy.stored.records.difference(&stored.records);

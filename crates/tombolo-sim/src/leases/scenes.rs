@@ -6,8 +6,8 @@
 //!
 //! A schedule without faults ends with the absence of an idle node instead.
 
+use crate::coverage::Situation;
 use crate::fault::Fault;
-use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
 
@@ -34,7 +34,7 @@ impl World {
             self.random_steps(self.config.steps / 2)?;
         }
         let alive = self.alive();
-        if !self.config.whole_at_end && alive.len() == self.config.nodes {
+        if !self.config.restarts_all_at_end && alive.len() == self.config.nodes {
             let process = self.rng.pick(&alive).expect("a cluster has two nodes");
             self.fault(Fault::Crash, &[self.procs[process].slot]);
             self.crash(process);
@@ -73,7 +73,7 @@ impl World {
             self.lease_clients.shown_before_return.extend(shown);
         }
         if !self.lease_clients.shown_before_return.is_empty() {
-            self.sight(Sight::IdleAbsenceWithLeases);
+            self.cover(Situation::IdleAbsenceWithLeases);
         }
         if self.current[slot].is_none() {
             self.restart(slot);

@@ -12,10 +12,10 @@ const MAX_LEAD: u64 = 16;
 
 /// The share of a transaction's writes that a process has taken in.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Known {
+pub(crate) enum Applied {
     No,
     Partly,
-    Wholly,
+    Fully,
 }
 
 /// A transaction that wrote something. Transactions are numbered in the order of the simulation.
@@ -28,7 +28,7 @@ pub(crate) struct Commit {
     /// The stamps of its writes, which order concurrent values.
     pub(crate) stamps: RangeInclusive<u64>,
     /// The writer's knowledge of each earlier transaction.
-    pub(crate) knew: Vec<Known>,
+    pub(crate) knew: Vec<Applied>,
     /// The transactions with a record that this one has replaced, directly or through others.
     pub(crate) replaced: BTreeSet<usize>,
     /// The versions of the lifetimes that it wrote, by key.
@@ -42,7 +42,7 @@ pub(super) struct Fact {
     pub(super) by: usize,
     pub(super) of: Type,
     pub(super) name: String,
-    pub(super) what: What,
+    pub(super) what: FactKind,
     /// The earliest expiry that the fact itself was ever given.
     expires: Option<u64>,
     /// Expiry of the key when the fact was written.
@@ -68,7 +68,7 @@ pub(super) struct Fact {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum What {
+pub(super) enum FactKind {
     Value(String),
     Increment(i64),
 }
@@ -85,7 +85,7 @@ struct Expiry {
 
 /// The verdict of the rules on a fact, for one process at one time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum Expectation {
     Stays,
     Open,
     Removed,
@@ -95,7 +95,7 @@ pub(super) enum Verdict {
 /// A process that reads.
 pub(super) struct Reader<'a> {
     pub(super) commits: &'a [Commit],
-    pub(super) knows: &'a [Known],
+    pub(super) knows: &'a [Applied],
     pub(super) time: u64,
     /// The latest time that any process has had.
     pub(super) latest: u64,
@@ -111,30 +111,30 @@ pub(super) struct Facts {
     /// True once a writer of the key lacked an earlier write of it.
     pub(super) has_forked: bool,
     /// The knowledge of each process that reclaimed a lifetime to make room.
-    pub(super) early_reclaimers: Vec<Vec<Known>>,
+    pub(super) early_reclaimers: Vec<Vec<Applied>>,
 }
 
 /// Returns the knowledge that the writer of transaction `by` had of transaction `of`.
-pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Known {
-    if by == of { Known::Wholly } else { commits[by].knew.get(of).copied().unwrap_or(Known::No) }
+pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Applied {
+    if by == of { Applied::Fully } else { commits[by].knew.get(of).copied().unwrap_or(Applied::No) }
 }
 
 impl Fact {
     /// Tests if a removal has reached the fact on a process that `knows` these transactions.
-    fn is_removed_for(&self, commits: &[Commit], knows: &[Known]) -> bool {
+    fn is_removed_for(&self, commits: &[Commit], knows: &[Applied]) -> bool {
         let Some(by) = self.removed_by else { return false };
         // A concurrent renewal may bring the value back for a while, or for good.
-        let saw = |write: &usize| knew(commits, by, *write) == Known::Wholly;
+        let saw = |write: &usize| knew(commits, by, *write) == Applied::Fully;
         // A removal names the last version of a record (rule 3). An earlier version stays until
         // the writes between them have arrived.
         let between = self.renewed_by.iter().chain(&self.summed_by).filter(|it| saw(it));
-        between.chain([&by]).all(|it| knows[*it] == Known::Wholly)
+        between.chain([&by]).all(|it| knows[*it] == Applied::Fully)
             && self.renewed_by.iter().all(saw)
     }
 
     /// Tests if the fact ends with the expiry of its key. A string has an expiry of its own.
     fn is_part(&self) -> bool {
-        self.of != Type::String || matches!(self.what, What::Increment(_))
+        self.of != Type::String || matches!(self.what, FactKind::Increment(_))
     }
 }
 
@@ -164,14 +164,14 @@ impl Facts {
                 if of != Type::List {
                     self.remove(commits, of, &name);
                 }
-                self.all.push(fact(of, name, What::Value(value), expires));
+                self.all.push(fact(of, name, FactKind::Value(value), expires));
             }
             Effect::Add(of, name, amount, taken) => {
                 let field = after.and_then(|item| Some(&item.members[item.position(&name)?]));
                 let expires = field.and_then(|field| field.expires);
                 for at in self.seen(commits, of, &name) {
                     let earlier = &mut self.all[at];
-                    if matches!(earlier.what, What::Increment(_)) {
+                    if matches!(earlier.what, FactKind::Increment(_)) {
                         earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
                         let is_summed = commits[by].replaced.contains(&earlier.by);
                         earlier
@@ -179,7 +179,7 @@ impl Facts {
                             .extend((is_summed && earlier.removed_by.is_none()).then_some(by));
                     }
                 }
-                self.all.push(fact(of, name, What::Increment(amount), expires));
+                self.all.push(fact(of, name, FactKind::Increment(amount), expires));
                 // The increments of a number take over the expiry of its base value.
                 if of == Type::String {
                     // A later command of the transaction may have given the key another expiry.
@@ -199,7 +199,7 @@ impl Facts {
                 // A key that is deleted or replaced takes the members of hidden types along.
                 for at in 0..self.all.len() {
                     let fact = &self.all[at];
-                    let is_known = knew(commits, by, fact.by) > Known::No;
+                    let is_known = knew(commits, by, fact.by) > Applied::No;
                     self.all[at].may_be_removed |=
                         is_known && (fact.is_hidden_by_gap || self.is_hidden(commits, fact));
                 }
@@ -211,7 +211,7 @@ impl Facts {
     fn seen(&self, commits: &[Commit], of: Type, name: &str) -> Vec<usize> {
         let is_seen = |at: &usize| {
             let fact = &self.all[*at];
-            let is_known = knew(commits, commits.len() - 1, fact.by) > Known::No;
+            let is_known = knew(commits, commits.len() - 1, fact.by) > Applied::No;
             fact.of == of && fact.name == name && is_known
         };
         (0..self.all.len()).filter(is_seen).collect()
@@ -225,7 +225,7 @@ impl Facts {
         for at in seen {
             let fact = &self.all[at];
             // Only a fact that was still there is named by the removal.
-            let was_there = knew(commits, by, fact.by) == Known::Wholly
+            let was_there = knew(commits, by, fact.by) == Applied::Fully
                 && !(fact.may_be_removed || fact.may_be_freed)
                 && !self.may_expire(commits, fact, commits[by].latest);
             let fact = &mut self.all[at];
@@ -242,7 +242,8 @@ impl Facts {
             fact.renewed_by.push(commits.len() - 1);
             fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
             // A renewal replaces the concurrent values that readers did not see.
-            fact.may_be_removed |= matches!(&fact.what, What::Value(own) if *own != renewed.value);
+            fact.may_be_removed |=
+                matches!(&fact.what, FactKind::Value(own) if *own != renewed.value);
         }
     }
 
@@ -277,10 +278,10 @@ impl Facts {
     fn overrules(&self, commits: &[Commit], at: usize, other: usize) -> bool {
         let mine = self.expiries[at].by;
         let theirs = self.expiries[other].by;
-        if other < at && knew(commits, mine, theirs) == Known::Wholly {
+        if other < at && knew(commits, mine, theirs) == Applied::Fully {
             return true;
         }
-        let is_concurrent = other < at || knew(commits, theirs, mine) == Known::No;
+        let is_concurrent = other < at || knew(commits, theirs, mine) == Applied::No;
         // A side effect that leaves the expiry as it is writes nothing, so its time does not count.
         let is_later =
             self.expiries[at].is_explicit && self.ranks_at(commits, theirs) < commits[mine].time();
@@ -293,7 +294,7 @@ impl Facts {
         let is_latest =
             |at: &usize| all.clone().all(|one| self.overrules(reader.commits, *at, one));
         let latest = self.expiries[all.clone().rfind(is_latest)?];
-        let has_all = self.expiries.iter().all(|one| reader.knows[one.by] == Known::Wholly);
+        let has_all = self.expiries.iter().all(|one| reader.knows[one.by] == Applied::Fully);
         let is_ahead = latest.deadline.is_none_or(|deadline| deadline > reader.latest);
         (latest.is_explicit && has_all && is_ahead).then_some(latest.deadline)
     }
@@ -309,22 +310,22 @@ impl Facts {
         let is_late = is_explicit && fact.stored_at < deadline;
         let leaves_it = |other: usize| {
             let theirs = self.expiries[other];
-            let is_after = knew(commits, theirs.by, by) == Known::Wholly
+            let is_after = knew(commits, theirs.by, by) == Applied::Fully
                 && commits[theirs.by].time() >= deadline;
             let is_overruled =
-                self.overrules(commits, at, other) && reader.knows[theirs.by] == Known::Wholly;
+                self.overrules(commits, at, other) && reader.knows[theirs.by] == Applied::Fully;
             is_overruled || is_after || theirs.deadline == Some(deadline)
         };
         (is_explicit || by == fact.by)
             && (is_own || is_late)
             && deadline <= reader.time
-            && reader.knows[by] == Known::Wholly
+            && reader.knows[by] == Applied::Fully
             && (0..self.expiries.len()).all(leaves_it)
     }
 
     /// Records that a writer which `knows` these transactions lacks the transaction `gap`. That may
     /// have deleted the key before it got another type.
-    pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Known], gap: usize) {
+    pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Applied], gap: usize) {
         for at in 0..self.all.len() {
             let fact = &self.all[at];
             let hides = |other: &Fact| {
@@ -332,7 +333,7 @@ impl Facts {
                 other.of < fact.of
                     && (older.by..=newer.by).contains(&gap)
                     && !older.is_removed_for(commits, knows)
-                    && knows[older.by].min(knows[newer.by]) > Known::No
+                    && knows[older.by].min(knows[newer.by]) > Applied::No
             };
             self.all[at].is_hidden_by_gap |= self.all.iter().any(hides);
         }
@@ -377,7 +378,8 @@ impl Facts {
 
     /// Tests if a concurrent value of the fact's member may be the later one.
     fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
-        let is_value = |fact: &Fact| fact.of != Type::List && matches!(fact.what, What::Value(_));
+        let is_value =
+            |fact: &Fact| fact.of != Type::List && matches!(fact.what, FactKind::Value(_));
         self.all.iter().any(|other| {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
@@ -404,40 +406,40 @@ impl Facts {
     /// Tests if a process lacked a write that stored the fact, when it reclaimed a lifetime early.
     fn was_missed(&self, fact: &Fact) -> bool {
         self.early_reclaimers.iter().any(|knows| {
-            let lacks = |by: &usize| knows.get(*by) != Some(&Known::Wholly);
+            let lacks = |by: &usize| knows.get(*by) != Some(&Applied::Fully);
             lacks(&fact.by) || fact.summed_by.iter().any(lacks)
         })
     }
 
     /// Judges a fact. Unless the key `is_whole`, the reader may lack a reclaimed lifetime.
-    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Verdict {
+    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Expectation {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
-            return Verdict::Removed;
+            return Expectation::Removed;
         }
         if self.is_field_in_doubt(fact, reader.latest) {
-            return Verdict::Open;
+            return Expectation::Open;
         }
         let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
         let ends = |at: usize| self.has_ended(reader, at, fact);
         if is_over && fact.renewed_by.is_empty() {
-            return Verdict::Expired;
+            return Expectation::Expired;
         }
         if fact.is_part() && (0..self.expiries.len()).any(ends) {
             // A late member shows until a sync restores the lifetime that its writer has kept.
             let may_show = !is_whole && self.was_missed(fact);
-            return if may_show { Verdict::Open } else { Verdict::Expired };
+            return if may_show { Expectation::Open } else { Expectation::Expired };
         }
-        let is_open = reader.knows[fact.by] != Known::Wholly
+        let is_open = reader.knows[fact.by] != Applied::Fully
             || !self.is_untouched(commits, fact, reader.latest)
             || fact.may_be_freed
                 && (self.may_have_lost(commits, fact) || self.is_outranked(commits, fact));
-        if is_open { Verdict::Open } else { Verdict::Stays }
+        if is_open { Expectation::Open } else { Expectation::Stays }
     }
 }
 
 fn are_concurrent(commits: &[Commit], one: usize, two: usize) -> bool {
-    knew(commits, one.max(two), one.min(two)) != Known::Wholly
+    knew(commits, one.max(two), one.min(two)) != Applied::Fully
 }
 
 impl Commit {

@@ -4,7 +4,7 @@
 //! what one Redis would hold. For every key, serial or not, the merge rules must hold.
 
 use super::content::{Content, Effect, Item, Member, Type};
-use super::facts::{Commit, Fact, Facts, Known, Reader, Verdict, What};
+use super::facts::{Applied, Commit, Expectation, Fact, FactKind, Facts, Reader};
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,14 +33,14 @@ struct Key {
 /// A process whose content is checked.
 pub(crate) struct Observer {
     /// Its knowledge of each transaction.
-    pub(crate) knows: Vec<Known>,
+    pub(crate) knows: Vec<Applied>,
     /// Number of transactions that existed at its last step of a sync. A sync under way may have
     /// brought the effects of any of them.
     pub(crate) synced_at: usize,
     /// The keys of which it may lack members that another node has kept alive (rule 18).
     pub(crate) unrestored: BTreeSet<String>,
     /// The keys of which it may show a part of a fold (rule 16).
-    pub(crate) half_folded: BTreeSet<String>,
+    pub(crate) half_compacted: BTreeSet<String>,
     /// The time of the process.
     pub(crate) time: u64,
     /// The latest time that any process has had.
@@ -61,7 +61,7 @@ impl History {
             let key = self.keys.entry(name.clone()).or_default();
             let item = after.keys.get(name);
             if key.states.last().is_none_or(|(last, _)| *last != number) {
-                let lacks = |by: usize| self.commits[number].knew[by] != Known::Wholly;
+                let lacks = |by: usize| self.commits[number].knew[by] != Applied::Fully;
                 key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
                 key.is_open |= key.lost_marker && key.facts.has_forked;
                 key.states.push((number, item.cloned()));
@@ -94,14 +94,14 @@ impl History {
 
     /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key
     /// to make room.
-    pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Known]) {
+    pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Applied]) {
         self.keys.entry(key.to_string()).or_default().facts.early_reclaimers.push(knows.to_vec());
     }
 
     /// Tests if a process which `knows` these transactions lacks a write of a key.
-    pub(crate) fn lacks_write(&self, key: &str, knows: &[Known]) -> bool {
+    pub(crate) fn lacks_write(&self, key: &str, knows: &[Applied]) -> bool {
         let mut states = self.keys.get(key).into_iter().flat_map(|key| &key.states);
-        states.any(|(by, _)| knows[*by] != Known::Wholly)
+        states.any(|(by, _)| knows[*by] != Applied::Fully)
     }
 
     /// Records that the history of a key is not serial, although its writers had all its writes.
@@ -110,9 +110,9 @@ impl History {
     }
 
     /// Records that a process which `knows` these transactions executes commands on a key.
-    pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Known]) {
+    pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Applied]) {
         let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
-        let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Known::Wholly);
+        let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Applied::Fully);
         lacked.for_each(|gap| facts.note_gap(&self.commits, knows, gap));
     }
 
@@ -123,9 +123,9 @@ impl History {
 
     /// Tests if a key was written by transactions beyond `knew`, and if these have changed it.
     /// A removal from a collection that has expired at `time` is no change.
-    pub(crate) fn written_since(&self, key: &str, knew: &[Known], time: u64) -> (bool, bool) {
+    pub(crate) fn written_since(&self, key: &str, knew: &[Applied], time: u64) -> (bool, bool) {
         let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
-        let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Known::Wholly));
+        let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Applied::Fully));
         let (old, new) = states.split_at(known.count());
         let old = old.last().and_then(|(_, state)| state.as_ref());
         let expired = old.filter(|old| old.expires.is_some_and(|at| at <= time));
@@ -170,7 +170,7 @@ impl History {
         let Observer { knows, time, latest, .. } = observer;
         let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
         for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
-            if observer.half_folded.contains(name) {
+            if observer.half_compacted.contains(name) {
                 continue;
             }
             let item = shown.keys.get(name);
@@ -191,8 +191,8 @@ impl Key {
     /// has.
     fn check_serial(&self, observer: &Observer, item: Option<&Item>) -> Result<(), Broken> {
         let has = |by: usize| observer.knows[by];
-        let known = self.states.iter().take_while(|(by, _)| has(*by) == Known::Wholly).count();
-        let is_ahead = |by: usize| has(by) == Known::No && by >= observer.synced_at;
+        let known = self.states.iter().take_while(|(by, _)| has(*by) == Applied::Fully).count();
+        let is_ahead = |by: usize| has(by) == Applied::No && by >= observer.synced_at;
         // A node whose clock is ahead may have removed what has not expired here yet.
         let is_expiring = self.facts.has_deadline(observer.time + 1..=observer.latest);
         if self.facts.has_forked
@@ -216,13 +216,13 @@ impl Key {
         item: Option<&Item>,
         is_whole: bool,
     ) -> Result<(), Broken> {
-        let judged: Vec<(&Fact, Verdict)> = self
+        let judged: Vec<(&Fact, Expectation)> = self
             .facts
             .all
             .iter()
             .map(|fact| (fact, self.facts.verdict(reader, fact, is_whole)))
             .collect();
-        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Verdict::Stays) {
+        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Expectation::Stays) {
             let is_covered = item.is_some_and(|item| {
                 item.of < fact.of || item.of == fact.of && item.position(&fact.name).is_some()
             });
@@ -272,36 +272,37 @@ impl Key {
 fn check_member(
     commits: &[Commit],
     member: &Member,
-    facts: &[(&Fact, Verdict)],
+    facts: &[(&Fact, Expectation)],
 ) -> Result<(), Broken> {
-    let with = |wanted: Verdict| {
+    let with = |wanted: Expectation| {
         facts.iter().filter(move |(_, verdict)| *verdict == wanted).map(|(fact, _)| *fact)
     };
     let amount = |fact: &Fact| match fact.what {
-        What::Increment(amount) => Some(amount),
-        What::Value(_) => None,
+        FactKind::Increment(amount) => Some(amount),
+        FactKind::Value(_) => None,
     };
-    let sure: i64 = with(Verdict::Stays).filter_map(amount).sum();
-    let open: Vec<i64> = with(Verdict::Open).filter_map(amount).collect();
+    let sure: i64 = with(Expectation::Stays).filter_map(amount).sum();
+    let open: Vec<i64> = with(Expectation::Open).filter_map(amount).collect();
     let adds_up = |base: i64| {
         member.value.parse::<i64>().is_ok_and(|total| is_sum_of_some(total - base - sure, &open))
     };
-    let staying: Vec<&Fact> = with(Verdict::Stays).filter(|fact| amount(fact).is_none()).collect();
+    let staying: Vec<&Fact> =
+        with(Expectation::Stays).filter(|fact| amount(fact).is_none()).collect();
     let explains = |fact: &Fact| {
-        let What::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
+        let FactKind::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
         let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
         // Increments do not change a text.
         let fits = value.parse().map_or(*value == member.value, adds_up);
         fits && (is_latest || fact.of == Type::List)
     };
-    if with(Verdict::Stays).chain(with(Verdict::Open)).any(explains) {
+    if with(Expectation::Stays).chain(with(Expectation::Open)).any(explains) {
         return Ok(());
     }
     let (invariant, diagnosis) = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
         (Invariant::MergedValues, "the increments do not add up")
-    } else if with(Verdict::Expired).any(explains) {
+    } else if with(Expectation::Expired).any(explains) {
         (Invariant::MergedValues, "an expired value is shown")
-    } else if staying.is_empty() || with(Verdict::Removed).any(explains) {
+    } else if staying.is_empty() || with(Expectation::Removed).any(explains) {
         (NOT_WRITTEN, "a removed value is shown")
     } else {
         (Invariant::MergedValues, "the latest value is not shown")

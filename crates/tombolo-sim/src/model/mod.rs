@@ -13,8 +13,8 @@ mod reply;
 mod streams;
 
 pub(crate) use content::{Content, Effect, Item, Member, Type};
-pub(crate) use facts::{Commit, Known};
+pub(crate) use facts::{Applied, Commit};
 pub(crate) use history::{History, Observer};
 pub(crate) use reply::{Command, Reply, encode};
-pub(crate) use streams::{Event, Id, Liberty, Stream, StreamHistory, Streams};
-pub(crate) use streams::{Witness, Writing, ids_read};
+pub(crate) use streams::{Deviations, Event, Id, Stream, StreamHistory, Streams};
+pub(crate) use streams::{StreamCommit, StreamObserver, ids_read};

@@ -1,7 +1,7 @@
 //! The commands of scripts that act as clients of a database.
 
 use super::{declaration, require, running};
-use crate::clients::{Form, Work};
+use crate::clients::{ClientBatch, SendMode};
 use crate::model::{Command, Reply};
 use crate::violation::Checked;
 use crate::world::World;
@@ -12,12 +12,12 @@ use tombolo_data::Pressure;
 pub(super) const WORDS: [&str; 13] = [
     "database",
     "streams",
-    "calm",
+    "no-faults",
     "watch-key",
-    "sealed",
-    "short",
+    "await-frozen",
+    "low-memory",
     "limit",
-    "full",
+    "over-limit",
     "send",
     "exec",
     "eval",
@@ -33,13 +33,13 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         world.config.tables[0] = TableConfig { evict, ..TableConfig::database(consistency) };
         return Ok(());
     }
-    if words[0] == "calm" {
+    if words[0] == "no-faults" {
         world.config.calm = true;
         return Ok(());
     }
     let process = running(world, words[1].parse().expect("a node"));
-    if words[0] == "sealed" {
-        return world.wait_for_seals(process);
+    if words[0] == "await-frozen" {
+        return world.wait_for_frozen_shards(process);
     }
     if words[0] == "watch-key" {
         world.watch_key(process, words[2].to_string());
@@ -49,8 +49,8 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         world.procs[process].node.tables().limit.set(words[2].parse().ok());
         return Ok(());
     }
-    if ["short", "full"].contains(&words[0]) {
-        let pressure = if words[0] == "short" { Pressure::Short } else { Pressure::Over };
+    if ["low-memory", "over-limit"].contains(&words[0]) {
+        let pressure = if words[0] == "low-memory" { Pressure::Short } else { Pressure::Over };
         world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }
@@ -70,11 +70,11 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
             };
             return require(world, process, found == commands[1], || format!("found {found:?}"));
         }
-        "exec" => Form::Exec,
-        "eval" => Form::Script,
-        "propose" => Form::Proposal,
-        _ => Form::Pipeline,
+        "exec" => SendMode::Exec,
+        "eval" => SendMode::Script,
+        "propose" => SendMode::Proposal,
+        _ => SendMode::Pipeline,
     };
-    world.send_work(process, Work { form, commands, watch: None, proposed: None });
+    world.send_work(process, ClientBatch { form, commands, watch: None, proposed: None });
     Ok(())
 }

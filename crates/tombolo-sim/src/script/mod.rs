@@ -6,12 +6,12 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `declare TEXT` | sets the table's declaration for nodes that start later |
+//! | `config TEXT` | sets the table's declaration for nodes that start later |
 //! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
 //! | `expected COUNT` | sets `expect` for nodes that start later |
 //! | `proxied` | lets a proxy accept the dials of starting nodes to sites that are cut off |
 //! | `separate-pieces` | moves the pieces of syncs from the lane `messages` to the lane `pieces` |
-//! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
+//! | `garbage-budget BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `small-keys ENTRIES` | sets the size of the keys that later nodes sync in one step |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
@@ -29,16 +29,16 @@
 //! | `link A B`, `link all` | opens links |
 //! | `dial A B` | discovery on A names B, and A tries to link with it, which may refuse |
 //! | `unlink A B` | closes a link, first at the end of A, then at that of B |
-//! | `half A B` | closes a link at the end of A only |
-//! | `cut A B`, `cut-way A B`, `heal A B` | cuts the network, or one direction of it; repairs it |
+//! | `close-end A B` | closes a link at the end of A only |
+//! | `cut A B`, `cut-one-way A B`, `heal A B` | cuts the network, or one direction of it; repairs it |
 //! | `reject A B` | cuts the network with a firewall that resets connections |
-//! | `hold A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
+//! | `delay A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
 //! | `stall A B MS` | blocks all lanes between A and B; each finds the other unresponsive |
 //! | `overflow A B` | drops the ops that A has queued for B, and queues no more |
 //! | `clock N MS` | sets the clock of N ahead, by no more than clocks may differ |
-//! | `wrong N MS` | sets the clock of N further ahead, beyond what clocks may differ |
+//! | `wrong-clock N MS` | sets the clock of N further ahead, beyond what clocks may differ |
 //! | `put N KEY VALUE [MS]`, `del N KEY` | a client of N writes (expiring after MS) or deletes |
-//! | `renew N KEY MS` | a client of N changes only the expiry of a value |
+//! | `set-ttl N KEY MS` | a client of N changes only the expiry of a value |
 //! | `retract N KEY` | N deletes a key as a clean-up after another node does |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
 //! | `database TEXT` | makes the table a database with the keys `k0` to `k3` |
@@ -46,55 +46,55 @@
 //! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
 //! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a program's transaction |
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
-//! | `calm` | says that no fault follows, so that an ordered database must be one Redis |
+//! | `no-faults` | says that no fault follows, so that an ordered database must be one Redis |
 //! | `watch-key N KEY` | sends `WATCH` for the next `exec` of N |
 //! | `limit N BYTES` | sets the memory that the syncs of N must keep to |
-//! | `short N`, `full N` | puts N near its memory limit, or far beyond |
-//! | `sealed N` | lets time pass until all sums on N are sealed, and every node knows that |
+//! | `low-memory N`, `over-limit N` | puts N near its memory limit, or far beyond |
+//! | `await-frozen N` | lets time pass until all sums on N are sealed, and every node knows that |
 //! | `tick N` | passes the time to N |
 //! | `deliver A B LANE COUNT` | delivers the next frames |
-//! | `answer A B COUNT`, `finish N` | steps of a sync response; the last step of a sync |
+//! | `respond A B COUNT`, `finish N` | steps of a sync response; the last step of a sync |
 //! | `resume A B` | sends ops again after an overflow, although older messages are on their way |
-//! | `come N M STEP` | plays events until the sync of N with M is at a `Checkpoint` |
-//! | `rest` | delivers everything that is on its way, without letting time pass |
+//! | `sync-until N M STEP` | plays events until the sync of N with M is at a `Checkpoint` |
+//! | `drain` | delivers everything that is on its way, without letting time pass |
 //! | `pass MS` | lets time pass, while nothing else happens |
 //! | `wait MS` | lets time pass, with all ticks, dials and deliveries |
 //! | `expect N KEY VALUE` | tests the visible value on N; `-` means none |
 //! | `siblings N KEY VALUE…` | tests the visible values of a key on N, in byte order |
 //! | `tombstones N COUNT` | tests the number of tombstones on N |
 //! | `records N COUNT` | tests the number of records with a value on N |
-//! | `alarms N COUNT`, `ledger N COUNT` | tests the number of unresolved keys, or ledger entries |
-//! | `gave-up N BUDGET` | tests the first budget that N has exceeded; `-` means none |
+//! | `alarms N COUNT`, `conflicts N COUNT` | tests the number of unresolved keys, or ledger entries |
+//! | `exceeded N BUDGET` | tests the first budget that N has exceeded; `-` means none |
 //! | `hidden N COUNT` | tests the number of hidden records on N |
-//! | `outcomes KEY COUNT` | tests the number of outcomes that were ever written to a key |
-//! | `held A B`, `joined A B` | tests that A holds its table apart from that of B, or does not |
-//! | `off A B` | A finds the clock of B wrong |
-//! | `open N`, `shut N` | tests that the table takes writes on N, or does not |
+//! | `resolutions KEY COUNT` | tests the number of outcomes that were ever written to a key |
+//! | `merge-blocked A B`, `merge-allowed A B` | tests that A holds its table apart from that of B, or does not |
+//! | `finds-clock-wrong A B` | A finds the clock of B wrong |
+//! | `open N`, `closed N` | tests that the table takes writes on N, or does not |
 //! | `catching-up N`, `caught-up N` | tests that the table is catching up on N, or is not |
-//! | `declared N TEXT` | tests how the table is declared on N |
+//! | `has-config N TEXT` | tests how the table is declared on N |
 //! | `gone N` | tests that N does not have the table |
 //! | `leads N` | tests that N may execute atomic operations |
-//! | `led` | tests that every group of connected nodes has one leader |
+//! | `one-leader` | tests that every group of connected nodes has one leader |
 //! | `done N`, `uncertain N` | tests the reply to the last request of N |
-//! | `told N` | tests that the watchers on N have read all changes, and have the visible table |
+//! | `watchers-agree N` | tests that the watchers on N have read all changes, and have the visible table |
 //! | `stopped N`, `runs N` | tests that the latest process of N has ended, or runs |
-//! | `links N COUNT`, `members N COUNT` | tests the number of linked nodes, or other members |
+//! | `links N COUNT`, `known-peers N COUNT` | tests the number of linked nodes, or other members |
 //! | `other-side N COUNT` | tests the number of linked nodes that N puts on another side |
 //! | `missing N COUNT` | tests the number of linked nodes with which the table is not synced yet |
 //! | `acked N`, `waiting N` | tests that all links have acknowledged the last write of N, or not |
 //! | `fails COMMAND` | tests that a command is refused, or that its test fails |
-//! | `whole` | repairs all faults, lets the cluster settle, and checks the final invariants |
+//! | `settle` | repairs all faults, lets the cluster settle, and checks the final invariants |
 
+mod assertions;
 mod database;
-mod see;
 
 use crate::config::Config;
 use crate::network::{Channel, LANES, Lane};
 use crate::rng::Rng;
-use crate::tables::WantedWrite;
+use crate::tables::PlannedWrite;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{Event, TableConfig, TableId};
+use tombolo_core::{Checkpoint, Event, TableConfig, TableId};
 use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.
@@ -130,12 +130,12 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             let text = "it did not fail".to_string();
             return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, slots, text });
         }
-        "declare" => world.config.tables[0] = declaration(&words[1..]),
+        "config" => world.config.tables[0] = declaration(&words[1..]),
         "sites" => world.config.sites = number(1),
         "expected" => world.config.expect = Some(number(1)),
         "separate-pieces" => world.config.separate_pieces = true,
         "proxied" => world.config.proxied = true,
-        "leftovers" => world.config.waiting_bytes = number(1),
+        "garbage-budget" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
             let all = words[1] == "all";
             let nodes = if all { world.config.nodes } else { words.len() - 1 };
@@ -148,24 +148,24 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         "small-keys" => world.config.small_key_entries = number(1),
         "cut" => world.cut(number(1), number(2)),
         "reject" => world.reject(number(1), number(2)),
-        "cut-way" => world.cut_one_way(number(1), number(2)),
+        "cut-one-way" => world.cut_one_way(number(1), number(2)),
         "heal" => world.heal(number(1), number(2)),
         "clock" => world.clocks[number(1)].offset = words[2].parse().expect("a number"),
-        "wrong" => world.clocks[number(1)].wrong = words[2].parse().expect("a number"),
-        "rest" => return world.drain(),
-        "come" => return come(world, words),
+        "wrong-clock" => world.clocks[number(1)].wrong = words[2].parse().expect("a number"),
+        "drain" => return world.drain(),
+        "sync-until" => return sync_until(world, words),
         "watch" => world.watch(number(1)),
-        "told" => return world.told(number(1)),
-        "declared" => {
+        "watchers-agree" => return world.told(number(1)),
+        "has-config" => {
             let process = running(world, number(1));
             let declared = world.procs[process].node.tables().declared(TableId::of("t0"));
             let agrees = declared.as_ref() == Some(&declaration(&words[2..]));
             return require(world, process, agrees, || format!("it is {declared:?}"));
         }
         "wait" => return wait(world, number(1)),
-        "led" => return world.check_leaders(),
+        "one-leader" => return world.check_leaders(),
         "pass" => world.now += count(words[1]),
-        "whole" => return world.settle(),
+        "settle" => return world.settle(),
         "link" if words[1] == "all" => {
             let alive = world.alive();
             for (at, a) in alive.iter().enumerate() {
@@ -173,7 +173,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             }
         }
         word if database::WORDS.contains(&word) => return database::run(world, words),
-        word if see::WORDS.contains(&word) => return see::see(world, words),
+        word if assertions::WORDS.contains(&word) => return assertions::check(world, words),
         _ => return on_processes(world, words),
     }
     Ok(())
@@ -210,7 +210,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         }
         "finish" => drop(world.finish(process)),
         "put" | "del" => write(world, process, words)?,
-        "renew" | "retract" => change(world, process, words)?,
+        "set-ttl" | "retract" => change(world, process, words)?,
         "claim" => {
             let key = words[2].as_bytes();
             let value = words[3].as_bytes().into();
@@ -218,7 +218,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let asked = world.request(process, TableId::of("t0"), key, Expect::Absent, edit);
             return require(world, process, asked, || "nothing was asked for".to_string());
         }
-        "answer" => {
+        "respond" => {
             let peer = peer();
             (0..count(words[3])).for_each(|_| world.answer(process, peer));
         }
@@ -235,7 +235,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let peer = peer();
             world.replace_link(process, peer);
         }
-        "half" => {
+        "close-end" => {
             let peer = peer();
             world.close_end(process, peer);
         }
@@ -248,7 +248,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let peer = peer();
             stall(world, process, peer, count(words[3]));
         }
-        "deliver" | "hold" => {
+        "deliver" | "delay" => {
             let channel = Channel { from: process, to: peer(), lane: lane(words[3]) };
             on_channel(world, channel, words);
         }
@@ -299,6 +299,18 @@ fn running(world: &World, slot: usize) -> usize {
     world.current[slot].expect("the node runs")
 }
 
+fn sync_stage(word: &str) -> Checkpoint {
+    match word {
+        "requested" => Checkpoint::Asked,
+        "begun" => Checkpoint::Begun,
+        "receiving" => Checkpoint::Receiving,
+        "ended" => Checkpoint::Ended,
+        "removing" => Checkpoint::Removing,
+        "closed" => Checkpoint::Closed,
+        other => panic!("{other} is no stage of a sync"),
+    }
+}
+
 fn lane(word: &str) -> Lane {
     match word {
         "messages" => Lane::Messages,
@@ -312,7 +324,7 @@ fn lane(word: &str) -> Lane {
 fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let now = world.local(process);
     let span = words.get(4).map(|word| word.parse::<u64>().expect("a number"));
-    let wanted = WantedWrite {
+    let wanted = PlannedWrite {
         table: world.table_id(process, 0),
         key: words[2].as_bytes().into(),
         value: (words[0] == "put").then(|| words[3].as_bytes().into()),
@@ -326,7 +338,7 @@ fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
 fn change(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let table = TableId::of("t0");
     let key = words[2].as_bytes();
-    let done = if words[0] == "renew" {
+    let done = if words[0] == "set-ttl" {
         let expires = Some(world.local(process).plus(count(words[3])));
         world.renew(process, table, key, expires)
     } else {
@@ -385,7 +397,7 @@ fn require(world: &World, process: usize, holds: bool, text: impl FnOnce() -> St
 }
 
 /// Plays events until a sync has reached a checkpoint.
-fn come(world: &mut World, words: &[&str]) -> Checked {
+fn sync_until(world: &mut World, words: &[&str]) -> Checked {
     let node = |at: usize| words[at].parse().expect("a node");
     let process = running(world, node(1));
     let peer = running(world, node(2));
@@ -393,8 +405,7 @@ fn come(world: &mut World, words: &[&str]) -> Checked {
     let peer = world.procs[peer].incarnation;
     // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {
-        let step = world.procs[process].look(table, |t| format!("{:?}", t.checkpoint(peer)));
-        if step.is_some_and(|step| step.to_lowercase() == words[3]) {
+        if world.procs[process].look(table, |t| t.checkpoint(peer)) == Some(sync_stage(words[3])) {
             return Ok(());
         }
         // Time passes only when nothing else is left to happen, so that no checkpoint is skipped.

@@ -3,7 +3,7 @@
 use crate::scenario;
 
 #[test]
-fn a_delete_during_a_split_stays_deleted() {
+fn a_delete_during_a_partition_stays_deleted() {
     scenario(
         3,
         "start 0 1 2
@@ -27,7 +27,7 @@ fn a_delete_during_a_split_stays_deleted() {
          expect 2 a -
          tombstones 0 0
          tombstones 2 0
-         whole
+         settle
          expect 2 a -",
     );
 }
@@ -49,7 +49,7 @@ fn after_an_overflow_and_then_silence_all_converges() {
          expect 1 b two
          expect 1 c three
          acked 0
-         whole",
+         settle",
     );
 }
 
@@ -74,7 +74,7 @@ fn a_restarted_node_gets_everything_back_before_it_writes() {
          del 1 b
          wait 20
          expect 0 b -
-         whole
+         settle
          tombstones 0 0",
     );
 }
@@ -87,7 +87,7 @@ fn an_op_beyond_a_gap_is_acknowledged_once_the_prefix_is_there() {
          link 0 1
          wait 60
          put 0 a one
-         rest
+         drain
          acked 0
          put 0 b two
          overflow 0 1           # `b` is lost on the way
@@ -99,10 +99,10 @@ fn an_op_beyond_a_gap_is_acknowledged_once_the_prefix_is_there() {
          expect 1 c three       # beyond the gap, and taken in
          expect 1 b -
          waiting 0
-         rest
+         drain
          expect 1 b two
          acked 0
-         whole",
+         settle",
     );
 }
 
@@ -118,11 +118,11 @@ fn a_link_that_flaps_in_the_middle_of_a_sync_loses_nothing() {
          wait 10
          put 1 b later
          link 0 1
-         deliver 0 1 messages 1 # declarations
+         deliver 0 1 messages 1 # configs
          deliver 1 0 messages 1
          deliver 1 0 messages 2 # attachment, ask
          deliver 0 1 messages 2
-         answer 0 1 3
+         respond 0 1 3
          deliver 0 1 messages 2
          unlink 0 1
          put 0 d four
@@ -133,7 +133,7 @@ fn a_link_that_flaps_in_the_middle_of_a_sync_loses_nothing() {
          expect 0 b later
          expect 1 c three
          expect 1 d four
-         whole",
+         settle",
     );
 }
 
@@ -152,7 +152,7 @@ fn two_nodes_create_the_same_table_and_both_had_written_before_they_met() {
          expect 0 a two
          expect 1 a two
          expect 0 b three
-         whole",
+         settle",
     );
 }
 
@@ -174,7 +174,7 @@ fn a_node_that_cannot_reach_another_gets_its_writes_from_a_third() {
          wait 200
          tombstones 0 0         # stable all the same: reports are passed on
          tombstones 2 0
-         whole",
+         settle",
     );
 }
 
@@ -187,7 +187,7 @@ fn an_expired_value_is_hidden_at_once_and_swept_later_everywhere() {
          wait 60
          put 0 a one
          put 0 a two 30
-         rest
+         drain
          expect 1 a two
          wait 40
          expect 0 a -
@@ -196,7 +196,7 @@ fn an_expired_value_is_hidden_at_once_and_swept_later_everywhere() {
          tombstones 0 0
          tombstones 1 0
          expect 1 a -
-         whole",
+         settle",
     );
 }
 
@@ -207,11 +207,11 @@ fn a_write_does_not_wait_for_a_peer_that_is_gone() {
         "start 0 1 2
          link all
          wait 60
-         cut-way 2 0
+         cut-one-way 2 0
          put 0 a one
-         rest
+         drain
          acked 0
-         whole",
+         settle",
     );
 }
 
@@ -228,9 +228,9 @@ fn a_write_is_newer_than_a_delete_that_its_writer_knows_only_from_a_sync() {
          wait 60
          put 0 a one
          wait 100
-         hold 0 1 control 1000  # node 1 will not drop the delete
+         delay 0 1 control 1000  # node 1 will not drop the delete
          del 1 a
-         rest
+         drain
          wait 40
          clock 0 20
          tick 0
@@ -238,15 +238,15 @@ fn a_write_is_newer_than_a_delete_that_its_writer_knows_only_from_a_sync() {
          tombstones 1 1
          cut 1 2
          link 0 2
-         rest
+         drain
          put 2 a new
-         rest
+         drain
          expect 0 a new
          heal 1 2
          link 1 2
          wait 30
          expect 1 a new
-         whole",
+         settle",
     );
 }
 
@@ -259,8 +259,8 @@ fn while_the_end_of_a_sync_is_applied_a_deleted_value_that_comes_late_is_not_sho
          wait 60
          put 0 a one
          wait 20
-         hold 2 0 ops 5000
-         hold 2 1 ops 60
+         delay 2 0 ops 5000
+         delay 2 1 ops 60
          put 2 a old
          wait 10
          del 1 a
@@ -271,21 +271,21 @@ fn while_the_end_of_a_sync_is_applied_a_deleted_value_that_comes_late_is_not_sho
          unlink 0 1
          put 1 b two
          link 0 1
-         deliver 0 1 messages 1 # declarations
+         deliver 0 1 messages 1 # configs
          deliver 1 0 messages 1
          deliver 0 1 messages 2 # attachment, ask
-         answer 1 0 8
+         respond 1 0 8
          deliver 1 0 messages 8
          finish 0
          finish 0
-         hold 2 0 ops 0
+         delay 2 0 ops 0
          deliver 2 0 ops 1      # `old`, at last
          expect 0 a -
          finish 0
          finish 0
          finish 0
          expect 0 a -
-         whole",
+         settle",
     );
 }
 
@@ -300,11 +300,11 @@ fn a_report_that_overtakes_a_response_makes_no_delete_stable() {
          put 1 a older \n pass 5 \n del 0 a
          heal 0 1 \n link 0 1
          deliver 0 1 messages 99 \n deliver 1 0 messages 99
-         come 1 0 asked
-         hold 1 0 messages 100
+         sync-until 1 0 requested
+         delay 1 0 messages 100
          wait 90
          tombstones 0 1
-         whole
+         settle
          expect 0 a -",
     );
 }
@@ -315,9 +315,9 @@ fn a_delete_that_overtakes_the_piece_with_its_value_stays_in_force() {
         2,
         "separate-pieces \n start all \n wait 60 \n link all \n wait 60
          cut 0 1 \n unlink 0 1 \n put 0 gone old \n put 0 kept old
-         heal 0 1 \n link 0 1 \n hold 0 1 pieces 50 \n rest
+         heal 0 1 \n link 0 1 \n delay 0 1 pieces 50 \n drain
          del 0 gone \n put 0 new value \n wait 30
          expect 1 new value \n expect 1 kept -
-         wait 200 \n expect 1 kept old \n expect 1 gone - \n whole",
+         wait 200 \n expect 1 kept old \n expect 1 gone - \n settle",
     );
 }

@@ -6,7 +6,7 @@ use crate::scenario;
 /// Plays `story` on linked nodes with an ordered database, of which node 0 leads.
 fn in_a_database(nodes: usize, one_step: usize, story: &str) {
     let beginning = "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60";
-    scenario(nodes, &format!("one-step {one_step} \n {beginning} \n {story} \n whole"));
+    scenario(nodes, &format!("one-step {one_step} \n {beginning} \n {story} \n settle"));
 }
 
 /// Node 1 misses a transaction of node 0, and has got only its first key when `story` begins.
@@ -16,7 +16,7 @@ fn amid_a_large_sync(nodes: usize, story: &str) {
          exec 0 SET k0 1 ; SET k1 1 ; SET k2 1
          heal 0 1
          link 0 1
-         come 1 0 receiving
+         sync-until 1 0 receiving
          catching-up 1";
     in_a_database(nodes, 0, &format!("{beginning} \n {story}"));
 }
@@ -26,21 +26,21 @@ fn the_ops_of_a_new_leader_wait_for_the_last_ones_of_the_old_leader() {
     in_a_database(
         3,
         10_000,
-        "hold 0 2 ops 1000
+        "delay 0 2 ops 1000
          exec 0 SET k0 old ; SET k1 old
-         rest
-         hold 1 2 control 1000      # no report tells node 2 what it lacks
+         drain
+         delay 1 2 control 1000      # no report tells node 2 what it lacks
          cut 0 2
          unlink 0 2
          unlink 0 1
          crash 0
-         rest
+         drain
          leads 1
          send 1 SET k1 new
          deliver 1 2 ops 1
          read 2 EXISTS k1 = 0
          waiting 1
-         rest
+         drain
          read 2 MGET k0 k1 = old new
          acked 1
          caught-up 2",
@@ -53,13 +53,13 @@ fn a_few_dropped_ops_are_applied_in_one_step_with_those_behind_them() {
         2,
         10_000,
         "exec 0 SET k0 1 ; SET k3 1
-         rest
+         drain
          exec 0 SET k0 2 ; SET k1 2 ; DEL k3
          overflow 0 1
          resume 0 1
-         come 1 0 receiving
+         sync-until 1 0 receiving
          exec 0 SET k1 3 ; SET k2 3
-         rest
+         drain
          read 1 MGET k0 k1 k2 = 2 3 3
          read 1 EXISTS k3 = 0
          acked 0
@@ -74,8 +74,8 @@ fn ops_do_not_wait_long_for_a_slow_sync() {
         10_000,
         "send 0 SET k0 1
          overflow 0 1
-         hold 1 0 messages 200      # the request for the sync is late
-         rest
+         delay 1 0 messages 200      # the request for the sync is late
+         drain
          send 0 SET k1 2
          wait 20
          read 1 EXISTS k1 = 0
@@ -91,7 +91,7 @@ fn ops_do_not_wait_long_for_a_slow_sync() {
 fn a_table_is_catching_up_until_after_the_last_step_of_a_large_sync() {
     amid_a_large_sync(
         2,
-        "rest
+        "drain
          read 1 MGET k0 k1 k2 = 1 1 1
          catching-up 1
          wait 300
@@ -133,7 +133,7 @@ fn catching_up_ends_when_the_source_is_forgotten() {
 }
 
 #[test]
-fn a_node_that_is_filled_by_one_that_is_catching_up_is_catching_up_too() {
+fn a_node_that_syncs_from_one_that_is_catching_up_is_catching_up_too() {
     scenario(
         3,
         "database consistency=ordered
@@ -147,7 +147,7 @@ fn a_node_that_is_filled_by_one_that_is_catching_up_is_catching_up_too() {
          exec 0 SET k0 1 ; SET k1 1 ; SET k2 1
          heal 0 1
          link 0 1
-         come 1 0 receiving
+         sync-until 1 0 receiving
          cut 0 1
          unlink 0 1
          start 2
@@ -155,24 +155,24 @@ fn a_node_that_is_filled_by_one_that_is_catching_up_is_catching_up_too() {
          wait 1000
          open 2
          catching-up 2
-         whole",
+         settle",
     );
 }
 
 /// Node 1 gets the commands `before` and `after` of node 0, but not those `between`.
 fn beyond_a_gap([before, between, after]: [&str; 3], story: &str) {
     let beginning = format!(
-        "send 0 {before} \n rest
+        "send 0 {before} \n drain
          overflow 0 1 \n send 0 {between} \n resume 0 1
-         hold 1 0 messages 1000      # no sync fills the gap
-         send 0 {after} \n rest
+         delay 1 0 messages 1000      # no sync fills the gap
+         send 0 {after} \n drain
          catching-up 1"
     );
     in_a_database(2, 0, &format!("{beginning} \n {story}"));
 }
 
 #[test]
-fn the_delete_of_a_large_collection_spares_the_members_in_a_gap() {
+fn the_delete_of_a_large_collection_keeps_the_elements_in_a_gap() {
     let large = format!("SADD k0 a {}", "b".repeat(3_000));
     for lost in ["", "forget 1 0 \n wait 600 \n caught-up 1"] {
         let story = format!(

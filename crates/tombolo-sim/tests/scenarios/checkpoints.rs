@@ -3,12 +3,12 @@
 use crate::scenario;
 
 /// The steps at which a sync is interrupted (`tombolo_core::Checkpoint`).
-const STEPS: [&str; 5] = ["asked", "begun", "receiving", "ended", "removing"];
+const STEPS: [&str; 5] = ["requested", "begun", "receiving", "ended", "removing"];
 
 /// Plays the return of a node up to a step of its sync, and then the interruption `end`.
 fn broken_off(at: &str, end: &str) {
     let script = format!(
-        "declare policy=newest
+        "config policy=newest
          start 0 1 2
          link all
          wait 60
@@ -30,10 +30,10 @@ fn broken_off(at: &str, end: &str) {
          wait 100
          heal 0 2
          link 2 0
-         come 2 0 {at}
+         sync-until 2 0 {at}
          {end}
          wait 200
-         whole
+         settle
          expect 0 a new
          expect 0 b -
          expect 0 c -
@@ -50,8 +50,8 @@ fn the_link_breaks_at_each_step() {
 
 #[test]
 fn one_end_finds_the_link_broken_at_each_step() {
-    STEPS.iter().for_each(|step| broken_off(step, "half 0 2"));
-    STEPS.iter().for_each(|step| broken_off(step, "half 2 0"));
+    STEPS.iter().for_each(|step| broken_off(step, "close-end 0 2"));
+    STEPS.iter().for_each(|step| broken_off(step, "close-end 2 0"));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_new_link_takes_the_place_of_the_old_at_each_step() {
 }
 
 #[test]
-fn the_answerer_dies_at_each_step() {
+fn the_responder_dies_at_each_step() {
     // Node 1 also has all writes that node 0 had acknowledged.
     let end = "crash 0\n heal 1 2\n link 1 2\n wait 100\n restart 0\n link 0 1\n link 0 2";
     STEPS.iter().for_each(|step| broken_off(step, end));
@@ -69,20 +69,20 @@ fn the_answerer_dies_at_each_step() {
 #[test]
 fn a_write_comes_between_at_each_step() {
     let end = "put 2 a concurrent\n put 0 a new";
-    STEPS.iter().for_each(|step| broken_off(step, &format!("{end}\n rest\n put 1 a new")));
+    STEPS.iter().for_each(|step| broken_off(step, &format!("{end}\n drain\n put 1 a new")));
 }
 
 #[test]
-fn the_asker_pauses_at_each_step() {
+fn the_requester_pauses_at_each_step() {
     let end = "pause 2\n put 0 a new\n wait 100\n unpause 2";
     STEPS.iter().for_each(|step| broken_off(step, end));
 }
 
 #[test]
-fn the_asker_dies_at_each_step() {
+fn the_requester_dies_at_each_step() {
     for step in STEPS {
         let script = format!(
-            "declare policy=newest
+            "config policy=newest
              start 0 1 2
              link all
              wait 60
@@ -101,14 +101,14 @@ fn the_asker_dies_at_each_step() {
              wait 100
              heal 0 2
              link 2 0
-             come 2 0 {step}
+             sync-until 2 0 {step}
              crash 2
              heal 1 2
              restart 2
              link 2 0
              link 2 1
              wait 200
-             whole
+             settle
              expect 2 a two
              expect 2 d -"
         );

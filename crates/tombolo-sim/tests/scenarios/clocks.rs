@@ -11,12 +11,12 @@ fn a_clock_that_jumps_ends_no_record_and_holds_up_no_writer() {
              wait 100
              put 0 session here 1000
              wait 40
-             wrong 2 {jump}
+             wrong-clock 2 {jump}
              wait 100
-             off 0 2
-             off 1 2
-             off 2 2
-             fails off 2 0
+             finds-clock-wrong 0 2
+             finds-clock-wrong 1 2
+             finds-clock-wrong 2 2
+             fails finds-clock-wrong 2 0
              expect 0 session here
              expect 2 session here
              put 0 a one
@@ -28,16 +28,16 @@ fn a_clock_that_jumps_ends_no_record_and_holds_up_no_writer() {
              put 1 a newer
              wait 20
              expect 2 a newer
-             wrong 2 0
+             wrong-clock 2 0
              wait 100
-             fails off 0 2
+             fails finds-clock-wrong 0 2
              put 2 a newest
              wait 20
              acked 2
              expect 0 a newest
              wait 1000
              expect 0 session -
-             whole"
+             settle"
         );
         scenario(3, &script);
     }
@@ -56,7 +56,7 @@ fn a_node_that_is_cut_off_keeps_the_time_when_its_clock_jumps() {
          cut 0 2
          cut 1 2
          wait 40
-         wrong 2 5000
+         wrong-clock 2 5000
          wait 40
          put 2 a faulty         # would win over all that is written for five seconds
          wait 40
@@ -67,7 +67,7 @@ fn a_node_that_is_cut_off_keeps_the_time_when_its_clock_jumps() {
          wait 200
          expect 2 a later
          expect 0 session here
-         whole",
+         settle",
     );
 }
 
@@ -78,26 +78,26 @@ fn a_node_that_starts_with_a_wrong_clock_is_refused_until_it_is_set_right() {
         "start 0
          wait 60
          put 0 session here 3000
-         wrong 1 5000
+         wrong-clock 1 5000
          start 1
          dial 1 0
          wait 200
          links 1 0
-         wrong 1 0
+         wrong-clock 1 0
          wait 20
          dial 1 0
          wait 200
          links 1 1
          expect 1 session here
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_node_that_began_alone_with_a_wrong_clock_keeps_the_others_out_no_longer_than_they_are_one() {
+fn a_lone_node_with_a_wrong_clock_keeps_others_out_only_until_they_outnumber_it() {
     scenario(
         3,
-        "wrong 2 5000
+        "wrong-clock 2 5000
          start 2
          wait 60
          put 2 a faulty
@@ -109,14 +109,14 @@ fn a_node_that_began_alone_with_a_wrong_clock_keeps_the_others_out_no_longer_tha
          dial 2 0
          dial 2 1
          wait 100
-         off 2 2
+         finds-clock-wrong 2 2
          dial 2 0
          dial 2 1
          wait 200
          links 2 2
          expect 0 a faulty
          expect 1 a faulty
-         whole",
+         settle",
     );
 }
 
@@ -129,26 +129,26 @@ fn clocks_that_are_all_set_are_followed() {
          wait 100
          put 0 short here 2000
          put 0 long here 9000
-         wrong 0 5000
+         wrong-clock 0 5000
          wait 20
-         wrong 1 5000
+         wrong-clock 1 5000
          wait 20
-         wrong 2 5000
+         wrong-clock 2 5000
          wait 100
-         fails off 0 1
+         fails finds-clock-wrong 0 1
          expect 0 short -
          expect 1 long here
          put 1 a one
          wait 20
-         wrong 0 0
-         wrong 1 0
-         wrong 2 0
+         wrong-clock 0 0
+         wrong-clock 1 0
+         wrong-clock 2 0
          wait 100
-         put 2 a two            # stamps go on growing
+         put 2 a two            # timestamps go on growing
          wait 20
          acked 2
          expect 0 a two
-         whole",
+         settle",
     );
 }
 
@@ -160,12 +160,12 @@ fn a_clock_that_jumps_finds_no_majority_with_the_earlier_error_of_a_lost_peer() 
          link all
          wait 60
          put 0 a kept 1000
-         wrong 1 2000
+         wrong-clock 1 2000
          wait 100
          cut 0 1
          unlink 0 1
-         wrong 1 0
-         wrong 0 2000
+         wrong-clock 1 0
+         wrong-clock 0 2000
          wait 100
          expect 0 a kept",
     );

@@ -3,7 +3,7 @@
 use crate::scenario;
 use std::fmt::Write;
 
-const ORDERED: &str = "declare policy=newest consistency=ordered
+const ORDERED: &str = "config policy=newest consistency=ordered
     start all
     link all
     wait 100
@@ -18,7 +18,7 @@ fn shape(nodes: usize, links: &[(usize, usize)], round: usize) -> String {
         let word = if links.contains(&(a, b)) { "heal" } else { "cut" };
         writeln!(script, "{word} {a} {b}").unwrap();
     }
-    script += "wait 100\nled\n";
+    script += "wait 100\none-leader\n";
     for node in 0..nodes {
         let key = format!("k{round}-{node}");
         writeln!(script, "claim {node} {key} v\nwait 50\ndone {node}\nexpect {node} {key} v")
@@ -37,12 +37,12 @@ fn every_node_writes_whatever_the_shape_of_the_network() {
     // One after the other, so that links come back too, and are doubted.
     let shapes: [&[_]; 6] = [&line, &ring, &star, &leader_at_the_edge, &two_islands, &line];
     let shapes = shapes.iter().enumerate().map(|(round, links)| shape(5, links, round));
-    scenario(5, &format!("{ORDERED}{}whole", shapes.collect::<String>()));
+    scenario(5, &format!("{ORDERED}{}settle", shapes.collect::<String>()));
 }
 
 #[test]
 fn one_cut_link_gives_no_second_holder_of_a_lock() {
-    let script = "cut-way 0 1
+    let script = "cut-one-way 0 1
         wait 100
         fails leads 1
         claim 0 lock a
@@ -50,7 +50,7 @@ fn one_cut_link_gives_no_second_holder_of_a_lock() {
         wait 100
         done 1
         expect 1 lock a
-        whole
+        settle
         siblings 1 lock a";
     scenario(3, &format!("{ORDERED}{script}"));
 }
@@ -59,10 +59,10 @@ fn one_cut_link_gives_no_second_holder_of_a_lock() {
 #[test]
 fn a_relayed_node_gets_the_leaders_ops_without_a_sync() {
     let script = "claim 0 a 1
-        rest
+        drain
         expect 3 a 1
         claim 3 b 2
-        rest
+        drain
         done 3";
     scenario(4, &format!("{ORDERED}{}{script}", shape(4, &[(0, 1), (1, 2), (2, 3)], 0)));
 }
@@ -80,7 +80,7 @@ fn a_request_that_a_relay_drops_is_repeated() {
 #[test]
 fn a_node_that_is_denied_a_lock_sees_its_holder() {
     let script = "claim 1 warm 1
-        rest
+        drain
         overflow 0 1
         claim 0 lock a
         resume 0 1
@@ -98,7 +98,7 @@ fn a_node_that_is_denied_a_lock_sees_its_holder() {
 #[test]
 fn a_request_survives_the_loss_of_its_link_if_a_peer_reaches_the_leader() {
     let script = "claim 2 warm 1
-        rest
+        drain
         claim 2 a 1
         deliver 2 0 ops 1
         cut 0 2
@@ -111,7 +111,7 @@ fn a_request_survives_the_loss_of_its_link_if_a_peer_reaches_the_leader() {
 #[test]
 fn a_request_to_a_leader_that_is_cut_off_is_not_executed_by_the_next() {
     let script = "claim 2 warm 1
-        rest
+        drain
         claim 2 a 1
         deliver 2 0 ops 1
         cut 0 1
@@ -119,16 +119,16 @@ fn a_request_to_a_leader_that_is_cut_off_is_not_executed_by_the_next() {
         wait 1200
         uncertain 2
         expect 1 a -
-        whole
+        settle
         siblings 1 a 1";
     scenario(3, &format!("{ORDERED}{script}"));
 }
 
 /// The leader ends, and only a node that is cut off has its write.
 #[test]
-fn a_request_is_not_repeated_while_an_absent_member_may_have_its_write() {
+fn a_request_is_not_repeated_while_an_absent_node_may_have_its_write() {
     let script = "claim 2 warm 1
-        rest
+        drain
         cut 1 3
         cut 2 3
         wait 100
@@ -140,7 +140,7 @@ fn a_request_is_not_repeated_while_an_absent_member_may_have_its_write() {
         crash 0
         wait 300
         uncertain 2
-        whole
+        settle
         siblings 2 a 1";
     scenario(4, &format!("{ORDERED}{script}"));
 }
@@ -149,7 +149,7 @@ fn a_request_is_not_repeated_while_an_absent_member_may_have_its_write() {
 #[test]
 fn a_request_to_a_leader_behind_a_firewall_that_resets_is_not_executed_by_the_next() {
     let script = "claim 2 warm 1
-        rest
+        drain
         claim 2 a 1
         deliver 2 0 ops 1
         reject 0 1
@@ -157,7 +157,7 @@ fn a_request_to_a_leader_behind_a_firewall_that_resets_is_not_executed_by_the_ne
         wait 300
         uncertain 2
         expect 1 a -
-        whole
+        settle
         siblings 1 a 1";
     scenario(3, &format!("{ORDERED}{script}"));
 }
@@ -166,7 +166,7 @@ fn a_request_to_a_leader_behind_a_firewall_that_resets_is_not_executed_by_the_ne
 fn only_a_request_that_was_sent_and_whose_write_nobody_has_is_uncertain() {
     let script = "claim 1 warm 1
         claim 2 warm 1
-        rest
+        drain
         claim 1 a 1
         deliver 1 0 ops 1
         deliver 0 2 ops 1
@@ -182,10 +182,10 @@ fn only_a_request_that_was_sent_and_whose_write_nobody_has_is_uncertain() {
 }
 
 #[test]
-fn a_leader_that_says_goodbye_is_released_when_it_has_answered() {
+fn a_leader_that_says_goodbye_is_released_when_it_has_replied() {
     let script = "claim 2 warm 1
-        rest
-        hold 2 0 ops 200
+        drain
+        delay 2 0 ops 200
         claim 2 a 1
         goodbye 0
         wait 100
@@ -207,10 +207,10 @@ fn a_relay_that_lacks_what_its_ops_follow_is_not_asked_without_end() {
         deliver 0 1 ops 1
         resume 1 2
         claim 0 b 2
-        rest
+        drain
         expect 2 b -
         unpause 1
-        whole
+        settle
         expect 2 b 2";
     scenario(3, &format!("one-step 10000 \n {ORDERED}{}{script}", shape(3, &[(0, 1), (1, 2)], 0)));
 }
@@ -220,14 +220,14 @@ fn a_relay_that_lacks_what_its_ops_follow_is_not_asked_without_end() {
 fn a_leader_has_the_writes_of_a_peer_that_comes_through_its_child() {
     for frames in 1..6 {
         let script = format!(
-            "claim 0 b y \n rest
+            "claim 0 b y \n drain
              cut 0 2 \n cut 1 2 \n unlink 0 2 \n unlink 1 2 \n wait 100
-             claim 2 a x \n rest \n done 2
+             claim 2 a x \n drain \n done 2
              heal 0 2 \n heal 1 2
-             hold 1 0 messages 30 \n link 1 2 \n rest
-             link 0 2 \n deliver 0 2 messages {frames} \n hold 0 2 messages 30 \n rest
-             claim 0 a y \n rest
-             whole
+             delay 1 0 messages 30 \n link 1 2 \n drain
+             link 0 2 \n deliver 0 2 messages {frames} \n delay 0 2 messages 30 \n drain
+             claim 0 a y \n drain
+             settle
              siblings 0 a x"
         );
         scenario(3, &format!("{ORDERED}{script}"));

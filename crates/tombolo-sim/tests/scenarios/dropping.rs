@@ -15,7 +15,7 @@ fn a_dropped_table_does_not_come_back_with_a_node_that_was_away() {
          cut 1 2
          wait 20
          drop 0
-         rest
+         drain
          gone 1
          put 2 b away
          heal 0 2
@@ -30,7 +30,7 @@ fn a_dropped_table_does_not_come_back_with_a_node_that_was_away() {
          put 2 b new
          wait 100
          expect 0 b new
-         whole",
+         settle",
     );
 }
 
@@ -45,14 +45,14 @@ fn a_drop_reaches_nodes_that_only_a_third_one_links() {
          put 0 a old
          wait 200
          drop 0
-         rest
+         drain
          gone 2
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_node_is_filled_by_a_peer_that_drops_the_table_after_its_response() {
+fn a_node_syncs_from_a_peer_that_drops_the_table_after_its_response() {
     scenario(
         2,
         "start 0
@@ -60,13 +60,13 @@ fn a_node_is_filled_by_a_peer_that_drops_the_table_after_its_response() {
          put 0 a old
          start 1
          link 0 1
-         come 1 0 ended
+         sync-until 1 0 ended
          drop 0
-         hold 0 1 messages 100 \n hold 0 1 control 100
-         rest
+         delay 0 1 messages 100 \n delay 0 1 control 100
+         drain
          open 1
          expect 1 a old
-         whole
+         settle
          gone 1",
     );
 }

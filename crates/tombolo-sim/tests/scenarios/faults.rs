@@ -25,7 +25,7 @@ fn of_two_processes_of_one_name_the_older_stops_when_it_hears_of_the_newer() {
          open 2
          expect 2 a one
          expect 0 a one
-         whole",
+         settle",
     );
 }
 
@@ -33,7 +33,7 @@ fn of_two_processes_of_one_name_the_older_stops_when_it_hears_of_the_newer() {
 fn the_same_name_comes_back_with_an_empty_memory_and_continues() {
     scenario(
         2,
-        "declare policy=newest
+        "config policy=newest
          start all
          link 0 1
          wait 60
@@ -51,7 +51,7 @@ fn the_same_name_comes_back_with_an_empty_memory_and_continues() {
          put 1 b three
          wait 20
          siblings 0 b three
-         whole",
+         settle",
     );
 }
 
@@ -59,7 +59,7 @@ fn the_same_name_comes_back_with_an_empty_memory_and_continues() {
 fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     scenario(
         3,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link all
          wait 60
@@ -83,7 +83,7 @@ fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
          wait 300
          expect 0 a mine
          expect 1 a mine
-         whole",
+         settle",
     );
 }
 
@@ -92,7 +92,7 @@ fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
 fn a_record_that_a_leader_wrote_for_a_node_belongs_to_that_node() {
     scenario(
         3,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link all
          wait 60
@@ -120,7 +120,7 @@ fn a_record_that_a_leader_wrote_for_a_node_belongs_to_that_node() {
          down 0 2
          down 1 2
          expect 0 a -
-         whole",
+         settle",
     );
 }
 
@@ -128,7 +128,7 @@ fn a_record_that_a_leader_wrote_for_a_node_belongs_to_that_node() {
 fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
     scenario(
         3,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link all
          wait 60
@@ -145,7 +145,7 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
          expect 1 a -           # heard of it from node 0
          expect 2 a -
          expect 1 b ours
-         whole",
+         settle",
     );
 }
 
@@ -155,12 +155,12 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
 fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes() {
     scenario(
         2,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link 0 1
          wait 60
          alter 0 policy=newest owner_down=keep
-         rest
+         drain
          put 1 a mine
          wait 20
          crash 1
@@ -170,7 +170,7 @@ fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes()
          wait 200
          expect 1 a mine
          expect 0 a mine
-         whole",
+         settle",
     );
 }
 
@@ -178,9 +178,9 @@ fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes()
 fn a_delete_outlasts_its_owner_after_the_table_was_altered_to_hide() {
     scenario(
         3,
-        "declare policy=last_writer_wins
+        "config policy=last_writer_wins
          start all \n link all \n wait 60
-         put 0 a first \n rest
+         put 0 a first \n drain
          cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2
          put 0 a older \n wait 20
          del 1 a \n wait 20
@@ -188,7 +188,7 @@ fn a_delete_outlasts_its_owner_after_the_table_was_altered_to_hide() {
          crash 1 \n wait 20 \n restart 1 \n link 1 2 \n wait 300
          heal 0 1 \n heal 0 2 \n link 0 1 \n wait 300 \n link 0 2 \n wait 300
          expect 0 a -
-         whole",
+         settle",
     );
 }
 
@@ -196,7 +196,7 @@ fn a_delete_outlasts_its_owner_after_the_table_was_altered_to_hide() {
 fn a_write_does_not_replace_what_is_hidden() {
     scenario(
         2,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link 0 1
          wait 60
@@ -209,16 +209,16 @@ fn a_write_does_not_replace_what_is_hidden() {
          heal 0 1
          wait 300
          siblings 0 a mine ours
-         outcomes a 0
+         resolutions a 0
          alarms 0 0
-         whole",
+         settle",
     );
 }
 
 /// Regression: a local write kept a hidden record. Every other node removed the record, because it
 /// was older and from an epoch in which the last writer won.
 #[test]
-fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_epoch() {
+fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_config_version() {
     scenario(
         2,
         "start all
@@ -227,7 +227,7 @@ fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_epoch() {
          put 1 a mine
          wait 20
          alter 0 policy=newest owner_down=hide
-         rest
+         drain
          cut 0 1
          wait 20
          down 0 1
@@ -238,12 +238,12 @@ fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_epoch() {
          wait 300
          siblings 0 a ours
          siblings 1 a ours
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_table_that_is_filled_from_three_survives_the_end_of_one() {
+fn a_table_that_syncs_from_three_peers_survives_the_end_of_one() {
     let mut story = "start 0 1 2\nlink all\nwait 60\n".to_string();
     for key in 0..9 {
         story += &format!("put {} k{key} v{key}\n", key % 3);
@@ -252,20 +252,20 @@ fn a_table_that_is_filled_from_three_survives_the_end_of_one() {
               deliver 0 3 messages 1\ndeliver 1 3 messages 1\ndeliver 2 3 messages 1\n\
               tick 3\n\
               deliver 3 0 messages 3\ndeliver 3 1 messages 3\ndeliver 3 2 messages 3\n\
-              answer 0 3 3\nanswer 1 3 3\nanswer 2 3 3\ncrash 1\nwait 300\nopen 3\n";
+              respond 0 3 3\nrespond 1 3 3\nrespond 2 3 3\ncrash 1\nwait 300\nopen 3\n";
     for key in 0..9 {
         story += &format!("expect 3 k{key} v{key}\n");
     }
-    scenario(4, &(story + "whole"));
+    scenario(4, &(story + "settle"));
 }
 
 #[test]
 fn fast_and_slow_nodes_end_with_the_same() {
     let mut story =
-        "declare policy=last_version(/version)\nstart all\nlink all\nwait 60\n".to_string();
+        "config policy=last_version(/version)\nstart all\nlink all\nwait 60\n".to_string();
     for round in 0..10 {
         story += &format!(
-            "hold 0 1 ops {}\nhold 1 2 messages {}\nhold 2 0 control {}\n\
+            "delay 0 1 ops {}\ndelay 1 2 messages {}\ndelay 2 0 control {}\n\
              put 0 a {}zero\nput 1 a {}one\nput 2 a {}two\nwait 20\n",
             40 + 7 * round,
             90 - 5 * round,
@@ -275,5 +275,5 @@ fn fast_and_slow_nodes_end_with_the_same() {
             (round + 2) % 4
         );
     }
-    scenario(3, &(story + "wait 300\nwhole"));
+    scenario(3, &(story + "wait 300\nsettle"));
 }

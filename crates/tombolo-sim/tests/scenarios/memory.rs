@@ -3,7 +3,7 @@
 use crate::scenario;
 
 /// Plays `before` on two nodes, then `during` a split, then `after`. `$` stands for a value.
-fn across_a_split(declared: &str, before: &str, during: &str, after: &str) {
+fn across_a_partition(declared: &str, before: &str, during: &str, after: &str) {
     let script = format!(
         "database consistency=ordered {declared}
          start all \n wait 60 \n link all \n wait 60
@@ -12,14 +12,14 @@ fn across_a_split(declared: &str, before: &str, during: &str, after: &str) {
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          {during}
          heal 0 1 \n link 0 1 \n wait 200
-         {after} \n whole"
+         {after} \n settle"
     );
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
 
 #[test]
 fn a_node_removes_the_dead_records_first_and_keeps_its_own_writes() {
-    across_a_split(
+    across_a_partition(
         "",
         "send 0 SET k0 $ ; SET k1 $",
         "send 0 DEL k0 k1 ; SET k2 $ ; SET k3 $ \n send 1 SET k0 own",
@@ -29,7 +29,7 @@ fn a_node_removes_the_dead_records_first_and_keeps_its_own_writes() {
 
 #[test]
 fn sides_that_do_not_fit_together_stay_apart_and_merge_when_they_do() {
-    across_a_split(
+    across_a_partition(
         "",
         "",
         "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
@@ -40,8 +40,8 @@ fn sides_that_do_not_fit_together_stay_apart_and_merge_when_they_do() {
 }
 
 #[test]
-fn a_higher_limit_ends_the_hold() {
-    across_a_split(
+fn a_higher_limit_ends_the_block() {
+    across_a_partition(
         "",
         "",
         "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
@@ -52,7 +52,7 @@ fn a_higher_limit_ends_the_hold() {
 
 #[test]
 fn a_policy_that_finds_nothing_to_evict_keeps_the_sides_apart() {
-    across_a_split(
+    across_a_partition(
         "evict=volatile-lru",
         "",
         "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
@@ -63,11 +63,11 @@ fn a_policy_that_finds_nothing_to_evict_keeps_the_sides_apart() {
 #[test]
 fn a_sync_that_gets_only_what_was_evicted_is_not_repeated_for_ever() {
     let expiring = "PEXPIREAT k0 +90000";
-    across_a_split(
+    across_a_partition(
         "evict=volatile-lru",
         "",
         &format!("send 0 SET k0 a ; {expiring} ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $"),
-        "held 1 0",
+        "merge-blocked 1 0",
     );
 }
 
@@ -79,12 +79,12 @@ fn amid_the_merge_of_a_cache(during: &str, frames: usize, then: &str) {
          limit 0 2300 \n limit 1 2300
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          {during}
-         heal 0 1 \n link 0 1 \n come 0 1 asked \n come 1 0 asked
+         heal 0 1 \n link 0 1 \n sync-until 0 1 requested \n sync-until 1 0 requested
          deliver 0 1 messages 99 \n deliver 1 0 messages 99
-         answer 0 1 {frames} \n answer 1 0 {frames}
+         respond 0 1 {frames} \n respond 1 0 {frames}
          deliver 0 1 messages 99 \n deliver 1 0 messages 99 \n tick 0 \n tick 1
          {then}
-         wait 400 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n joined 0 1 \n led \n whole"
+         wait 400 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n merge-allowed 0 1 \n one-leader \n settle"
     );
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
@@ -102,30 +102,30 @@ fn a_side_without_writes_executes_nothing_until_it_has_merged_and_stops_nobody()
 }
 
 #[test]
-fn concurrent_values_of_one_key_need_room_side_by_side() {
-    across_a_split(
+fn concurrent_values_of_one_key_need_memory_side_by_side() {
+    across_a_partition(
         "",
         "",
         "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k0 $ ; SET k1 $",
-        "held 0 1 \n limit 0 5000 \n limit 1 5000 \n wait 200 \n joined 0 1",
+        "merge-blocked 0 1 \n limit 0 5000 \n limit 1 5000 \n wait 200 \n merge-allowed 0 1",
     );
 }
 
 #[test]
-fn the_lifetimes_of_deleted_collections_make_room_too() {
-    across_a_split(
+fn the_ttl_records_of_deleted_collections_free_memory_too() {
+    across_a_partition(
         "",
         "send 0 SADD k0 a ; PEXPIREAT k0 +9000 ; SADD k1 a ; PEXPIREAT k1 +9000",
         "limit 1 260 \n send 0 DEL k0 k1 \n wait 100
-         short 0 \n send 0 SADD k2 a \n send 0 SADD k2 b \n send 0 SADD k3 a b
+         low-memory 0 \n send 0 SADD k2 a \n send 0 SADD k2 b \n send 0 SADD k3 a b
          records 0 4",
-        "joined 1 0 \n records 1 4",
+        "merge-allowed 1 0 \n records 1 4",
     );
 }
 
 /// Node 1 adds members before it notices the split, and so does not repeat the lifetimes.
 #[test]
-fn the_lifetimes_of_collections_that_stay_make_no_room() {
+fn the_ttl_records_of_collections_that_stay_free_no_memory() {
     let each = |command: &str| ["k0", "k1", "k2"].map(|key| command.replace('K', key)).join(" ; ");
     let create = each("SADD K a ; PEXPIREAT K +9000");
     let empty = each("SREM K a");
@@ -135,33 +135,33 @@ fn the_lifetimes_of_collections_that_stay_make_no_room() {
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
          send 0 {create} \n wait 60 \n cut 0 1 \n send 1 {add}
          unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
-         send 0 {empty} \n wait 100 \n short 0 \n send 0 SET k3 {value} \n records 0 1
-         limit 1 425 \n heal 0 1 \n link 0 1 \n wait 200 \n held 1 0
-         limit 1 600 \n wait 200 \n joined 1 0 \n whole"
+         send 0 {empty} \n wait 100 \n low-memory 0 \n send 0 SET k3 {value} \n records 0 1
+         limit 1 425 \n heal 0 1 \n link 0 1 \n wait 200 \n merge-blocked 1 0
+         limit 1 600 \n wait 200 \n merge-allowed 1 0 \n settle"
     );
     scenario(2, &script);
 }
 
 #[test]
-fn collections_that_become_trees_in_a_merge_need_room_for_that() {
-    across_a_split(
+fn collections_that_become_trees_in_a_merge_need_memory_for_that() {
+    across_a_partition(
         "",
         "",
         "send 0 SADD k0 a ; SADD k1 a ; SADD k2 a \n send 1 RPUSH k0 a ; RPUSH k1 a ; RPUSH k2 a",
-        "held 0 1 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n joined 0 1",
+        "merge-blocked 0 1 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n merge-allowed 0 1",
     );
 }
 
 #[test]
-fn nodes_do_not_fill_each_other_while_the_only_open_copy_does_not_fit() {
-    let script = "declare policy=newest
+fn nodes_do_not_sync_from_each_other_while_the_only_open_copy_does_not_fit() {
+    let script = "config policy=newest
          start all \n wait 60 \n link all \n wait 60 \n drop 0 \n wait 60
          cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2 \n down 0 1 \n down 0 2
          create 0 \n wait 1000 \n put 0 a $$$ \n wait 60
          limit 1 2300 \n limit 2 2300 \n cut 1 2 \n unlink 1 2
          heal 0 1 \n heal 0 2 \n link 0 1 \n link 0 2 \n wait 400
-         heal 1 2 \n link 1 2 \n wait 400 \n shut 1 \n shut 2
-         limit 1 9000 \n limit 2 9000 \n wait 400 \n open 1 \n records 2 1 \n whole";
+         heal 1 2 \n link 1 2 \n wait 400 \n closed 1 \n closed 2
+         limit 1 9000 \n limit 2 9000 \n wait 400 \n open 1 \n records 2 1 \n settle";
     scenario(3, &script.replace('$', &"v".repeat(1_000)));
 }
 
@@ -171,22 +171,22 @@ fn with_counts_of_an_ended_process(leftovers: usize, then: &str) {
     let add = |at| format!("send 0 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
     let counts: String = (0..48).map(add).collect();
     let script = format!(
-        "database consistency=ordered evict=allkeys-lru \n leftovers {leftovers}
+        "database consistency=ordered evict=allkeys-lru \n garbage-budget {leftovers}
          start all \n wait 60 \n link all \n wait 60
          {counts} wait 60 \n crash 0 \n restart 0 \n link all \n wait 300
-         short 0 \n short 1 \n {then} \n wait 200 \n whole"
+         low-memory 0 \n low-memory 1 \n {then} \n wait 200 \n settle"
     );
     scenario(2, &script);
 }
 
 #[test]
 fn a_write_evicts_one_hash_of_counts_and_not_all() {
-    with_counts_of_an_ended_process(2 << 20, "send 0 SET k3 a \n rest \n read 0 DBSIZE = 3");
+    with_counts_of_an_ended_process(2 << 20, "send 0 SET k3 a \n drain \n read 0 DBSIZE = 3");
 }
 
 #[test]
 fn resets_beyond_the_budget_go_before_the_next_key() {
-    let writes = "send 0 SET k3 a \n rest \n send 0 SET k3 aa \n rest";
+    let writes = "send 0 SET k3 a \n drain \n send 0 SET k3 aa \n drain";
     with_counts_of_an_ended_process(100, &format!("{writes} \n read 0 DBSIZE = 3"));
 }
 
@@ -195,10 +195,10 @@ fn evicted_counts_beyond_the_budget_do_not_wait_for_the_site_that_has_counted() 
     let add = |at| format!("send 1 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
     let counts: String = (0..48).map(add).collect();
     let script = format!(
-        "database consistency=zonal evict=allkeys-lru \n sites 2 \n leftovers 100
+        "database consistency=zonal evict=allkeys-lru \n sites 2 \n garbage-budget 100
          start all \n wait 60 \n link all \n wait 60 \n {counts} wait 200
-         short 0 \n send 0 SET k3 a \n send 0 SET k3 aa
-         read 0 DBSIZE = 3 \n wait 200 \n whole"
+         low-memory 0 \n send 0 SET k3 a \n send 0 SET k3 aa
+         read 0 DBSIZE = 3 \n wait 200 \n settle"
     );
     scenario(2, &script);
 }
@@ -211,9 +211,9 @@ fn an_evicted_count_begins_anew_with_an_increment_that_was_on_its_way() {
             "database consistency=zonal evict=allkeys-lru \n sites 2
              start all \n wait 60 \n link all \n wait 300
              send 0 INCRBY k0 10 \n send 1 INCRBY k0 100 \n wait 60
-             hold 1 0 ops {delay} \n send 1 INCRBY k0 1
-             short 0 \n send 0 SET k1 a \n wait {pause} \n send 0 SET k1 aa \n wait 300
-             read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n whole"
+             delay 1 0 ops {delay} \n send 1 INCRBY k0 1
+             low-memory 0 \n send 0 SET k1 a \n wait {pause} \n send 0 SET k1 aa \n wait 300
+             read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n settle"
         );
         scenario(2, &script);
     }
@@ -230,7 +230,7 @@ fn with_a_session(create: &str, during: &str, after: &str) {
              cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
              {during}
              heal 0 1 \n link 0 1 \n wait 200
-             {after} \n whole"
+             {after} \n settle"
         );
         scenario(2, &script);
     }
@@ -248,7 +248,7 @@ const SESSIONS: [&str; 7] = [
 
 /// Makes `node` evict the session.
 fn evict_on(node: usize) -> String {
-    format!("short {node} \n send {node} SET k1 a \n read {node} EXISTS k0 = 0")
+    format!("low-memory {node} \n send {node} SET k1 a \n read {node} EXISTS k0 = 0")
 }
 
 #[test]
@@ -282,11 +282,11 @@ fn an_evicted_session_does_not_return_without_the_fields_that_only_its_side_had(
 
 #[test]
 fn evicted_sessions_that_the_peer_still_has_do_not_block_the_merge() {
-    across_a_split(
+    across_a_partition(
         "evict=volatile-lru",
         "send 0 HSET k0 a $ ; PEXPIREAT k0 +90000",
-        "short 0 \n send 0 SET k1 $ \n read 0 EXISTS k0 = 0 \n limit 0 1500 \n limit 1 1500",
-        "joined 0 1 \n records 1 1",
+        "low-memory 0 \n send 0 SET k1 $ \n read 0 EXISTS k0 = 0 \n limit 0 1500 \n limit 1 1500",
+        "merge-allowed 0 1 \n records 1 1",
     );
 }
 
@@ -299,7 +299,7 @@ fn a_merge_whose_result_fits_evicts_nothing() {
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          send 0 DEL k0 ; SET k2 $ ; SET k3 a \n send 1 SET k1 $
          limit 1 2200 \n heal 0 1 \n link 0 1 \n wait 200
-         read 1 EXISTS k1 k2 k3 = 3 \n whole";
+         read 1 EXISTS k1 k2 k3 = 3 \n settle";
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
 
@@ -308,11 +308,11 @@ fn a_merge_whose_result_fits_evicts_nothing() {
 fn a_merge_evicts_collections_that_it_has_brought() {
     let value = "v".repeat(500);
     let hashes = ["k0", "k1", "k2"].map(|key| format!("HSET {key} a {value}")).join(" ; ");
-    across_a_split(
+    across_a_partition(
         "evict=allkeys-lru",
         "",
         &format!("send 0 {hashes} \n send 1 SET k3 a \n limit 1 1140"),
-        "joined 0 1 \n joined 1 0",
+        "merge-allowed 0 1 \n merge-allowed 1 0",
     );
 }
 
@@ -326,9 +326,9 @@ fn an_evicted_element_does_not_return_into_a_key_that_is_created_during_the_heal
              send 0 SADD k0 a ; PEXPIREAT k0 +90000 \n wait 60
              cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
              {} \n send 1 SET k2 a
-             heal 0 1 \n link 0 1 \n come 0 1 asked
+             heal 0 1 \n link 0 1 \n sync-until 0 1 requested
              send 0 SADD k0 b ; PEXPIREAT k0 +90000 \n wait 400
-             read 0 SMEMBERS k0 = b \n read 1 SMEMBERS k0 = b \n whole",
+             read 0 SMEMBERS k0 = b \n read 1 SMEMBERS k0 = b \n settle",
             evict_on(0)
         );
         scenario(2, &script);
@@ -346,7 +346,7 @@ fn a_merge_evicts_nothing_if_the_peer_has_deleted_a_few_large_records() {
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          send 0 DEL k0 ; SET k1 $ \n send 1 SADD k2 {elements} ; PEXPIREAT k2 +90000
          limit 1 30000 \n heal 0 1 \n link 0 1 \n wait 200
-         read 1 EXISTS k1 k2 = 2 \n whole"
+         read 1 EXISTS k1 k2 = 2 \n settle"
     );
     scenario(2, &script.replace('$', &"v".repeat(20_000)));
 }

@@ -6,7 +6,7 @@
 use crate::scenario;
 
 /// Cuts node 0 off from the nodes 1 and 2.
-const PARTITION: &str = "declare policy=newest consistency=ordered
+const PARTITION: &str = "config policy=newest consistency=ordered
     start all
     link all
     wait 100
@@ -21,17 +21,17 @@ const PARTITION: &str = "declare policy=newest consistency=ordered
 const ONE_LEADER: &str = "wait 600
     heal 0 2
     wait 300
-    led
+    one-leader
     leads 0
-    whole";
+    settle";
 
 /// Returns the lines that link `requester` and `responder` again, and delay the sync response.
 fn slow_sync(requester: usize, responder: usize) -> String {
     format!(
         "heal {requester} {responder}
         link {requester} {responder}
-        come {requester} {responder} begun
-        hold {responder} {requester} messages 500
+        sync-until {requester} {responder} begun
+        delay {responder} {requester} messages 500
         wait 100
         "
     )
@@ -63,8 +63,8 @@ fn the_larger_side_waits_only_briefly_if_only_the_other_side_has_written() {
         wait 50
         heal 1 0
         link 1 0
-        come 1 0 begun
-        hold 0 1 messages 900
+        sync-until 1 0 begun
+        delay 0 1 messages 900
         wait 100
         fails leads 1
         wait 450
@@ -80,7 +80,7 @@ fn a_leader_stays_until_its_followers_have_the_writes_of_the_other_side() {
     let script = "claim 0 k v
         claim 1 j v
         wait 50
-        hold 1 2 messages 500
+        delay 1 2 messages 500
         heal 0 1
         wait 300
         expect 1 k v
@@ -97,8 +97,8 @@ fn a_restarted_node_does_not_stop_the_leader_that_lacks_its_snapshot() {
         reload 0
         heal 0 1
         link 0 1
-        come 1 0 begun
-        hold 0 1 messages 500
+        sync-until 1 0 begun
+        delay 0 1 messages 500
         wait 100
         leads 1
         fails leads 0
@@ -113,16 +113,16 @@ fn a_new_table_puts_no_peer_on_another_side() {
     for slow in [0, 1] {
         let script = format!(
             "separate-pieces
-            declare policy=newest consistency=ordered
+            config policy=newest consistency=ordered
             start all \n link all \n wait 100 \n drop 0 \n wait 100
             cut 0 2 \n cut 1 2 \n wait 200
             create 0 \n wait 100 \n put 0 k v \n wait 50
             heal 2 0 \n link 2 0 \n heal 2 1 \n link 2 1
-            hold 2 {slow} pieces 900
+            delay 2 {slow} pieces 900
             wait 200
             open 2
             other-side 2 0
-            whole"
+            settle"
         );
         scenario(3, &script);
     }
@@ -133,7 +133,7 @@ fn two_sides_that_have_written_do_not_count_each_other_during_their_merge() {
     let script = "claim 0 k v
         claim 1 j v
         wait 50
-        hold 1 2 messages 500
+        delay 1 2 messages 500
         heal 0 1
         wait 300
         other-side 1 1
@@ -145,14 +145,14 @@ fn two_sides_that_have_written_do_not_count_each_other_during_their_merge() {
 #[test]
 fn two_nodes_that_have_missed_writes_do_not_end_each_others_wait() {
     let cuts = (0..2).flat_map(|a| (a + 1..5).map(move |b| format!("cut {a} {b}\n")));
-    let start = "declare policy=newest consistency=ordered\nstart all\nlink all\nwait 100\n";
+    let start = "config policy=newest consistency=ordered\nstart all\nlink all\nwait 100\n";
     let mut script: String = [start.to_owned()].into_iter().chain(cuts).collect();
     script += "wait 200\nclaim 2 k v\nwait 50\n";
     for peer in [2, 3] {
-        script += &format!("heal 0 {peer}\nlink 0 {peer}\ncome 0 {peer} begun\n");
-        script += &format!("hold {peer} 0 messages 500\n");
+        script += &format!("heal 0 {peer}\nlink 0 {peer}\nsync-until 0 {peer} begun\n");
+        script += &format!("delay {peer} 0 messages 500\n");
     }
-    script += "heal 0 1\nwait 100\nfails leads 0\nfails leads 1\nleads 2\nwhole";
+    script += "heal 0 1\nwait 100\nfails leads 0\nfails leads 1\nleads 2\nsettle";
     scenario(5, &script);
 }
 
@@ -165,7 +165,7 @@ fn two_sides_generate_different_stream_ids_while_they_merge() {
         send 1 XADD k0 3-1 v b
         heal 0 1
         link 0 1
-        come 0 1 begun
+        sync-until 0 1 begun
         send 0 XADD k0 * v c
         send 1 XADD k0 * v d",
         crate::streams::SPLIT

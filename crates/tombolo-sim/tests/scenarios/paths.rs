@@ -20,23 +20,23 @@ fn nobody_waits_for_a_peer_whose_links_keep_breaking_until_it_has_caught_up() {
          put 0 a large
          heal 0 1
          link 0 1
-         hold 0 1 messages 200
-         hold 0 1 ops 200
-         rest
+         delay 0 1 messages 200
+         delay 0 1 ops 200
+         drain
          put 0 b small
-         rest
+         drain
          acked 0
          expect 1 b -
          wait 600
          expect 1 a large
          expect 1 b small
-         hold 0 1 ops 100
+         delay 0 1 ops 100
          put 0 c later
-         rest
+         drain
          waiting 0              # it is waited for again
          wait 200
          acked 0
-         whole",
+         settle",
     );
 }
 
@@ -57,13 +57,13 @@ fn where_all_links_keep_breaking_writers_wait_for_a_peer_that_has_caught_up() {
          heal 0 1
          link 0 1
          wait 60                # with another peer, this one would be doubted for longer
-         hold 0 1 ops 50
+         delay 0 1 ops 50
          put 0 a v
-         rest
+         drain
          waiting 0
          wait 100
          acked 0
          expect 1 a v
-         whole",
+         settle",
     );
 }

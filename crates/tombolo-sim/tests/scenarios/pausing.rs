@@ -3,7 +3,7 @@
 use crate::scenario;
 
 #[test]
-fn a_paused_table_takes_nothing_in_and_acknowledges_nothing_until_it_moves_again() {
+fn a_paused_table_applies_nothing_and_acknowledges_nothing_until_it_resumes() {
     scenario(
         3,
         "start all
@@ -28,12 +28,12 @@ fn a_paused_table_takes_nothing_in_and_acknowledges_nothing_until_it_moves_again
          acked 0
          acked 2
          put 1 c four
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_pause_gives_up_the_sync_under_way_and_asks_again_afterwards() {
+fn a_pause_cancels_the_sync_under_way_and_asks_again_afterwards() {
     scenario(
         2,
         "start all
@@ -41,7 +41,7 @@ fn a_pause_gives_up_the_sync_under_way_and_asks_again_afterwards() {
          put 0 a one
          put 0 b two
          link all
-         come 1 0 receiving
+         sync-until 1 0 receiving
          pause 1
          wait 100
          unpause 1
@@ -49,7 +49,7 @@ fn a_pause_gives_up_the_sync_under_way_and_asks_again_afterwards() {
          expect 1 a one
          expect 1 b two
          missing 1 0
-         whole",
+         settle",
     );
 }
 
@@ -66,7 +66,7 @@ fn a_record_that_expires_during_a_pause_is_swept_afterwards() {
          wait 400
          expect 1 a -           # readers go by the clock
          unpause 1
-         whole",
+         settle",
     );
 }
 
@@ -93,15 +93,15 @@ fn a_link_that_comes_and_goes_during_a_pause_loses_nothing() {
          expect 2 a two
          expect 2 b three
          acked 0
-         whole",
+         settle",
     );
 }
 
 #[test]
 fn a_watcher_sees_values_changed_by_an_alteration_even_during_a_pause() {
-    for (before, after) in [("", ""), ("pause 0", "unpause 0\nwait 60\ntold 0")] {
+    for (before, after) in [("", ""), ("pause 0", "unpause 0\nwait 60\nwatchers-agree 0")] {
         let script = format!(
-            "declare policy=last_version(/version)
+            "config policy=last_version(/version)
              start all
              link all
              wait 60
@@ -119,9 +119,9 @@ fn a_watcher_sees_values_changed_by_an_alteration_even_during_a_pause() {
              {before}
              alter 0 policy=newest
              expect 0 a 1
-             told 0
+             watchers-agree 0
              {after}
-             whole"
+             settle"
         );
         scenario(3, &script);
     }

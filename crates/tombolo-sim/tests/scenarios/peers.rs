@@ -5,7 +5,7 @@ use crate::scenario;
 
 /// A network loss of a few milliseconds left clusters split for days.
 #[test]
-fn a_split_of_a_moment_heals_by_itself() {
+fn a_partition_of_a_moment_heals_by_itself() {
     scenario(
         3,
         "start all
@@ -14,7 +14,7 @@ fn a_split_of_a_moment_heals_by_itself() {
          cut 0 1
          put 0 a one
          put 1 b two
-         rest                   # both ends find the link broken
+         drain                   # both ends find the link broken
          heal 0 1               # no time has passed
          wait 150
          links 0 2
@@ -22,7 +22,7 @@ fn a_split_of_a_moment_heals_by_itself() {
          expect 1 a one
          expect 0 b two
          missing 0 0
-         whole",
+         settle",
     );
 }
 
@@ -49,7 +49,7 @@ fn a_node_that_was_gone_for_long_is_dialled_again() {
          links 2 2
          expect 2 a one
          expect 0 b two
-         whole",
+         settle",
     );
 }
 
@@ -58,7 +58,7 @@ fn a_node_that_was_gone_for_long_is_dialled_again() {
 fn a_deleted_record_does_not_come_back_with_a_node_that_was_away() {
     for policy in ["last_writer_wins", "newest", "merge_only", "resolve(merges)"] {
         let story = format!(
-            "declare policy={policy}
+            "config policy={policy}
              start all
              link all
              wait 60
@@ -75,7 +75,7 @@ fn a_deleted_record_does_not_come_back_with_a_node_that_was_away() {
              expect 2 a -
              expect 0 a -
              expect 1 a -
-             whole
+             settle
              tombstones 0 0"
         );
         scenario(3, &story);
@@ -87,22 +87,22 @@ fn a_deleted_record_does_not_come_back_with_a_node_that_was_away() {
 fn a_third_node_does_not_keep_what_two_have_deleted() {
     scenario(
         3,
-        "declare policy=newest
+        "config policy=newest
          start all
          link all
          wait 60
          put 0 a one
          wait 20
-         hold 0 2 ops 200
-         hold 0 2 messages 200
+         delay 0 2 ops 200
+         delay 0 2 messages 200
          del 0 a
-         rest
+         drain
          expect 1 a -
          crash 0
          wait 400
          expect 2 a -
          expect 1 a -
-         whole",
+         settle",
     );
 }
 
@@ -111,23 +111,23 @@ fn a_third_node_does_not_keep_what_two_have_deleted() {
 fn updates_that_overtake_each_other_make_no_healthy_nodes_differ() {
     scenario(
         3,
-        "declare policy=newest
+        "config policy=newest
          start all
          link all
          wait 60
          put 0 a one
-         rest
-         hold 0 2 ops 30
+         drain
+         delay 0 2 ops 30
          put 0 a two
-         rest
+         drain
          put 1 a three              # has seen `two`, node 2 has not
-         rest
+         drain
          expect 2 a three
          wait 60
          siblings 2 a three
          siblings 0 a three
-         outcomes a 0
-         whole",
+         resolutions a 0
+         settle",
     );
 }
 
@@ -142,7 +142,7 @@ fn writes_at_the_interval_of_the_sync_are_not_lost() {
     for write in 0..12 {
         story += &format!("expect 1 k{write} v{write}\nexpect 2 k{write} v{write}\n");
     }
-    scenario(3, &(story + "whole"));
+    scenario(3, &(story + "settle"));
 }
 
 /// The eighth node of a cluster hung while it joined, and blocked all others.
@@ -156,7 +156,7 @@ fn ten_nodes_join_at_once() {
     for node in 0..10 {
         story += &format!("expect {} k{node} v{node}\nacked {node}\n", (node + 5) % 10);
     }
-    scenario(10, &(story + "whole"));
+    scenario(10, &(story + "settle"));
 }
 
 /// A joining node paused the tables of all nodes.
@@ -173,12 +173,12 @@ fn nobody_stops_writing_while_a_node_joins() {
          start 2
          link 0 2
          link 1 2
-         deliver 0 2 messages 1 # declarations
+         deliver 0 2 messages 1 # configs
          deliver 2 0 messages 3
-         answer 0 2 1
+         respond 0 2 1
          put 0 c three
          put 1 a four
-         answer 0 2 1
+         respond 0 2 1
          del 1 b
          wait 100
          expect 2 a four
@@ -186,7 +186,7 @@ fn nobody_stops_writing_while_a_node_joins() {
          expect 2 c three
          acked 0
          acked 1
-         whole",
+         settle",
     );
 }
 
@@ -211,7 +211,7 @@ fn the_leader_may_die_in_the_middle_of_a_join() {
          deliver 2 3 messages 1
          deliver 3 0 messages 3
          deliver 3 1 messages 3
-         answer 0 3 2
+         respond 0 3 2
          crash 0
          wait 200
          open 3
@@ -221,13 +221,13 @@ fn the_leader_may_die_in_the_middle_of_a_join() {
          put 3 d four
          wait 20
          expect 2 d four
-         whole",
+         settle",
     );
 }
 
 /// A node that was still being filled answered reads with nothing, without any sign of it.
 #[test]
-fn a_node_that_is_not_full_yet_says_so_and_takes_no_writes() {
+fn a_node_in_its_initial_sync_says_so_and_takes_no_writes() {
     scenario(
         2,
         "start 0
@@ -239,9 +239,9 @@ fn a_node_that_is_not_full_yet_says_so_and_takes_no_writes() {
          deliver 0 1 messages 1
          deliver 1 0 messages 3
          deliver 0 1 messages 2
-         answer 0 1 2
+         respond 0 1 2
          deliver 0 1 messages 2
-         shut 1
+         closed 1
          missing 1 1
          fails put 1 c three
          wait 80
@@ -250,14 +250,14 @@ fn a_node_that_is_not_full_yet_says_so_and_takes_no_writes() {
          expect 1 a one
          expect 1 b two
          put 1 c three
-         whole",
+         settle",
     );
 }
 
 /// A rolling restart lost data, or flooded the network.
 #[test]
 fn a_rolling_restart_loses_nothing() {
-    let mut story = "declare policy=newest\nstart all\nlink all\nwait 60\n".to_string();
+    let mut story = "config policy=newest\nstart all\nlink all\nwait 60\n".to_string();
     story += "put 0 a one\nput 1 b two\nput 2 c three\nwait 20\ndel 1 a\nwait 20\n";
     for node in [0, 1, 2] {
         story += &format!("crash {node}\nwait 20\nrestart {node}\nwait 20\n");
@@ -270,34 +270,34 @@ fn a_rolling_restart_loses_nothing() {
         story += &format!("expect {node} a -\nexpect {node} b two\nexpect {node} c three\n");
         story += &format!("expect {node} r0 again\nexpect {node} r2 again\n");
     }
-    scenario(3, &(story + "whole"));
+    scenario(3, &(story + "settle"));
 }
 
 /// A cluster of four hundred nodes counted six thousand members, and kept its tombstones for ever.
 #[test]
-fn neither_dead_members_nor_tombstones_pile_up() {
+fn neither_dead_nodes_nor_tombstones_pile_up() {
     let mut story = "start 0 1\nlink 0 1\nwait 60\n".to_string();
     for _ in 0..20 {
         story += "put 1 a one\nwait 10\ndel 1 a\nwait 20\ncrash 1\nwait 10\nrestart 1\n";
         story += "link 0 1\nwait 80\nopen 1\n";
     }
-    story += "wait 100\nmembers 0 1\nmembers 1 1\ntombstones 0 0\ntombstones 1 0\nwhole";
+    story += "wait 100\nknown-peers 0 1\nknown-peers 1 1\ntombstones 0 0\ntombstones 1 0\nsettle";
     scenario(2, &story);
 }
 
 /// No sign showed that a cluster was split, or that it was whole again.
 #[test]
-fn a_split_is_seen_on_both_sides_and_so_is_its_end() {
+fn a_partition_is_seen_on_both_sides_and_so_is_its_end() {
     scenario(
         3,
-        "declare policy=ignore
+        "config policy=ignore
          start all
          link all
          wait 60
          put 0 a one
          wait 20
-         cut-way 2 0            # one direction is enough
-         cut-way 2 1
+         cut-one-way 2 0            # one direction is enough
+         cut-one-way 2 1
          wait 20
          links 0 1
          links 1 1
@@ -305,30 +305,30 @@ fn a_split_is_seen_on_both_sides_and_so_is_its_end() {
          put 0 a left
          wait 20
          put 2 a right
-         rest
+         drain
          heal 2 0
          heal 2 1
          wait 900
          links 2 2
-         held 0 2
-         held 2 0
-         joined 0 1
+         merge-blocked 0 2
+         merge-blocked 2 0
+         merge-allowed 0 1
          approve 0
          approve 1
          wait 100
-         joined 0 2
-         joined 2 1
+         merge-allowed 0 2
+         merge-allowed 2 1
          missing 2 0
-         whole",
+         settle",
     );
 }
 
 /// Conflict functions ran on two nodes at once, which had to agree and did not.
 #[test]
-fn one_node_resolves_a_conflict_and_all_have_its_outcome() {
+fn one_node_resolves_a_conflict_and_all_have_its_resolution() {
     scenario(
         3,
-        "declare policy=resolve(merges)
+        "config policy=resolve(merges)
          start all
          link all
          wait 60
@@ -346,8 +346,8 @@ fn one_node_resolves_a_conflict_and_all_have_its_outcome() {
          expect 0 a 000000001000000002000000003
          expect 1 a 000000001000000002000000003
          expect 2 a 000000001000000002000000003
-         outcomes a 1
-         whole",
+         resolutions a 1
+         settle",
     );
 }
 
@@ -356,7 +356,7 @@ fn one_node_resolves_a_conflict_and_all_have_its_outcome() {
 fn a_resolver_that_throws_harms_nobody() {
     scenario(
         2,
-        "declare policy=resolve(throws)
+        "config policy=resolve(throws)
          start all
          wait 60
          put 0 a one
@@ -371,14 +371,14 @@ fn a_resolver_that_throws_harms_nobody() {
          siblings 1 a one two
          alarms 0 1
          alarms 1 1
-         outcomes a 0
+         resolutions a 0
          expect 0 b three
          put 1 a decided        # somebody has seen both, and decides
          wait 20
          expect 0 a decided
          alarms 0 0
          alarms 1 0
-         whole",
+         settle",
     );
 }
 
@@ -387,7 +387,7 @@ fn a_resolver_that_throws_harms_nobody() {
 fn a_merge_keeps_what_both_sides_wrote() {
     for policy in ["last_writer_wins", "newest", "larger_side_wins", "resolve(merges)"] {
         let story = format!(
-            "declare policy={policy}
+            "config policy={policy}
              start all
              link all
              wait 60
@@ -402,8 +402,8 @@ fn a_merge_keeps_what_both_sides_wrote() {
              expect 0 right two
              expect 1 right two
              expect 2 left one
-             ledger 0 0
-             whole"
+             conflicts 0 0
+             settle"
         );
         scenario(3, &story);
     }
@@ -411,28 +411,28 @@ fn a_merge_keeps_what_both_sides_wrote() {
 
 /// Values that a merge had discarded left no trace.
 #[test]
-fn values_discarded_by_a_merge_are_in_the_ledger() {
+fn values_discarded_by_a_merge_are_in_the_conflict_log() {
     for policy in ["last_writer_wins", "newest"] {
         let story = format!(
-            "declare policy={policy}
+            "config policy={policy}
              start all
              wait 60
              put 0 a older
              wait 10
              put 1 a newer
              link 0 1
-             deliver 0 1 messages 1 # the declarations
+             deliver 0 1 messages 1 # the configs
              deliver 1 0 messages 1
              deliver 0 1 messages 3 # that it has joined, where ops go on, and the sync request
              deliver 1 0 messages 3
-             answer 0 1 20          # each answers before it has heard of the other's value
-             answer 1 0 20
+             respond 0 1 20          # each responds before it has heard of the other's value
+             respond 1 0 20
              wait 300
              expect 0 a newer
              expect 1 a newer
-             ledger 0 1
-             ledger 1 1
-             whole"
+             conflicts 0 1
+             conflicts 1 1
+             settle"
         );
         scenario(2, &story);
     }
@@ -446,18 +446,18 @@ fn a_slow_node_does_not_hold_up_the_others() {
         "start all
          link all
          wait 60
-         hold 0 2 ops 2000
-         hold 0 2 messages 2000
-         hold 1 2 ops 2000
-         hold 1 2 messages 2000
+         delay 0 2 ops 2000
+         delay 0 2 messages 2000
+         delay 1 2 ops 2000
+         delay 1 2 messages 2000
          put 0 a one
-         rest
+         drain
          expect 1 a one         # the fast one has it at once
          waiting 0              # and the writer knows who lacks it
          overflow 0 2
          put 1 a two
          put 0 b three
-         rest
+         drain
          expect 0 a two
          expect 1 b three
          wait 2500
@@ -465,16 +465,16 @@ fn a_slow_node_does_not_hold_up_the_others() {
          expect 2 b three
          acked 0
          acked 1
-         whole",
+         settle",
     );
 }
 
 /// Two nodes that only a third could reach never got each other's writes.
 #[test]
-fn a_node_that_reaches_both_sides_bridges_a_partial_split() {
+fn a_node_that_reaches_both_sides_bridges_a_partial_partition() {
     scenario(
         4,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link all
          wait 60
@@ -500,12 +500,12 @@ fn a_node_that_reaches_both_sides_bridges_a_partial_split() {
          wait 100
          expect 3 e far
          hidden 3 0
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_dead_member_is_forgotten_by_all_and_no_node_that_was_away_brings_it_back() {
+fn a_dead_node_is_forgotten_by_all_and_no_node_that_was_away_brings_it_back() {
     scenario(
         4,
         "start all
@@ -518,14 +518,14 @@ fn a_dead_member_is_forgotten_by_all_and_no_node_that_was_away_brings_it_back() 
          wait 100
          forget 0 2
          wait 60
-         members 1 2
-         members 3 3            # it was away, and still waits for the dead one
+         known-peers 1 2
+         known-peers 3 3            # it was away, and still waits for the dead one
          heal 3 0
          heal 3 1
          wait 300
-         members 0 2
-         members 1 2
-         members 3 2
+         known-peers 0 2
+         known-peers 1 2
+         known-peers 3 2
          put 0 a one
          wait 20
          del 1 a
@@ -533,13 +533,13 @@ fn a_dead_member_is_forgotten_by_all_and_no_node_that_was_away_brings_it_back() 
          tombstones 3 0
          restart 2
          wait 300
-         members 0 3
-         whole",
+         known-peers 0 3
+         settle",
     );
 }
 
 #[test]
-fn a_process_that_was_forgotten_and_lives_is_a_member_again() {
+fn a_process_that_was_forgotten_and_lives_joins_again() {
     scenario(
         3,
         "start all
@@ -552,16 +552,16 @@ fn a_process_that_was_forgotten_and_lives_is_a_member_again() {
          down 0 2
          forget 0 2
          wait 60
-         members 0 1
-         members 1 1
+         known-peers 0 1
+         known-peers 1 1
          put 2 a alone
          heal 2 0
          heal 2 1
          wait 300
-         members 0 2
-         members 1 2
+         known-peers 0 2
+         known-peers 1 2
          expect 0 a alone
-         whole",
+         settle",
     );
 }
 
@@ -569,17 +569,17 @@ fn a_process_that_was_forgotten_and_lives_is_a_member_again() {
 fn a_node_is_down_only_once_its_link_has_been_gone_for_the_suspicion_timeout() {
     scenario(
         2,
-        "declare policy=newest owner_down=hide
+        "config policy=newest owner_down=hide
          start all
          link 0 1
          wait 60
          put 1 a one
          wait 20
          cut 0 1
-         half 0 1
+         close-end 0 1
          hidden 0 0
          down 0 1
          hidden 0 1
-         whole",
+         settle",
     );
 }

@@ -5,7 +5,7 @@ use crate::scenario;
 /// Plays a conflict: two nodes write a key during a split, and then merge.
 fn conflict(policy: &str, expected: &str) {
     let story = format!(
-        "declare policy={policy}
+        "config policy={policy}
          start all
          wait 60
          put 0 a 9older
@@ -16,7 +16,7 @@ fn conflict(policy: &str, expected: &str) {
          link 1 2
          wait 400
          {expected}
-         whole"
+         settle"
     );
     scenario(3, &story);
 }
@@ -27,8 +27,8 @@ fn newest_shows_and_keeps_the_value_that_was_written_last() {
         "newest",
         "expect 2 a 1newer
          siblings 2 a 1newer
-         outcomes a 1
-         ledger 0 1",
+         resolutions a 1
+         conflicts 0 1",
     );
 }
 
@@ -38,7 +38,7 @@ fn last_version_shows_and_keeps_the_value_with_the_greatest_field() {
         "last_version(/version)",
         "expect 2 a 9older
          siblings 0 a 9older
-         outcomes a 1",
+         resolutions a 1",
     );
 }
 
@@ -48,7 +48,7 @@ fn merge_only_keeps_all_and_raises_the_alarm_everywhere() {
         "merge_only",
         "expect 2 a 1newer
          siblings 2 a 1newer 9older
-         outcomes a 0
+         resolutions a 0
          alarms 0 1
          alarms 1 1
          alarms 2 1
@@ -61,19 +61,19 @@ fn merge_only_keeps_all_and_raises_the_alarm_everywhere() {
 
 #[test]
 fn a_resolver_that_deletes_leaves_nothing() {
-    conflict("resolve(deletes)", "expect 0 a -\nexpect 2 a -\noutcomes a 1\nledger 0 1");
+    conflict("resolve(deletes)", "expect 0 a -\nexpect 2 a -\nresolutions a 1\nconflicts 0 1");
 }
 
 #[test]
-fn a_resolver_that_keeps_both_writes_nothing_and_asks_nobody() {
-    conflict("resolve(keeps)", "siblings 2 a 1newer 9older\noutcomes a 0\nalarms 0 0");
+fn a_resolver_that_keeps_both_writes_nothing_and_raises_no_alarm() {
+    conflict("resolve(keeps)", "siblings 2 a 1newer 9older\nresolutions a 0\nalarms 0 0");
 }
 
 #[test]
 fn equal_values_are_no_conflict() {
     scenario(
         2,
-        "declare policy=merge_only
+        "config policy=merge_only
          start all
          wait 60
          put 0 a same
@@ -83,9 +83,9 @@ fn equal_values_are_no_conflict() {
          wait 300
          expect 0 a same
          alarms 0 0
-         ledger 0 0
-         outcomes a 1           # one takes the place of the two
-         whole",
+         conflicts 0 0
+         resolutions a 1           # one takes the place of the two
+         settle",
     );
 }
 
@@ -93,7 +93,7 @@ fn equal_values_are_no_conflict() {
 fn a_write_that_a_delete_had_not_seen_survives_it() {
     scenario(
         2,
-        "declare policy=newest
+        "config policy=newest
          start all
          link 0 1
          wait 60
@@ -108,7 +108,7 @@ fn a_write_that_a_delete_had_not_seen_survives_it() {
          wait 400
          expect 0 a two
          expect 1 a two
-         whole",
+         settle",
     );
 }
 
@@ -118,37 +118,37 @@ fn a_write_that_a_delete_had_not_seen_survives_it() {
 fn a_value_written_after_a_delete_is_no_sibling_of_what_was_deleted() {
     scenario(
         4,
-        "declare policy=merge_only
+        "config policy=merge_only
          start all
          link all
          wait 60
          put 3 a old
          wait 60
-         hold 1 0 ops 400
-         hold 1 0 messages 400
-         hold 1 3 ops 400
-         hold 1 3 messages 400
+         delay 1 0 ops 400
+         delay 1 0 messages 400
+         delay 1 3 ops 400
+         delay 1 3 messages 400
          del 1 a
-         rest
+         drain
          put 2 a new            # has seen the delete
-         rest
+         drain
          siblings 0 a new old   # has not
          wait 200
          alarms 0 0
-         outcomes a 0
+         resolutions a 0
          wait 400
          siblings 0 a new
          alarms 0 0
-         ledger 0 0
-         whole",
+         conflicts 0 0
+         settle",
     );
 }
 
 #[test]
-fn leaders_that_dispute_each_other_come_to_rest() {
+fn leaders_that_dispute_each_other_stop_writing() {
     scenario(
         4,
-        "declare policy=resolve(merges)
+        "config policy=resolve(merges)
          start all
          wait 60
          put 2 a 000000001
@@ -160,18 +160,18 @@ fn leaders_that_dispute_each_other_come_to_rest() {
          link 1 3
          link 2 3
          wait 60
-         hold 0 2 ops 100
-         hold 0 3 ops 100
-         hold 1 2 ops 100
-         hold 1 3 ops 100
+         delay 0 2 ops 100
+         delay 0 3 ops 100
+         delay 1 2 ops 100
+         delay 1 3 ops 100
          wait 600
-         outcomes a 2
+         resolutions a 2
          expect 0 a 000000001000000002
          expect 3 a 000000001000000002
          heal 0 1
          wait 400
-         outcomes a 2
-         whole",
+         resolutions a 2
+         settle",
     );
 }
 
@@ -191,7 +191,7 @@ fn a_table_is_altered_while_all_write() {
          wait 10
          put 2 a three
          alter 0 policy=merge_only
-         rest
+         drain
          put 1 b left           # has heard of it
          put 2 b right          # has not: it comes before
          heal 0 2
@@ -213,12 +213,12 @@ fn a_table_is_altered_while_all_write() {
          put 2 c one
          wait 20
          siblings 0 c one
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn two_islands_alter_a_table_differently_and_agree_when_they_meet() {
+fn two_sides_alter_a_table_differently_and_agree_when_they_meet() {
     scenario(
         2,
         "start all
@@ -237,17 +237,17 @@ fn two_islands_alter_a_table_differently_and_agree_when_they_meet() {
          put 0 b both
          wait 20
          expect 1 b both
-         whole",
+         settle",
     );
 }
 
 /// Regression: a merge discarded two values, and a client had seen one of them. The ledger then
 /// listed neither.
 #[test]
-fn the_ledger_keeps_what_nobody_had_seen_although_somebody_had_seen_another() {
+fn the_conflict_log_keeps_what_nobody_had_seen_although_somebody_had_seen_another() {
     scenario(
         4,
-        "declare policy=merge_only
+        "config policy=merge_only
          start all
          clock 2 20
          wait 60
@@ -260,27 +260,27 @@ fn the_ledger_keeps_what_nobody_had_seen_although_somebody_had_seen_another() {
          siblings 3 a one two
          alter 2 policy=last_writer_wins
          put 2 a three
-         hold 3 2 messages 300
+         delay 3 2 messages 300
          link 3 2
          link 0 2
          link 1 2
          wait 600
          expect 0 a three
          expect 3 a three
-         whole",
+         settle",
     );
 }
 
 /// Two programs declare a table at one moment: one declaration holds on all nodes.
 #[test]
-fn of_two_declarations_at_one_moment_one_holds_everywhere() {
+fn of_two_configs_at_one_moment_one_holds_everywhere() {
     scenario(
         3,
-        "declare policy=newest
+        "config policy=newest
          start 0
-         declare policy=last_writer_wins
+         config policy=last_writer_wins
          start 1
-         declare policy=merge_only
+         config policy=merge_only
          start 2
          link all
          wait 200
@@ -289,31 +289,31 @@ fn of_two_declarations_at_one_moment_one_holds_everywhere() {
          expect 1 a one
          expect 2 a one
          acked 0
-         whole",
+         settle",
     );
 }
 
 /// A table that is in use keeps its declaration when a node of another version starts.
 #[test]
-fn a_table_in_use_is_not_altered_by_a_node_that_declares_it_otherwise() {
+fn a_table_in_use_is_not_altered_by_a_node_that_configures_it_otherwise() {
     for policy in ["newest", "merge_only", "last_writer_wins"] {
         let story = format!(
-            "declare policy=resolve(keeps)
+            "config policy=resolve(keeps)
              start 0 1
              link 0 1
              wait 60
              put 0 a one
              put 1 b two
              wait 20
-             declare policy={policy}
+             config policy={policy}
              start 2
              link 0 2
              link 1 2
              wait 200
-             declared 0 policy=resolve(keeps)
-             declared 2 policy=resolve(keeps)
+             has-config 0 policy=resolve(keeps)
+             has-config 2 policy=resolve(keeps)
              expect 2 a one
-             whole"
+             settle"
         );
         scenario(3, &story);
     }
@@ -321,12 +321,12 @@ fn a_table_in_use_is_not_altered_by_a_node_that_declares_it_otherwise() {
 
 /// Two islands declared one table in two ways, and both use it.
 #[test]
-fn islands_that_declared_a_table_differently_agree_when_they_meet() {
+fn sides_that_configured_a_table_differently_agree_when_they_meet() {
     scenario(
         2,
-        "declare policy=newest
+        "config policy=newest
          start 0
-         declare policy=merge_only
+         config policy=merge_only
          start 1
          wait 100
          put 0 a one
@@ -338,7 +338,7 @@ fn islands_that_declared_a_table_differently_agree_when_they_meet() {
          put 0 c three
          wait 20
          acked 0
-         whole",
+         settle",
     );
 }
 
@@ -348,17 +348,17 @@ fn islands_that_declared_a_table_differently_agree_when_they_meet() {
 fn after_an_alteration_on_either_side_all_nodes_have_one_table() {
     for side in [0, 1] {
         let story = format!(
-            "declare policy=newest
+            "config policy=newest
              start 0
-             declare policy=merge_only
+             config policy=merge_only
              start 1
              wait 100
              link 0 1
-             rest
+             drain
              alter {side} policy=last_writer_wins
-             rest
-             declared 0 policy=last_writer_wins
-             declared 1 policy=last_writer_wins
+             drain
+             has-config 0 policy=last_writer_wins
+             has-config 1 policy=last_writer_wins
              put 0 a one
              put 1 b two
              wait 60
@@ -366,7 +366,7 @@ fn after_an_alteration_on_either_side_all_nodes_have_one_table() {
              acked 1
              expect 0 b two
              expect 1 a one
-             whole"
+             settle"
         );
         scenario(2, &story);
     }
@@ -376,7 +376,7 @@ fn after_an_alteration_on_either_side_all_nodes_have_one_table() {
 fn an_altered_policy_decides_what_waited_for_somebody() {
     scenario(
         2,
-        "declare policy=merge_only
+        "config policy=merge_only
          start all
          wait 60
          put 0 a one
@@ -391,7 +391,7 @@ fn an_altered_policy_decides_what_waited_for_somebody() {
          alarms 1 0
          siblings 0 a two
          siblings 1 a two
-         whole",
+         settle",
     );
 }
 
@@ -399,7 +399,7 @@ fn an_altered_policy_decides_what_waited_for_somebody() {
 fn an_object_that_two_nodes_added_is_hidden_only_with_both() {
     scenario(
         3,
-        "declare kind=bag policy=newest owner_down=hide
+        "config kind=bag policy=newest owner_down=hide
          start all
          link all
          wait 60
@@ -415,6 +415,6 @@ fn an_object_that_two_nodes_added_is_hidden_only_with_both() {
          expect 0 a x
          del 0 a
          expect 0 a -
-         whole",
+         settle",
     );
 }

@@ -4,7 +4,7 @@ use crate::scenario;
 
 fn in_two_sites(consistency: &str, story: &str) {
     let beginning = "sites 2 \n start all \n wait 60 \n link all \n wait 300";
-    scenario(4, &format!("database consistency={consistency} \n {beginning} \n {story} \n whole"));
+    scenario(4, &format!("database consistency={consistency} \n {beginning} \n {story} \n settle"));
 }
 
 /// Returns the lines that apply `command` to the links from the first site to the second.
@@ -14,7 +14,7 @@ fn between(command: &str, rest: &str) -> String {
 
 #[test]
 fn a_write_is_done_while_nothing_reaches_the_other_site() {
-    let hold = between("hold", "ops 200");
+    let hold = between("delay", "ops 200");
     let story = "leads 0
         leads 1
         send 2 INCRBY k0 1
@@ -52,7 +52,7 @@ fn a_follower_gets_the_difference_after_a_cut_from_its_leader() {
          wait 30
          {heal} link 0 3
          link 2 3
-         rest
+         drain
          read 3 EXISTS k0 = 0
          wait 600
          read 3 GET k0 = a"
@@ -63,9 +63,9 @@ fn a_follower_gets_the_difference_after_a_cut_from_its_leader() {
 #[test]
 fn a_follower_that_links_first_after_a_cut_gives_its_leader_time() {
     let story = format!(
-        "hold 0 1 ops 100
-         hold 0 1 messages 100
-         hold 2 1 messages 100
+        "delay 0 1 ops 100
+         delay 0 1 messages 100
+         delay 2 1 messages 100
          send 0 SET k0 a
          wait 30
          {} wait 200
@@ -94,7 +94,7 @@ fn a_follower_fetches_what_its_leader_cannot_reach() {
 }
 
 #[test]
-fn exec_fails_only_for_a_far_write_to_its_own_key() {
+fn exec_fails_only_for_a_remote_write_to_its_own_key() {
     in_two_sites(
         "zonal",
         "send 1 SET k3 warm
@@ -118,11 +118,11 @@ fn exec_fails_only_for_a_far_write_to_its_own_key() {
 fn the_new_leader_of_a_site_has_the_last_writes_of_the_former_one() {
     in_two_sites(
         "ordered",
-        "hold 0 1 ops 100
-         hold 0 3 ops 100
+        "delay 0 1 ops 100
+         delay 0 3 ops 100
          send 0 SET k0 a
          alter 1 consistency=zonal
-         hold 0 1 messages 100
+         delay 0 1 messages 100
          wait 50
          fails leads 1
          wait 400
@@ -140,7 +140,7 @@ fn a_table_that_becomes_ordered_has_one_leader_at_once() {
          fails leads 1
          wait 300
          leads 0
-         led",
+         one-leader",
     );
 }
 
@@ -154,7 +154,7 @@ const ADDITIONS: [[&str; 2]; 4] = [
 
 /// Otherwise a limiter goes on counting there after its deadline, and then never expires.
 #[test]
-fn a_new_member_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
+fn a_new_element_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
     let gaps = [["overflow 0 1", "resume 0 1"], ["unlink 0 1", "link 0 1"]];
     // In an eventual table, the other additions wait for a leader, and so for the sync.
     for (consistency, additions) in [("zonal", &ADDITIONS[..]), ("eventual", &ADDITIONS[1..3])] {
@@ -167,7 +167,7 @@ fn a_new_member_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
                  link all
                  wait 300
                  send 0 SET k1 warm ; DEL k1
-                 rest
+                 drain
                  {begin}
                  send 0 {first}
                  send 0 PEXPIREAT k0 +50
@@ -181,7 +181,7 @@ fn a_new_member_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
                  read 1 EXISTS k0 = 1
                  pass 60
                  read 1 EXISTS k0 = 0
-                 whole"
+                 settle"
             );
             scenario(2, &story);
         }
@@ -189,11 +189,11 @@ fn a_new_member_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
 }
 
 #[test]
-fn a_new_member_takes_the_expiry_of_its_key_to_the_new_leader_of_a_site() {
+fn a_new_element_takes_the_expiry_of_its_key_to_the_new_leader_of_a_site() {
     in_two_sites(
         "zonal",
         "send 0 SET k1 warm
-         rest
+         drain
          send 0 INCRBY k0 1 ; PEXPIREAT k0 +50
          unlink 3 1
          tick 3
@@ -207,7 +207,7 @@ fn a_new_member_takes_the_expiry_of_its_key_to_the_new_leader_of_a_site() {
 }
 
 #[test]
-fn a_new_member_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
+fn a_new_element_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
     for [first, second] in ADDITIONS {
         let story = format!(
             "database consistency=zonal
@@ -223,7 +223,7 @@ fn a_new_member_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
              read 2 EXISTS k0 = 1
              pass 60
              read 2 EXISTS k0 = 0
-             whole"
+             settle"
         );
         scenario(3, &story);
     }
@@ -241,7 +241,7 @@ fn exec_fails_only_for_its_own_key_also_after_a_sync() {
              resume 1 0
              deliver 1 0 messages 9
              deliver 0 1 messages 9
-             answer 1 0 99
+             respond 1 0 99
              deliver 1 0 messages 99
              finish 0
              read 0 EXISTS k0 k1 = 1
@@ -255,7 +255,7 @@ fn exec_fails_only_for_its_own_key_also_after_a_sync() {
 }
 
 #[test]
-fn a_write_of_the_leader_waits_for_the_far_write_that_a_pause_has_dropped() {
+fn a_write_of_the_leader_waits_for_the_remote_write_that_a_pause_has_dropped() {
     scenario(
         3,
         "database consistency=zonal
@@ -266,7 +266,7 @@ fn a_write_of_the_leader_waits_for_the_far_write_that_a_pause_has_dropped() {
          link all
          wait 300
          send 0 SET k3 warm
-         rest
+         drain
          pause 2
          send 1 SET k0 dropped
          deliver 1 0 ops 9
@@ -277,12 +277,12 @@ fn a_write_of_the_leader_waits_for_the_far_write_that_a_pause_has_dropped() {
          read 2 EXISTS k0 k1 = 0
          wait 100
          read 2 EXISTS k0 k1 = 2
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_far_write_does_not_overtake_a_write_of_the_leader_that_waits() {
+fn a_remote_write_does_not_overtake_a_write_of_the_leader_that_waits() {
     scenario(
         6,
         "database consistency=zonal
@@ -293,7 +293,7 @@ fn a_far_write_does_not_overtake_a_write_of_the_leader_that_waits() {
          link all
          wait 300
          send 0 SET k3 warm
-         rest
+         drain
          overflow 0 3
          send 1 SET k0 dropped
          deliver 1 0 ops 9
@@ -306,12 +306,12 @@ fn a_far_write_does_not_overtake_a_write_of_the_leader_that_waits() {
          read 3 EXISTS k1 k2 = 0
          wait 100
          read 3 EXISTS k0 k1 k2 = 3
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
+fn a_write_of_the_leader_waits_for_a_remote_write_that_was_dropped_on_the_way() {
     scenario(
         4,
         "database consistency=zonal
@@ -322,7 +322,7 @@ fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
          link all
          wait 300
          send 0 SET k2 warm
-         rest
+         drain
          overflow 0 2
          send 1 SET k0 a
          deliver 1 0 ops 9
@@ -333,7 +333,7 @@ fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
          read 2 EXISTS k1 = 0
          wait 100
          read 2 EXISTS k0 k1 = 2
-         whole",
+         settle",
     );
 }
 
@@ -346,7 +346,7 @@ fn a_claim_ends_the_delivery_of_a_trimmed_entry_if_its_site_has_surely_had_it() 
              send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 > ; XTRIM k0 MAXLEN 0 \n wait 300
              send {site} XAUTOCLAIM k0 g c 0 0 COUNT 1000 \n wait 300
              read 0 XPENDING k0 g 0 9999999 9 =
-             whole"
+             settle"
         );
         scenario(2, &story);
     }
@@ -359,9 +359,9 @@ fn with_a_slow_site(story: &str) {
         "streams consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
          send 0 XGROUP CREATE k0 h 0 MKSTREAM
          send 1 XADD k1 * v y \n send 2 XADD k1 * v z \n wait 1500
-         send 1 XADD k1 * v w \n wait 1500 \n hold 0 2 ops 400 \n hold 0 2 messages 400
+         send 1 XADD k1 * v w \n wait 1500 \n delay 0 2 ops 400 \n delay 0 2 messages 400
          {story} \n wait 900
-         whole"
+         settle"
     );
     scenario(3, &story);
 }
@@ -396,11 +396,11 @@ fn a_site_that_restarts_in_a_partition_serves_and_keeps_the_deletes_of_the_other
             "send 0 SET k0 a ; SET k1 b ; INCRBY k2 1 \n wait 100
              {obstacle} \n {cut} reload 0 \n reload 2
              send 1 DEL k1 ; INCRBY k2 10
-             wait 20 \n shut 0 \n shut 2
+             wait 20 \n closed 0 \n closed 2
              wait 300
              read 2 GET k1 = b
              send 2 DEL k0 ; INCRBY k2 100 \n wait 100
-             whole
+             settle
              read 0 EXISTS k1 = 0 \n read 1 EXISTS k0 = 0 \n read 3 GET k2 = 111"
         );
         in_two_sites("zonal", &story);
@@ -414,7 +414,7 @@ fn an_empty_node_waits_for_a_node_of_its_site_that_has_snapshots() {
         let story = format!(
             "send 0 SET k0 a \n wait 100
              {obstacle} \n {cut} cut 0 2 \n crash 0 \n restart 0 \n dial 0 1
-             wait 300 \n shut 0
+             wait 300 \n closed 0
              reload 2 \n heal 0 2 \n link 0 2
              wait 300
              read 0 GET k0 = a"
@@ -426,7 +426,8 @@ fn an_empty_node_waits_for_a_node_of_its_site_that_has_snapshots() {
 #[test]
 fn a_site_without_a_zonal_table_waits_for_the_expected_nodes() {
     let cut = between("cut", "");
-    let story = format!("expected 4 \n {cut} reload 0 \n reload 2 \n wait 300 \n shut 0 \n shut 2");
+    let story =
+        format!("expected 4 \n {cut} reload 0 \n reload 2 \n wait 300 \n closed 0 \n closed 2");
     in_two_sites("ordered", &story);
 }
 
@@ -434,7 +435,7 @@ fn a_site_without_a_zonal_table_waits_for_the_expected_nodes() {
 fn a_cluster_without_sites_waits_for_the_expected_nodes_despite_a_zonal_table() {
     scenario(
         2,
-        "declare consistency=zonal \n start all \n wait 60 \n link all \n wait 300
-         expected 2 \n cut 0 1 \n reload 0 \n wait 300 \n shut 0 \n whole",
+        "config consistency=zonal \n start all \n wait 60 \n link all \n wait 300
+         expected 2 \n cut 0 1 \n reload 0 \n wait 300 \n closed 0 \n settle",
     );
 }

@@ -6,13 +6,13 @@ use crate::scenario;
 /// for a value of 1,000 bytes.
 fn across_a_partition(before: &str, during: &str, after: &str) {
     let script = format!(
-        "database consistency=ordered \n leftovers 0
+        "database consistency=ordered \n garbage-budget 0
          start all \n wait 60 \n link all \n wait 60
          {before} \n wait 60
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          {during}
          heal 0 1 \n link 0 1
-         {after} \n whole"
+         {after} \n settle"
     );
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
@@ -22,7 +22,7 @@ fn new_and_deleted_fields_of_a_hash_arrive_together() {
     across_a_partition(
         "send 0 HSET k0 a 1 b 1 c 1",
         "exec 0 HDEL k0 a b ; HSET k0 d 2 e 2 \n send 1 HSET k0 own 3",
-        "come 1 0 receiving \n read 1 HLEN k0 = 4 \n read 1 HEXISTS k0 a = 0",
+        "sync-until 1 0 receiving \n read 1 HLEN k0 = 4 \n read 1 HEXISTS k0 a = 0",
     );
 }
 
@@ -38,7 +38,7 @@ fn a_string_is_not_added_to_the_increments_that_it_has_replaced() {
     across_a_partition(
         "send 0 INCRBY k0 5",
         "send 0 SET k0 10",
-        "come 1 0 receiving \n read 1 GET k0 = 10",
+        "sync-until 1 0 receiving \n read 1 GET k0 = 10",
     );
 }
 
@@ -46,9 +46,9 @@ fn a_string_is_not_added_to_the_increments_that_it_has_replaced() {
 fn a_new_collection_does_not_show_beside_one_that_has_expired_on_the_responder() {
     across_a_partition(
         "send 0 SADD k0 a b",
-        "send 0 PEXPIREAT k0 +20 \n wait 200 \n short 0 \n send 0 SET k1 a ; DEL k1
+        "send 0 PEXPIREAT k0 +20 \n wait 200 \n low-memory 0 \n send 0 SET k1 a ; DEL k1
          records 0 0 \n send 0 SADD k0 c",
-        "come 1 0 receiving \n read 1 SMEMBERS k0 = c",
+        "sync-until 1 0 receiving \n read 1 SMEMBERS k0 = c",
     );
 }
 
@@ -56,9 +56,9 @@ fn a_new_collection_does_not_show_beside_one_that_has_expired_on_the_responder()
 fn a_new_collection_does_not_get_the_ttl_of_a_deleted_one() {
     across_a_partition(
         "send 0 SADD k0 a ; PEXPIREAT k0 +9000",
-        "send 0 DEL k0 \n wait 100 \n short 0 \n send 0 SET k1 a ; DEL k1
+        "send 0 DEL k0 \n wait 100 \n low-memory 0 \n send 0 SET k1 a ; DEL k1
          records 0 0 \n send 0 SADD k0 c",
-        "come 1 0 receiving \n read 1 SMEMBERS k0 = c \n read 1 PEXPIRETIME k0 = -1",
+        "sync-until 1 0 receiving \n read 1 SMEMBERS k0 = c \n read 1 PEXPIRETIME k0 = -1",
     );
 }
 
@@ -69,6 +69,6 @@ fn pruning_takes_no_field_from_a_small_key_that_gets_new_ones() {
     across_a_partition(
         "send 0 HSET k0 a $ ; SET k1 $",
         "limit 1 2300 \n exec 0 HDEL k0 a ; HSET k0 b $ \n send 0 DEL k1 ; SET k2 $",
-        "wait 200 \n joined 1 0 \n read 1 HKEYS k0 = b",
+        "wait 200 \n merge-allowed 1 0 \n read 1 HKEYS k0 = b",
     );
 }

@@ -3,19 +3,19 @@
 use crate::scenario;
 
 pub(crate) const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 100";
-const SYNC_BEGINS: &str = "heal 0 1 \n link 0 1 \n come 1 0 receiving";
+const SYNC_BEGINS: &str = "heal 0 1 \n link 0 1 \n sync-until 1 0 receiving";
 
 /// Plays `story` on two linked nodes, of which node 0 leads. The stream `k0` has the group `g`.
 /// A sync treats the stream as a large key.
 pub(crate) fn on_two_nodes(story: &str) {
     let beginning = "streams consistency=ordered \n small-keys 0
          start all \n wait 60 \n link all \n wait 60
-         send 0 XGROUP CREATE k0 g 0 MKSTREAM \n rest";
-    scenario(2, &format!("{beginning} \n {story} \n whole"));
+         send 0 XGROUP CREATE k0 g 0 MKSTREAM \n drain";
+    scenario(2, &format!("{beginning} \n {story} \n settle"));
 }
 
 #[test]
-fn a_group_delivers_the_earlier_entries_of_the_other_island() {
+fn a_group_delivers_the_earlier_entries_of_the_other_side() {
     on_two_nodes(&format!(
         "{SPLIT}
          send 0 XADD k0 1-1 v a
@@ -25,30 +25,32 @@ fn a_group_delivers_the_earlier_entries_of_the_other_island() {
 
 #[test]
 fn a_new_leader_beyond_its_memory_limit_trims_a_stream() {
-    let trim = "full 1 \n send 1 XTRIM k0 MAXLEN 1 \n wait 100 \n read 1 XLEN k0 = 1";
-    on_two_nodes(&format!("send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n rest \n {SPLIT} \n {trim}"));
+    let trim = "over-limit 1 \n send 1 XTRIM k0 MAXLEN 1 \n wait 100 \n read 1 XLEN k0 = 1";
+    on_two_nodes(&format!(
+        "send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n drain \n {SPLIT} \n {trim}"
+    ));
 }
 
 #[test]
-fn two_islands_generate_different_ids_in_one_millisecond() {
+fn two_sides_generate_different_ids_in_one_millisecond() {
     on_two_nodes(&format!("{SPLIT} \n send 0 XADD k0 5-* v a \n send 1 XADD k0 5-* v b"));
 }
 
 /// No leader is known yet, so each node proposes to itself.
 #[test]
-fn two_proposals_that_wait_until_a_split_generate_different_ids() {
+fn two_proposals_that_wait_until_a_partition_generate_different_ids() {
     let story = format!(
         "streams consistency=eventual \n start all \n wait 60 \n link all \n wait 60
          propose 0 XADD k0 5-* v a
          propose 1 XADD k0 5-* v b
-         {SPLIT} \n whole
+         {SPLIT} \n settle
          read 0 XLEN k0 = 2"
     );
     scenario(2, &story);
 }
 
 #[test]
-fn two_islands_that_forgot_each_other_generate_different_ids() {
+fn two_sides_that_forgot_each_other_generate_different_ids() {
     on_two_nodes(&format!(
         "{SPLIT} \n forget 0 1 \n forget 1 0 \n wait 100
          send 0 XADD k0 5-* v a
@@ -59,17 +61,17 @@ fn two_islands_that_forgot_each_other_generate_different_ids() {
 }
 
 #[test]
-fn a_group_that_is_made_again_delivers_all_although_the_other_island_reads_on() {
+fn a_group_that_is_made_again_delivers_all_although_the_other_side_reads_on() {
     on_two_nodes(&format!(
         "send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b ; XREADGROUP GROUP g c COUNT 1 STREAMS k0 >
-         rest \n {SPLIT}
+         drain \n {SPLIT}
          send 0 XGROUP DESTROY k0 g ; XGROUP CREATE k0 g 0
          send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >"
     ));
 }
 
 #[test]
-fn two_islands_that_create_one_stream_do_not_repeat_their_deliveries() {
+fn two_sides_that_create_one_stream_do_not_repeat_their_deliveries() {
     let work = "XREADGROUP GROUP g c COUNT 9 NOACK STREAMS k1 >";
     on_two_nodes(&format!(
         "{SPLIT}
@@ -82,13 +84,13 @@ fn two_islands_that_create_one_stream_do_not_repeat_their_deliveries() {
 }
 
 #[test]
-fn a_group_that_is_moved_back_delivers_what_the_other_island_has_skipped() {
+fn a_group_that_is_moved_back_delivers_what_the_other_side_has_skipped() {
     on_two_nodes(&format!(
         "{SPLIT}
          send 1 XADD k0 1-1 v a ; XADD k0 9-1 v b
          send 0 XGROUP SETID k0 g 5-1
-         heal 0 1 \n link 0 1 \n come 1 0 asked     # only node 1 gets the other's writes
-         deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 99
+         heal 0 1 \n link 0 1 \n sync-until 1 0 requested     # only node 1 gets the other's writes
+         deliver 1 0 messages 99 \n respond 0 1 99 \n deliver 0 1 messages 99
          {SPLIT}
          send 0 XGROUP SETID k0 g 0
          send 1 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
@@ -96,7 +98,7 @@ fn a_group_that_is_moved_back_delivers_what_the_other_island_has_skipped() {
 }
 
 #[test]
-fn a_lower_last_id_skips_no_entry_of_the_other_island() {
+fn a_lower_last_id_skips_no_entry_of_the_other_side() {
     on_two_nodes(&format!(
         "{SPLIT}
          send 1 XADD k0 1-1 v a
@@ -107,13 +109,13 @@ fn a_lower_last_id_skips_no_entry_of_the_other_island() {
 }
 
 #[test]
-fn a_stream_that_is_renamed_and_back_keeps_the_entries_of_the_other_island() {
+fn a_stream_that_is_renamed_and_back_keeps_the_entries_of_the_other_side() {
     on_two_nodes(&format!(
-        "send 0 XADD k0 1-1 v a \n rest \n {SPLIT}
+        "send 0 XADD k0 1-1 v a \n drain \n {SPLIT}
          send 0 XADD k0 2-1 v b
          pass 5
          send 1 RENAME k0 k1 ; RENAME k1 k0
-         heal 0 1 \n link 0 1 \n rest
+         heal 0 1 \n link 0 1 \n drain
          records 0 5            # the group, and each entry with a run of its own"
     ));
 }
@@ -122,13 +124,13 @@ fn a_stream_that_is_renamed_and_back_keeps_the_entries_of_the_other_island() {
 fn two_leaders_do_not_extend_one_run_for_a_program() {
     on_two_nodes(&format!(
         "propose 1 XADD k0 1-1 v a \n wait 40
-         hold 0 1 ops 1000
+         delay 0 1 ops 1000
          propose 1 XADD k0 2-1 v b
-         rest
+         drain
          read 0 XLEN k0 = 2
          {SPLIT}
          propose 1 XADD k0 3-1 v c ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
-         rest
+         drain
          read 1 XLEN k0 = 2"
     ));
 }
@@ -136,10 +138,10 @@ fn two_leaders_do_not_extend_one_run_for_a_program() {
 #[test]
 fn a_proposal_for_a_lost_leader_is_refused_by_the_next() {
     on_two_nodes(&format!(
-        "send 0 XADD k0 1-1 v a \n rest
-         hold 0 1 ops 1000 \n hold 1 0 messages 1000 \n hold 1 0 control 1000 \n hold 1 0 ops 1000
+        "send 0 XADD k0 1-1 v a \n drain
+         delay 0 1 ops 1000 \n delay 1 0 messages 1000 \n delay 1 0 control 1000 \n delay 1 0 ops 1000
          send 0 XADD k0 2-1 v b
-         send 1 XDEL k1 1-1 \n wait 60     # no answer comes, so later requests wait for a probe
+         send 1 XDEL k1 1-1 \n wait 60     # no reply comes, so later requests wait for a probe
          propose 1 XADD k0 3-1 v c ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
          {SPLIT}"
     ));
@@ -174,8 +176,8 @@ fn a_group_goes_back_for_entries_that_a_forgotten_node_brings() {
 /// Node 1 misses the first two entries, gets the writes of `next`, and then leads.
 fn behind_a_hole(next: &str, story: &str) {
     on_two_nodes(&format!(
-        "hold 1 0 messages 90 \n overflow 0 1
-         send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n resume 0 1 \n rest
+        "delay 1 0 messages 90 \n overflow 0 1
+         send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n resume 0 1 \n drain
          send 0 {next} \n deliver 0 1 ops 9
          {SPLIT} \n {story}"
     ));
@@ -215,7 +217,7 @@ fn a_group_that_comes_and_goes_on_a_node_that_is_catching_up_loses_no_entry() {
             "{SPLIT}
              send 0 XGROUP CREATE k0 {group} 0 ; XADD k0 1-1 v a
              send 0 XREADGROUP GROUP {group} c COUNT 9 STREAMS k0 >
-             {SYNC_BEGINS} \n answer 0 1 99 \n deliver 0 1 messages {frames} \n {SPLIT}
+             {SYNC_BEGINS} \n respond 0 1 99 \n deliver 0 1 messages {frames} \n {SPLIT}
              send 1 XGROUP CREATE k0 {group} 0 \n send 1 XGROUP DESTROY k0 {group}"
         ));
     }

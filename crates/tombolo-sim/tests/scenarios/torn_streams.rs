@@ -13,8 +13,8 @@ fn wherever_the_sync_breaks(before: &str, [asker, source]: [usize; 2], after: &s
     for frames in 6..16 {
         on_two_nodes(&format!(
             "{SPLIT} \n {before}
-             heal 0 1 \n link 0 1 \n come {asker} {source} asked
-             deliver {asker} {source} messages 99 \n answer {source} {asker} 99
+             heal 0 1 \n link 0 1 \n sync-until {asker} {source} requested
+             deliver {asker} {source} messages 99 \n respond {source} {asker} 99
              deliver {source} {asker} messages {frames}
              {SPLIT} \n {after}"
         ));
@@ -47,7 +47,7 @@ fn a_group_that_is_moved_to_the_end_skips_only_the_entries_that_its_leader_has()
 fn a_writer_that_is_catching_up_keeps_the_gaps_in_its_own_run() {
     let passes_gaps = format!(
         "send 0 XADD k0 1-1 v e
-         heal 0 1 \n link 0 1 \n come 1 0 receiving \n {SPLIT}
+         heal 0 1 \n link 0 1 \n sync-until 1 0 receiving \n {SPLIT}
          read 1 XLEN k0 = 0
          send 1 XGROUP SETID k0 g $ ; {ADD}"
     );
@@ -64,10 +64,10 @@ fn a_group_that_skips_more_than_it_searches_for_gaps_raises_an_alarm() {
     let add = (2..300).map(|id| format!("XADD k0 {id}-1 v a")).collect::<Vec<_>>().join(" ; ");
     on_two_nodes(&format!(
         "{SPLIT} \n send 0 {add}
-         heal 0 1 \n link 0 1 \n come 1 0 asked
-         deliver 1 0 messages 99 \n answer 0 1 999 \n deliver 0 1 messages 290
-         {SPLIT} \n gave-up 1 -
-         send 1 XGROUP CREATE k0 h $ \n gave-up 1 gaps
+         heal 0 1 \n link 0 1 \n sync-until 1 0 requested
+         deliver 1 0 messages 99 \n respond 0 1 999 \n deliver 0 1 messages 290
+         {SPLIT} \n exceeded 1 -
+         send 1 XGROUP CREATE k0 h $ \n exceeded 1 gaps
          send 1 XGROUP DESTROY k0 h"
     ));
 }
@@ -78,10 +78,10 @@ fn a_gap_with_more_entries_of_other_runs_than_are_searched_raises_an_alarm() {
         let add = (0..own).map(|id| format!("XADD k0 2-{} v a", id + 2)).collect::<Vec<_>>();
         on_two_nodes(&format!(
             "{SPLIT} \n send 0 {ADD} \n send 1 {}
-             heal 0 1 \n link 0 1 \n come 1 0 asked
-             deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 9
-             {SPLIT} \n gave-up 1 -
-             send 1 XGROUP CREATE k0 h $ \n gave-up 1 {alarm}
+             heal 0 1 \n link 0 1 \n sync-until 1 0 requested
+             deliver 1 0 messages 99 \n respond 0 1 99 \n deliver 0 1 messages 9
+             {SPLIT} \n exceeded 1 -
+             send 1 XGROUP CREATE k0 h $ \n exceeded 1 {alarm}
              send 1 XGROUP DESTROY k0 h",
             add.join(" ; ")
         ));

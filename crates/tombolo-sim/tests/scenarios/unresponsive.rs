@@ -5,7 +5,7 @@
 
 use crate::scenario;
 
-const ORDERED: &str = "declare policy=newest consistency=ordered
+const ORDERED: &str = "config policy=newest consistency=ordered
     start all
     link all
     wait 100
@@ -14,7 +14,7 @@ const ORDERED: &str = "declare policy=newest consistency=ordered
 ";
 
 /// The end of a scenario: the stalled links work again, and the nodes agree on one leader.
-const RECOVER: &str = "wait 1100\nled\nwhole";
+const RECOVER: &str = "wait 1100\none-leader\nsettle";
 
 /// Returns the lines that stall the links between `node` and `peers` for a second.
 fn stall(node: usize, peers: &[usize]) -> String {
@@ -76,8 +76,8 @@ fn a_first_election_skips_the_lowest_name() {
         fails leads 0
         expect 2 lock b
         ";
-    let start = "declare policy=newest\nstart all\nlink all\nwait 100\n";
-    scenario(3, &format!("{start}{}{script}wait 1100\nleads 0\nwhole", stall(0, &[1, 2])));
+    let start = "config policy=newest\nstart all\nlink all\nwait 100\n";
+    scenario(3, &format!("{start}{}{script}wait 1100\nleads 0\nsettle", stall(0, &[1, 2])));
 }
 
 #[test]
@@ -98,11 +98,11 @@ fn the_only_relay_to_a_running_leader_is_not_skipped() {
 /// Node 2 has reported a lock that has not reached node 1.
 #[test]
 fn the_only_copy_of_a_write_is_not_skipped() {
-    let script = "hold 2 1 messages 1000
-        hold 2 1 ops 1000
+    let script = "delay 2 1 messages 1000
+        delay 2 1 ops 1000
         overflow 0 1
-        hold 0 1 messages 1000
-        hold 0 1 ops 1000
+        delay 0 1 messages 1000
+        delay 0 1 ops 1000
         claim 0 lock a
         wait 100
         expect 1 lock -
@@ -113,6 +113,6 @@ fn the_only_copy_of_a_write_is_not_skipped() {
         wait 1100
         leads 1
         expect 1 lock a
-        whole";
+        settle";
     scenario(3, &format!("{ORDERED}{script}"));
 }

@@ -9,8 +9,8 @@ use super::{EVENTUAL, ORDERED, STRICT, SceneRun, ZONAL};
 use super::{any_of, bulk_bytes, must_ask, probe_writes, thin_link};
 use crate::client::{number, text};
 use crate::cluster::Node;
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use crate::work::probes::Probes;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -38,7 +38,7 @@ impl SceneRun {
         sleep(seconds(bytes as u64 / link.bytes_per_second)).await;
         self.heal().await;
         probes.stop().await;
-        see(Sight::BurstCrossed);
+        cover(Situation::BurstCrossed);
     }
 
     /// Renews a lease through the node `owner`, and checks that `reader` keeps showing its record.

@@ -7,8 +7,8 @@
 
 use super::super::seconds;
 use super::{EVENTUAL, ORDERED, SceneRun, ZONAL, any_of, must_ask, probe_writes};
-use crate::story::see;
-use crate::verdict::{Action, Sight};
+use crate::report::{Action, Situation};
+use crate::story::cover;
 use crate::work::probes::{Probes, check_wait};
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
@@ -43,7 +43,7 @@ impl SceneRun {
         sleep(one_of([seconds(0), seconds(1), seconds(5)])).await;
         self.heal().await;
         probes.stop().await;
-        see(Sight::ElectionJudged);
+        cover(Situation::ElectionChecked);
     }
 
     pub(super) async fn leader_changes(&mut self) {
@@ -71,7 +71,7 @@ impl SceneRun {
         }
         sleep(chance::millis(0..one_of([10, 1_000]))).await;
         if let Some(outage) = outage {
-            self.director.mend(outage).await;
+            self.director.repair(outage).await;
         } else {
             self.director.strike(action, leader).await;
         }
@@ -79,6 +79,6 @@ impl SceneRun {
         sleep(one_of([seconds(1), seconds(2), seconds(5)])).await;
         self.heal().await;
         probes.stop().await;
-        see(Sight::ElectionJudged);
+        cover(Situation::ElectionChecked);
     }
 }

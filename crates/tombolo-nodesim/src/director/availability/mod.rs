@@ -21,8 +21,8 @@ use super::{Director, seconds};
 use crate::client::{self, Client};
 use crate::cluster::{Node, names, tell_of};
 use crate::plan::Scene;
+use crate::report::Promise;
 use crate::story::{fail, tell};
-use crate::verdict::Promise;
 use crate::work::Database;
 use crate::work::probes::Probes;
 use rand::RngExt as _;
@@ -80,7 +80,7 @@ pub(super) async fn direct(director: Director, scene: Scene, is_control: bool) {
         Scene::FirstElection => run.first_election().await,
         Scene::LeaderChanges => run.leader_changes().await,
     }
-    run.director.judge_end().await;
+    run.director.check_final_state().await;
 }
 
 /// Draws the capacity of a thin link.
@@ -121,7 +121,7 @@ fn probe_writes(probes: &mut Probes, nodes: &[&'static Node], tables: &[String])
 impl SceneRun {
     /// Returns the nodes of a random site, and all other nodes.
     fn pick_site(&self) -> (Vec<&'static Node>, Vec<&'static Node>) {
-        let site = self.director.cluster.any_member().site();
+        let site = self.director.cluster.any_node().site();
         self.director.cluster.members().into_iter().partition(|node| node.site() == site)
     }
 
@@ -149,7 +149,7 @@ impl SceneRun {
     }
 
     async fn create_table(&self, name: &str, arguments: &str) {
-        self.create_through(self.director.cluster.any_member(), name, arguments).await;
+        self.create_through(self.director.cluster.any_node(), name, arguments).await;
     }
 
     async fn create_through(&self, node: &'static Node, name: &str, arguments: &str) {
@@ -157,7 +157,7 @@ impl SceneRun {
         let create = format!("TOMBOLO CREATE {name} {arguments}");
         while let Err(miss) = client::ask(cluster, node, &create).await {
             if now() > seconds(60) {
-                fail(Promise::Serves, format!("{create}: {}", miss.text()));
+                fail(Promise::MajorityServes, format!("{create}: {}", miss.text()));
             }
             sleep(Duration::from_millis(300)).await;
         }
@@ -166,7 +166,10 @@ impl SceneRun {
     /// Connects to a node that must serve the table.
     async fn client(&self, node: &'static Node, table: &str) -> Client {
         self.director.client_of(node, table).await.unwrap_or_else(|miss| {
-            fail(Promise::Serves, format!("SELECT {table} on {}: {}", node.name(), miss.text()))
+            fail(
+                Promise::MajorityServes,
+                format!("SELECT {table} on {}: {}", node.name(), miss.text()),
+            )
         })
     }
 
@@ -192,14 +195,17 @@ impl SceneRun {
                 batch.push(&words);
             }
             if let Err(miss) = client.last_of(batch).await {
-                fail(Promise::Serves, format!("{command} on {}: {}", node.name(), miss.text()));
+                fail(
+                    Promise::MajorityServes,
+                    format!("{command} on {}: {}", node.name(), miss.text()),
+                );
             }
         }
     }
 
     /// Ends all faults, and waits until the cluster is healthy and has been so for a moment.
     async fn heal(&mut self) {
-        self.director.mend_each().await;
+        self.director.repair_all().await;
         // The nodes may not have noticed yet that they differ.
         sleep(seconds(2)).await;
         self.director.wait_until_serving().await;
@@ -212,5 +218,7 @@ impl SceneRun {
 async fn must_ask(client: &mut Client, command: &str) -> Reply {
     let node = client.node.name();
     let reply = client.ask(command).await;
-    reply.unwrap_or_else(|miss| fail(Promise::Serves, format!("{command} on {node}: {miss:?}")))
+    reply.unwrap_or_else(|miss| {
+        fail(Promise::MajorityServes, format!("{command} on {node}: {miss:?}"))
+    })
 }

@@ -8,10 +8,10 @@ use super::super::faults::{end, split};
 use super::super::lifecycle::swap_disk;
 use super::super::seconds;
 use super::{ORDERED, STRICT, SceneRun, ZONAL, any_of, must_ask, probe_writes, set_distance};
-use crate::client::{self, MAX_WAIT, Miss, Outcome, text};
+use crate::client::{self, MAX_WAIT, Outcome, RequestError, text};
 use crate::cluster::Node;
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use crate::work::probes::Probes;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -55,7 +55,7 @@ impl SceneRun {
         let how = one_of([Action::Stop, Action::Kill, Action::PowerCut]);
         let down = end(how, site.to_vec()).await;
         sleep(chance::millis(100..3_000)).await;
-        self.director.mend(down).await;
+        self.director.repair(down).await;
         let started = now();
         for node in site {
             while let Err(miss) = self.read_saved(node, table).await {
@@ -68,19 +68,19 @@ impl SceneRun {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        see(Sight::SiteRestarted);
+        cover(Situation::SiteRestarted);
     }
 
     async fn read_saved(&self, node: &'static Node, table: &str) -> Outcome<()> {
         let mut client = client::Client::connect(self.director.cluster, node).await?;
-        client.patience = MAX_WAIT;
+        client.reply_timeout = MAX_WAIT;
         client.select(table).await?;
         let saved = client.ask("GET saved").await?;
         if text(&saved) != "yes" {
             fail(Promise::NothingLost, format!("{} restarts with {saved:?}", node.name()));
         }
         let ready = client::http(self.director.cluster, node, "GET /ready", &[]).await;
-        ready.map(drop).map_err(|miss| Miss::Refused(format!("/ready: {:?}", miss.text())))
+        ready.map(drop).map_err(|miss| RequestError::Refused(format!("/ready: {:?}", miss.text())))
     }
 
     async fn restart_empty(&mut self, site: &[&'static Node]) {
@@ -90,7 +90,7 @@ impl SceneRun {
             stopped.push(swap_disk(node, Action::Kill).await);
         }
         for down in stopped {
-            self.director.mend(down).await;
+            self.director.repair(down).await;
         }
         let ends = now() + 2 * BOOTSTRAP_TIMEOUT;
         while now() < ends {
@@ -102,6 +102,6 @@ impl SceneRun {
             }
             sleep(POLL_INTERVAL).await;
         }
-        see(Sight::EmptySiteWaited);
+        cover(Situation::EmptySiteWaited);
     }
 }

@@ -15,8 +15,8 @@ use super::{EVENTUAL, EVICTING, ORDERED, STRICT, SceneRun, ZONAL};
 use super::{any_of, bulk_bytes, probe_writes, thin_link};
 use crate::client::{self, Client, Outcome, text};
 use crate::cluster::{Cluster, Node, names};
-use crate::story::{at, fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{at, cover, fail};
 use crate::work::{self, probes::Probes};
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -52,7 +52,7 @@ impl SceneRun {
         probe_writes(&mut probes, &sides.majority, &sides.tables);
         self.load_side(&sides.majority, &sides).await;
         self.merge(probes, &sides).await;
-        see(Sight::NodeCaughtUp);
+        cover(Situation::NodeCaughtUp);
     }
 
     /// Both sides of a partition take writes.
@@ -72,7 +72,7 @@ impl SceneRun {
         for client in clients {
             client.await.expect("a panic ends the run");
         }
-        see(Sight::SidesMerged);
+        cover(Situation::SidesMerged);
     }
 
     /// Chooses a minority of `size` nodes, gives each of them a thin link to each other node, and
@@ -144,7 +144,7 @@ async fn check_offered_nodes(cluster: &'static Cluster, sides: &Sides, table: &s
     let began = now();
     if let [Ok(true), Ok(true)] = race_for_lock(cluster, [one, other], table).await {
         let text = format!("at {}, {one_offer} and {other_offer}", at(began));
-        fail(Promise::OneHolder, format!("{text}, and both grant one SET NX in {table}"));
+        fail(Promise::OneLockHolder, format!("{text}, and both grant one SET NX in {table}"));
     }
     let what = || format!("SET NX in {table}, although {one_offer} and {other_offer}");
     work::probes::check_wait(began, what);
@@ -156,7 +156,7 @@ async fn offer_of(cluster: &'static Cluster, node: &'static Node) -> Option<Stri
     if client::http(cluster, node, "GET /ready?majority", &[]).await.is_ok() {
         return Some(format!("{name} passes /ready?majority"));
     }
-    let sentinel = cluster.plan.has_sentinels.then(|| cluster.any_member())?;
+    let sentinel = cluster.plan.has_sentinels.then(|| cluster.any_node())?;
     let master = client::master(cluster, sentinel).await?;
     (master.name() == name).then(|| format!("the Sentinel of {} names {name}", sentinel.name()))
 }

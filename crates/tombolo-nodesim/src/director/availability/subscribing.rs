@@ -8,8 +8,8 @@ use super::super::seconds;
 use super::{ORDERED, SceneRun, ZONAL, any_of, must_ask, probe_writes, set_distance};
 use crate::client::{Client, number, text};
 use crate::cluster::{Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use crate::work::probes::{Probes, check_wait};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl SceneRun {
         }
         self.heal().await;
         probes.stop().await;
-        see(Sight::SubscriptionsJudged);
+        cover(Situation::SubscriptionsChecked);
     }
 
     /// Keeps publishing the time of the run, in milliseconds.
@@ -85,7 +85,7 @@ async fn subscribe_repeatedly(subscriber: &mut Client) -> Duration {
             next_subscription = now() + interval;
         }
         let Ok(pushed) = subscriber.pushed(Duration::from_millis(10)).await else {
-            fail(Promise::Messages, format!("{node} disconnects a healthy subscriber"));
+            fail(Promise::NoMessageLost, format!("{node} disconnects a healthy subscriber"));
         };
         match pushed.as_ref().map(Reply::elements) {
             Some([kind, _, time]) if text(kind) == "message" => {

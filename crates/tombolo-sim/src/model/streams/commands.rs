@@ -9,7 +9,7 @@ type Outcome = Result<Reply, &'static str>;
 
 /// The ways in which a node may differ from one Redis.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Liberty {
+pub(crate) struct Deviations {
     /// A generated id may have a higher second half: there may be another leader.
     pub(crate) in_ids: bool,
     /// The second half of a generated id ends in the tag of its writer, as in every proposal.
@@ -30,7 +30,7 @@ struct Step<'a> {
     orphans: BTreeMap<String, Group>,
     events: Vec<Event>,
     now: u64,
-    liberty: Liberty,
+    liberty: Deviations,
     /// The node's reply, from which the model takes the choices that the node was free to make.
     found: &'a Reply,
 }
@@ -41,7 +41,7 @@ impl Streams {
         &mut self,
         now: u64,
         command: &[String],
-        liberty: Liberty,
+        liberty: Deviations,
         found: &Reply,
     ) -> Reply {
         let words: Vec<&str> = command.iter().map(String::as_str).collect();

@@ -1,7 +1,7 @@
 //! The history of the streams, and the checks of what a node shows and delivers against it.
 
 use super::content::{Event, Id, Stream, Streams};
-use crate::model::facts::Known;
+use crate::model::facts::Applied;
 use crate::model::history::Broken;
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,14 +9,14 @@ use std::ops::RangeInclusive;
 
 /// A transaction that wrote something. Transactions are numbered in the order of the simulation.
 #[derive(Clone, Debug)]
-pub(crate) struct Writing {
+pub(crate) struct StreamCommit {
     /// The process that committed it.
     pub(crate) process: usize,
     /// The site of that process, if each has its own leader.
     pub(crate) site: Option<usize>,
     pub(crate) time: u64,
     /// The writer's knowledge of each earlier transaction.
-    pub(crate) knew: Vec<Known>,
+    pub(crate) knew: Vec<Applied>,
     /// The other processes that the writer counted as members, or had forgotten.
     pub(crate) peers: BTreeSet<usize>,
     /// True if the writer was catching up.
@@ -26,9 +26,9 @@ pub(crate) struct Writing {
 }
 
 /// A process whose streams are checked.
-pub(crate) struct Witness {
+pub(crate) struct StreamObserver {
     /// Its knowledge of each transaction.
-    pub(crate) knows: Vec<Known>,
+    pub(crate) knows: Vec<Applied>,
     pub(crate) has_holes: bool,
     /// The latest time that any process has had.
     pub(crate) latest: u64,
@@ -75,7 +75,7 @@ struct Key {
 /// All transactions on the streams of a database.
 #[derive(Default, Debug)]
 pub(crate) struct StreamHistory {
-    writings: Vec<Writing>,
+    writings: Vec<StreamCommit>,
     events: usize,
     keys: BTreeMap<String, Key>,
 }
@@ -86,7 +86,7 @@ impl StreamHistory {
     /// Records a transaction. `after` is the model after it, with its events.
     pub(crate) fn record(
         &mut self,
-        writing: Writing,
+        writing: StreamCommit,
         after: &Streams,
         latest: u64,
     ) -> Result<(), Broken> {
@@ -95,11 +95,11 @@ impl StreamHistory {
         for (name, event) in &after.events {
             self.events += 1;
             let at = At { by, event: self.events };
-            let Writing { knew, has_holes, .. } = &self.writings[by];
+            let StreamCommit { knew, has_holes, .. } = &self.writings[by];
             let key = self.keys.entry(name.clone()).or_default();
             if key.writers.last() != Some(&by) {
                 key.has_forked |=
-                    *has_holes || key.writers.iter().any(|it| knew[*it] != Known::Wholly);
+                    *has_holes || key.writers.iter().any(|it| knew[*it] != Applied::Fully);
                 key.writers.push(by);
                 key.last = after.keys.get(name).cloned();
             }
@@ -135,7 +135,7 @@ impl StreamHistory {
         let mut waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
         // A delivery whose record was deleted before its group had arrived is done in the copy too.
-        let is_known = |deletion: At| self.knew(at, deletion) > Known::No;
+        let is_known = |deletion: At| self.knew(at, deletion) > Applied::No;
         let early = source
             .delivered
             .iter()
@@ -158,7 +158,7 @@ impl StreamHistory {
         let peers = &self.writings[new.at.by].peers;
         let collides = |old: &&Entry| {
             (old.id == new.id && old.is_generated && new.is_generated)
-                && self.knew(new.at, old.at) == Known::No
+                && self.knew(new.at, old.at) == Applied::No
                 && peers.contains(&self.writings[old.at.by].process)
         };
         let text = |old: &Entry| format!("{name} got {old:?} and {new:?}");
@@ -166,18 +166,18 @@ impl StreamHistory {
     }
 
     /// Returns the knowledge that the writer of the event `at` had of the event `of`.
-    fn knew(&self, at: At, of: At) -> Known {
+    fn knew(&self, at: At, of: At) -> Applied {
         if at.by == of.by && of.event < at.event {
-            return Known::Wholly;
+            return Applied::Fully;
         }
-        self.writings[at.by].knew.get(of.by).copied().unwrap_or(Known::No)
+        self.writings[at.by].knew.get(of.by).copied().unwrap_or(Applied::No)
     }
 
     /// Tests if a key has had one writer after the other, of which a process `knows` all, and if no
     /// node may have seen it expire by the time `latest`.
-    pub(crate) fn is_serial(&self, name: &str, knows: &[Known], latest: u64) -> bool {
+    pub(crate) fn is_serial(&self, name: &str, knows: &[Applied], latest: u64) -> bool {
         self.keys.get(name).is_none_or(|key| {
-            let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Known::Wholly);
+            let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Applied::Fully);
             !key.has_forked && key.writers.iter().all(is_known) && !key.expires_in(0..=latest)
         })
     }
@@ -186,7 +186,7 @@ impl StreamHistory {
     /// is the event that removes just that.
     fn may_be_removed(&self, key: &Key, at: At, removal: &Event, latest: u64) -> bool {
         let removes = |(by, event): &(At, Event)| {
-            (event == removal || *event == Event::Delete) && self.knew(*by, at) > Known::No
+            (event == removal || *event == Event::Delete) && self.knew(*by, at) > Applied::No
         };
         key.events.iter().any(removes) || key.expires_in(self.writings[at.by].time + 1..=latest)
     }
@@ -195,15 +195,14 @@ impl StreamHistory {
     fn must_stay(&self, key: &Key, entry: &Entry, latest: u64) -> bool {
         let removal = Event::Remove(entry.id);
         // Of two concurrent entries with one id, one may be dropped before the other is removed.
-        let mut rivals = key
-            .entries
-            .iter()
-            .filter(|other| other.id == entry.id && self.knew(entry.at, other.at) != Known::Wholly);
+        let mut rivals = key.entries.iter().filter(|other| {
+            other.id == entry.id && self.knew(entry.at, other.at) != Applied::Fully
+        });
         !entry.is_doubtful && !rivals.any(|it| self.may_be_removed(key, it.at, &removal, latest))
     }
 
     /// Checks the streams that a process shows.
-    pub(crate) fn check(&self, witness: &Witness, shown: &Streams) -> Result<(), Broken> {
+    pub(crate) fn check(&self, witness: &StreamObserver, shown: &Streams) -> Result<(), Broken> {
         let none = Stream::default();
         for (name, key) in &self.keys {
             let stream = shown.keys.get(name);
@@ -218,8 +217,13 @@ impl StreamHistory {
         Ok(())
     }
 
-    fn check_key(&self, witness: &Witness, key: &Key, stream: &Stream) -> Result<(), Broken> {
-        let knows = |at: At| witness.knows[at.by] == Known::Wholly;
+    fn check_key(
+        &self,
+        witness: &StreamObserver,
+        key: &Key,
+        stream: &Stream,
+    ) -> Result<(), Broken> {
+        let knows = |at: At| witness.knows[at.by] == Applied::Fully;
         let missing = key.entries.iter().filter(|it| !stream.entries.contains_key(&it.id));
         // Amid a sync, the loser of two concurrent writes may be dropped before the winner arrives.
         let is_on_its_way = |at: At| witness.has_holes && !knows(at);
@@ -241,7 +245,7 @@ impl StreamHistory {
             let Event::Define(name) = event else { continue };
             let removal = Event::Destroy(name.clone());
             let mut rivals =
-                key.definitions(name).filter(|it| self.knew(*at, *it) != Known::Wholly);
+                key.definitions(name).filter(|it| self.knew(*at, *it) != Applied::Fully);
             if !stream.groups.contains_key(name)
                 && !key.definitions(name).any(is_on_its_way)
                 && !rivals.any(|it| self.may_be_removed(key, it, &removal, witness.latest))
@@ -256,7 +260,7 @@ impl StreamHistory {
     /// its writer had an entry that stays, except for one that another site has added.
     pub(crate) fn check_read(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
         mut from: Id,
@@ -275,7 +279,7 @@ impl StreamHistory {
             let site = |entry: &Entry| self.writings[entry.at.by].site;
             let is_near =
                 |it: &&Entry| site(it).zip(site(read)).is_none_or(|(one, two)| one == two);
-            let known = between.filter(|it| self.knew(read.at, it.at) == Known::Wholly);
+            let known = between.filter(|it| self.knew(read.at, it.at) == Applied::Fully);
             let mut earlier = known.filter(is_near);
             let is_judged = !self.writings[read.at.by].has_holes
                 && !key.entries.iter().any(|it| it.is_copy && it.id == id);
@@ -293,23 +297,23 @@ impl StreamHistory {
     /// `delivered` when it was read to its end.
     pub(crate) fn check_drained(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
         group: &str,
         delivered: &[Id],
     ) -> Result<(), Broken> {
         let key = &self.keys[name];
-        let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Known::No);
-        let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Known::Wholly);
+        let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Applied::No);
+        let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Applied::Fully);
         let last: Vec<At> = known().filter(is_last).collect();
         // A group that is created or moved delivers again what was waived before.
-        let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
+        let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Applied::Fully);
         // The record of a delivery may be lost with the leader that made it (rule 16).
         let was_delivered = |id: &Id| {
             let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
             all.any(|(at, .., made)| {
-                let is_lost = witness.has_lost && witness.knows[*made] != Known::Wholly;
+                let is_lost = witness.has_lost && witness.knows[*made] != Applied::Fully;
                 counts(*at) && (is_lost || self.was_deleted_early(key, group, *at, |_| true))
             })
         };
@@ -342,13 +346,13 @@ impl StreamHistory {
         counts: impl Fn(At) -> bool,
     ) -> bool {
         let had_record =
-            |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Known::No;
+            |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Applied::No;
         let all = |wanted: Event| {
             key.events.iter().filter(move |(_, event)| *event == wanted).map(|(at, _)| *at)
         };
         let is_removed = |created: At| {
             let mut removals = all(Event::Delete).chain(all(Event::Destroy(group.to_string())));
-            removals.any(|at| counts(at) && self.knew(at, created) == Known::Wholly)
+            removals.any(|at| counts(at) && self.knew(at, created) == Applied::Fully)
         };
         all(Event::Delete).any(|at| counts(at) && had_record(&at))
             || all(Event::Create(group.to_string())).filter(had_record).any(is_removed)
@@ -357,7 +361,7 @@ impl StreamHistory {
     /// Checks at the end that a stream has counted each entry once.
     pub(crate) fn check_count(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
     ) -> Result<(), Broken> {
@@ -366,13 +370,13 @@ impl StreamHistory {
             |event: &Event| matches!(event, Event::Delete | Event::Recount | Event::Expire(_));
         // A run that was folded counts twice if its writer has extended it meanwhile.
         let misses_fold = |later: &usize| {
-            let Writing { knew, folds, .. } = &self.writings[*later];
+            let StreamCommit { knew, folds, .. } = &self.writings[*later];
             let mut missed =
-                key.writers.iter().filter(|by| *by < later && knew[**by] != Known::Wholly);
+                key.writers.iter().filter(|by| *by < later && knew[**by] != Applied::Fully);
             missed.any(|by| *folds || self.writings[*by].folds)
         };
         let added =
-            key.entries.iter().filter(|it| witness.knows[it.at.by] == Known::Wholly).count();
+            key.entries.iter().filter(|it| witness.knows[it.at.by] == Applied::Fully).count();
         if added == stream.added
             || witness.has_lost
             || key.events.iter().any(|(_, event)| resets(event))
@@ -388,7 +392,7 @@ impl StreamHistory {
         let lacks = |key: &Key, later: usize| {
             key.writers
                 .iter()
-                .any(|by| *by < later && self.writings[later].knew[*by] != Known::Wholly)
+                .any(|by| *by < later && self.writings[later].knew[*by] != Applied::Fully)
         };
         let mut keys = self.keys.iter();
         keys.find(|(_, key)| key.writers.iter().any(|by| lacks(key, *by))).map(|(name, _)| &**name)

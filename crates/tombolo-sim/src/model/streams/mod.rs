@@ -5,6 +5,6 @@ mod commands;
 mod content;
 mod history;
 
-pub(crate) use commands::Liberty;
+pub(crate) use commands::Deviations;
 pub(crate) use content::{Event, Id, Stream, Streams, ids_read};
-pub(crate) use history::{StreamHistory, Witness, Writing};
+pub(crate) use history::{StreamCommit, StreamHistory, StreamObserver};

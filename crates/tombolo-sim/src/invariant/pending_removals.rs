@@ -21,7 +21,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
         if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");
-            return Err(view.violation(Invariant::RemovedAhead, text));
+            return Err(view.violation(Invariant::PendingRemovalsComplete, text));
         }
     }
     let admitted = view.process.look(view.table, |t| {
@@ -29,6 +29,8 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         Dot::each(&t.reclaimed().to_dots()).find(is_admitted)
     });
     let Some(dot) = admitted.flatten() else { return Ok(()) };
-    Err(view
-        .violation(Invariant::RemovedAhead, format!("{dot:?} is reclaimed, and is not kept out")))
+    Err(view.violation(
+        Invariant::PendingRemovalsComplete,
+        format!("{dot:?} is reclaimed, and is not kept out"),
+    ))
 }

@@ -2,12 +2,12 @@
 //! commands of operators.
 
 use crate::config::some_alteration;
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::invariant::View;
-use crate::judge::{Judgement, judge, newest};
-use crate::oracle::{Cause, Log};
+use crate::oracle::{Cause, WriteLog};
+use crate::policies::{Decision, judge, newest};
 use crate::process::PausedState;
-use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
@@ -27,32 +27,32 @@ impl World {
             self.procs[process].look(table, |t| t.resolvable(now, KEYS)).unwrap_or_default();
         for resolvable in resolvable {
             // Siblings with equal values need no policy.
-            let judgement = if resolvable.agree() {
+            let decision = if resolvable.agree() {
                 newest(&resolvable.siblings)
             } else {
                 let own = self.resolver.as_ref();
                 judge(&declared.policy, &resolvable.key, &resolvable.siblings, own)
             };
-            match judgement {
-                Judgement::Keep(sibling) if leads => {
+            match decision {
+                Decision::Keep(sibling) if leads => {
                     self.resolve(process, table, &resolvable, |t| t.keeping(&sibling));
                 }
-                Judgement::Value(value) if leads => {
+                Decision::Value(value) if leads => {
                     // The outcome expires with the last of its siblings, or never.
                     let expiries = resolvable.siblings.iter().map(|entry| entry.expires);
                     let expires = expiries.reduce(|one, two| Some(one?.max(two?))).flatten();
                     let resolved = Resolved::Value { value: &value, expires };
                     self.resolve(process, table, &resolvable, |_| resolved);
                 }
-                Judgement::Delete if leads => {
+                Decision::Delete if leads => {
                     self.resolve(process, table, &resolvable, |_| Resolved::Delete);
                 }
                 // Every node raises the alarm itself, leader or not (rule 8).
-                Judgement::Unresolved(cause) => {
+                Decision::Unresolved(cause) => {
                     let raised =
                         self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
                     if raised == Some(true) {
-                        self.sight(Sight::Alarm);
+                        self.cover(Situation::ConflictUnresolved);
                     }
                 }
                 _ => {}
@@ -72,7 +72,7 @@ impl World {
             writer.resolve(resolvable, choose(writer.table))
         });
         if done.is_some_and(|(written, _)| written.is_some()) {
-            self.sight(Sight::Outcome);
+            self.cover(Situation::ConflictResolved);
         }
     }
 
@@ -87,7 +87,7 @@ impl World {
             writer.override_writes(exclusive);
         });
         if done.is_some_and(|((), packets)| !packets.is_empty()) {
-            self.sight(Sight::Override);
+            self.cover(Situation::SideOverridden);
         }
     }
 
@@ -100,7 +100,7 @@ impl World {
         let same_epoch = tables.epoch(*table) == Some(epochs.current());
         tables.adopt(*table, declaration, epochs);
         if same_epoch {
-            self.sight(Sight::AlteredApart);
+            self.cover(Situation::AlteredOnBothSides);
         }
         self.oracle.logs.entry(*table).or_default().declared(declaration, epochs);
         self.procs[process].may_hold |= declaration.holds();
@@ -134,7 +134,7 @@ impl World {
         let Some(declared) = declared else { return };
         let altered = some_alteration(&mut self.rng, &declared);
         if self.alter(process, &name, altered) {
-            self.sight(Sight::Alter);
+            self.cover(Situation::TableAltered);
         }
     }
 
@@ -145,7 +145,7 @@ impl World {
         let decided: Result<Vec<Effect>, AdminError> =
             if choose { node.choose(now, name) } else { node.approve(now, name) };
         let Ok(effects) = decided else { return false };
-        self.sight(if choose { Sight::Choose } else { Sight::Approve });
+        self.cover(if choose { Situation::SideChosen } else { Situation::MergeApproved });
         self.carry_out(process, effects);
         true
     }
@@ -170,7 +170,7 @@ impl World {
         self.procs[process].node.pause(table);
         // A pause drops the ops that wait.
         self.procs[process].truth.entry(table).or_default().early.clear();
-        let empty = Log::default();
+        let empty = WriteLog::default();
         let log = self.oracle.logs.get(&table).unwrap_or(&empty);
         // Capture the state after the pause has begun, because the table must not change from here
         // on.
@@ -191,26 +191,26 @@ impl World {
     }
 
     /// Counts the table's policy and kind for the coverage report.
-    pub(crate) fn sight_of_table(&mut self, process: usize, table: TableId) {
+    pub(crate) fn cover_table(&mut self, process: usize, table: TableId) {
         let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
         #[deny(clippy::wildcard_enum_match_arm)]
-        let sight = match declared.policy {
-            Policy::LastWriterWins => Sight::LastWriterWins,
-            Policy::Newest => Sight::Newest,
-            Policy::MergeOnly => Sight::MergeOnly,
-            Policy::LastVersion(_) => Sight::LastVersion,
-            Policy::LastModified { .. } => Sight::LastModified,
-            Policy::Resolve(_) | Policy::Lua(_) => Sight::Resolve,
-            Policy::Ignore => Sight::Ignore,
-            Policy::LargerSideWins => Sight::LargerSideWins,
+        let situation = match declared.policy {
+            Policy::LastWriterWins => Situation::LastWriterWins,
+            Policy::Newest => Situation::Newest,
+            Policy::MergeOnly => Situation::MergeOnly,
+            Policy::LastVersion(_) => Situation::LastVersion,
+            Policy::LastModified { .. } => Situation::LastModified,
+            Policy::Resolve(_) | Policy::Lua(_) => Situation::Resolve,
+            Policy::Ignore => Situation::Ignore,
+            Policy::LargerSideWins => Situation::LargerSideWins,
             _ => unreachable!("clippy refuses a policy without an arm"),
         };
-        self.sight(sight);
+        self.cover(situation);
         if declared.kind == Kind::Bag {
-            self.sight(Sight::Bag);
+            self.cover(Situation::Bag);
         }
         if declared.owner_down == OwnerDown::Hide {
-            self.sight(Sight::Hide);
+            self.cover(Situation::Hide);
         }
     }
 }

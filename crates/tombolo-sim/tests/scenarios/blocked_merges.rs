@@ -6,7 +6,7 @@ use tombolo_sim::Rng;
 /// Plays the split of three nodes, in which the last is alone. Both sides write the keys a and b.
 fn split(policy: &str, expected: &str) {
     let story = format!(
-        "declare {policy}
+        "config {policy}
          start all
          link all
          wait 60
@@ -20,23 +20,23 @@ fn split(policy: &str, expected: &str) {
          put 2 a right
          put 2 alone right
          del 2 c
-         rest
+         drain
          heal 0 2
          heal 1 2
          {expected}
-         whole"
+         settle"
     );
     scenario(3, &story);
 }
 
 #[test]
-fn nothing_passes_between_islands_until_somebody_approves() {
+fn nothing_passes_between_sides_until_somebody_approves() {
     for policy in ["policy=ignore", "policy=newest merge=manual"] {
         split(
             policy,
             "wait 2000
-             held 0 2
-             held 2 1
+             merge-blocked 0 2
+             merge-blocked 2 1
              expect 0 a left
              expect 2 a right
              expect 1 alone -
@@ -47,7 +47,7 @@ fn nothing_passes_between_islands_until_somebody_approves() {
              expect 2 later -
              approve 2
              wait 400
-             joined 0 2
+             merge-allowed 0 2
              expect 0 alone right
              expect 2 later one
              expect 0 c -",
@@ -79,7 +79,7 @@ fn both_sides_keep_their_leaders_until_an_approved_merge_has_ended() {
 }
 
 #[test]
-fn an_operator_chooses_a_side_and_the_other_is_in_the_ledger() {
+fn an_operator_chooses_a_side_and_the_other_is_in_the_conflict_log() {
     split(
         "policy=ignore",
         "wait 1000
@@ -91,23 +91,23 @@ fn an_operator_chooses_a_side_and_the_other_is_in_the_ledger() {
          expect 2 c gone
          expect 0 b old
          expect 2 b old
-         fails ledger 0 0",
+         fails conflicts 0 0",
     );
 }
 
 #[test]
-fn the_smaller_island_yields_and_the_ledger_knows_what_it_lost() {
+fn the_smaller_side_yields_and_the_conflict_log_lists_what_it_lost() {
     split(
         "policy=larger_side_wins",
         "wait 4000
-         joined 0 2
+         merge-allowed 0 2
          expect 0 a left
          expect 2 a left
          expect 1 alone -
          expect 2 alone -
          expect 0 c gone
          expect 2 c gone
-         fails ledger 0 0",
+         fails conflicts 0 0",
     );
 }
 
@@ -118,8 +118,8 @@ fn a_choice_made_twice_acknowledges_nothing_that_did_not_pass() {
     split(
         "policy=ignore",
         "wait 1000
-         hold 2 0 messages 500
-         hold 0 2 messages 500
+         delay 2 0 messages 500
+         delay 0 2 messages 500
          choose 0
          put 0 d one
          put 0 e two
@@ -135,10 +135,10 @@ fn a_choice_made_twice_acknowledges_nothing_that_did_not_pass() {
 /// A link that is lost for a moment is no split, because the third node has connected both all the
 /// time.
 #[test]
-fn a_lost_link_within_an_island_is_no_island() {
+fn a_lost_link_within_a_side_is_no_partition() {
     scenario(
         3,
-        "declare policy=ignore
+        "config policy=ignore
          start all
          link all
          wait 60
@@ -152,19 +152,19 @@ fn a_lost_link_within_an_island_is_no_island() {
          expect 1 a two
          heal 0 1
          wait 500
-         joined 0 1
-         joined 1 0
+         merge-allowed 0 1
+         merge-allowed 1 0
          expect 0 b three
-         whole",
+         settle",
     );
 }
 
 /// A node without data joins one island, and does not connect it to the other.
 #[test]
-fn a_fresh_node_does_not_connect_two_islands() {
+fn a_fresh_node_does_not_connect_two_sides() {
     scenario(
         4,
-        "declare policy=ignore
+        "config policy=ignore
          start 0 1 3
          link 0 1
          wait 60
@@ -187,26 +187,26 @@ fn a_fresh_node_does_not_connect_two_islands() {
          wait 100
          expect 3 c -
          expect 0 d -
-         whole",
+         settle",
     );
 }
 
 #[test]
-fn a_node_that_is_not_filled_has_no_side_to_choose() {
+fn a_node_before_its_initial_sync_has_no_side_to_choose() {
     scenario(
         2,
-        "declare policy=ignore
+        "config policy=ignore
          start 0
          wait 60
          put 0 a one
          start 1
          link 0 1
          deliver 0 1 messages 1
-         held 1 0
+         merge-blocked 1 0
          fails choose 1
          wait 100
          expect 1 a one
-         whole",
+         settle",
     );
 }
 
@@ -216,14 +216,14 @@ fn a_node_that_is_not_filled_has_no_side_to_choose() {
 fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
     scenario(
         2,
-        "declare policy=larger_side_wins
+        "config policy=larger_side_wins
          start 1
          wait 60
          start 0
          link 0 1
          deliver 1 0 messages 1
          deliver 0 1 messages 2
-         hold 1 0 ops 1000
+         delay 1 0 ops 1000
          put 1 a one
          overflow 1 0
          put 1 b two
@@ -233,17 +233,17 @@ fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
          expect 0 a one
          expect 0 b two
          acked 1
-         whole",
+         settle",
     );
 }
 
 /// Regression: the value of the winning island replaced a write that was later than the island's
 /// clock, and got a lower stamp than it.
 #[test]
-fn an_islands_word_is_newer_than_what_it_overrules() {
+fn an_override_is_newer_than_the_value_that_it_replaces() {
     scenario(
         2,
-        "declare policy=last_writer_wins merge=manual
+        "config policy=last_writer_wins merge=manual
          start all
          clock 1 20
          clock 0 -20
@@ -254,31 +254,31 @@ fn an_islands_word_is_newer_than_what_it_overrules() {
          wait 1000
          choose 0
          deliver 0 1 messages 9
-         answer 1 0 1
-         put 1 a later          # while the answer is being walked
+         respond 1 0 1
+         put 1 a later          # while the response is being walked
          wait 300
          put 0 b one
          wait 100
          expect 1 b one
-         whole",
+         settle",
     );
 }
 
 /// Regression: each new node took the other for its source, and so never reported to the cluster.
 #[test]
-fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_holds() {
+fn new_nodes_that_met_under_another_config_sync_from_a_cluster_that_blocks_merges() {
     scenario(
         3,
-        "declare policy=newest merge=manual
+        "config policy=newest merge=manual
          start 0 \n wait 60 \n put 0 a one \n wait 60
-         declare policy=newest
-         start 1 2 \n link 1 2 \n rest
+         config policy=newest
+         start 1 2 \n link 1 2 \n drain
          link 0 1 \n link 0 2
          deliver 1 0 messages 9 \n deliver 2 0 messages 9
          deliver 0 1 control 9 \n deliver 0 2 control 9
          wait 300
          expect 1 a one \n expect 2 a one
-         whole",
+         settle",
     );
 }
 
@@ -287,7 +287,7 @@ fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_hol
 fn restored_copies_that_ask_each_other_in_a_ring_open() {
     for policy in ["policy=newest merge=manual", "policy=ignore", "policy=larger_side_wins"] {
         let story = format!(
-            "declare {policy}
+            "config {policy}
              start all \n link all \n wait 60
              put 0 a kept \n wait 60
              reload 0 \n reload 1 \n reload 2
@@ -299,7 +299,7 @@ fn restored_copies_that_ask_each_other_in_a_ring_open() {
              wait 2000
              open 0 \n open 1 \n open 2
              expect 2 a kept
-             whole"
+             settle"
         );
         scenario(3, &story);
     }
@@ -312,7 +312,7 @@ fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str
     let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
     let mut cuts: Vec<_> = pairs.filter(|(a, b)| islands[*a] != islands[*b]).collect();
     let mut story = format!(
-        "one-step {} \n declare {policy}
+        "one-step {} \n config {policy}
          start all \n link all \n wait 100 \n put 0 gone old \n wait 60 \n",
         rng.below(2) << 20,
     );
@@ -323,7 +323,7 @@ fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str
         let (a, b) = cuts.swap_remove(rng.below(cuts.len()));
         story += &format!("heal {a} {b} \n link {a} {b} \n");
         for (from, to) in [(a, b), (b, a)] {
-            story += &format!("hold {from} {to} control {} \n", 10 * rng.below(2));
+            story += &format!("delay {from} {to} control {} \n", 10 * rng.below(2));
         }
         if rng.chance(pauses) {
             story += "wait 10 \n";
@@ -333,7 +333,7 @@ fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str
 }
 
 #[test]
-fn nodes_without_writes_connect_no_islands() {
+fn nodes_without_writes_connect_no_sides() {
     for seed in 0..60 {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(4);
@@ -341,7 +341,7 @@ fn nodes_without_writes_connect_no_islands() {
         let writes = "put 0 left one \n put 1 right two \n del 1 gone";
         let mut story = split_with_bystanders(rng, nodes, policy, writes);
         story += &format!(
-            "wait 300 \n held 0 1 \n held 1 0
+            "wait 300 \n merge-blocked 0 1 \n merge-blocked 1 0
              expect 0 right - \n expect 0 gone old \n expect 1 left -
              approve {} \n wait 300 \n",
             rng.below(nodes),
@@ -349,21 +349,23 @@ fn nodes_without_writes_connect_no_islands() {
         for node in 0..nodes {
             story += &format!("expect {node} left one \n expect {node} right two \n");
             story
-                .extend((0..node).map(|it| format!("joined {it} {node} \n joined {node} {it} \n")));
+                .extend((0..node).map(|it| {
+                    format!("merge-allowed {it} {node} \n merge-allowed {node} {it} \n")
+                }));
         }
-        scenario(nodes, &(story + "whole"));
+        scenario(nodes, &(story + "settle"));
     }
 }
 
 /// One island wins as a whole, whichever it is.
 #[test]
-fn nodes_without_writes_do_not_mix_islands_that_are_to_yield() {
+fn nodes_without_writes_do_not_mix_sides_that_are_to_yield() {
     for seed in 0..30 {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(3);
         let writes = "put 0 a left \n put 0 l left \n put 1 a right \n put 1 r right";
         let story =
-            split_with_bystanders(rng, nodes, "policy=larger_side_wins", writes) + "whole \n";
+            split_with_bystanders(rng, nodes, "policy=larger_side_wins", writes) + "settle \n";
         let left = format!("{story} expect 1 a left \n expect 1 l left \n expect 1 r -");
         let right = format!("{story} expect 0 a right \n expect 0 r right \n expect 0 l -");
         tombolo_sim::play(nodes, &left).unwrap_or_else(|_| scenario(nodes, &right));
@@ -372,44 +374,44 @@ fn nodes_without_writes_do_not_mix_islands_that_are_to_yield() {
 
 /// Nodes 2, 3 and 4 form one island without writes. Node 4 hears of both sides at second hand.
 #[test]
-fn nodes_without_writes_that_join_different_islands_part_until_an_approval() {
+fn nodes_without_writes_that_join_different_sides_part_until_an_approval() {
     let writes: String =
         (0..30).map(|it| format!("put 0 l v{it} \n put 1 r v{it} \n wait 10 \n")).collect();
     let story = format!(
-        "declare policy=ignore \n start all \n link all \n wait 100
+        "config policy=ignore \n start all \n link all \n wait 100
          cut 0 1 \n cut 0 2 \n cut 0 3 \n cut 0 4 \n cut 1 2 \n cut 1 3 \n cut 1 4 \n wait 40
          put 0 left one \n put 1 right two
          heal 0 2 \n heal 1 3 \n link 0 2 \n link 1 3
          {writes}
-         held 2 3 \n held 3 2
+         merge-blocked 2 3 \n merge-blocked 3 2
          expect 2 left one \n expect 2 right - \n expect 3 right two \n expect 3 left -
          approve 2
          {writes}
-         joined 2 3 \n expect 0 right two \n expect 1 left one
-         whole"
+         merge-allowed 2 3 \n expect 0 right two \n expect 1 left one
+         settle"
     );
     scenario(5, &story);
 }
 
 #[test]
-fn a_new_node_with_a_part_of_one_island_neither_opens_nor_joins_another() {
+fn a_new_node_with_a_part_of_one_side_neither_opens_nor_joins_another() {
     for way_out in [
         "heal 0 2 \n wait 500 \n expect 2 b left \n expect 2 c -",
         "approve 2 \n wait 500 \n expect 2 c right",
         "crash 0 \n down 2 0 \n forget 2 0 \n wait 2000",
     ] {
         let story = format!(
-            "declare policy=ignore
+            "config policy=ignore
              cut 0 1 \n cut 1 2 \n start 0 1 \n wait 60
              put 0 a left \n put 0 b left \n put 1 c right
              start 2 \n link 0 2
-             come 2 0 receiving
+             sync-until 2 0 receiving
              cut 0 2 \n unlink 0 2 \n heal 1 2 \n link 1 2
              wait 500
-             shut 2 \n expect 1 a - \n expect 1 b -
+             closed 2 \n expect 1 a - \n expect 1 b -
              {way_out}
              open 2
-             whole"
+             settle"
         );
         scenario(3, &story);
     }
@@ -417,19 +419,19 @@ fn a_new_node_with_a_part_of_one_island_neither_opens_nor_joins_another() {
 
 /// Node 2 does not save which side it has taken. It meets the other island first when it is back.
 #[test]
-fn a_node_that_restarts_while_it_takes_a_side_connects_no_islands() {
-    for moment in ["", "come 2 0 receiving", "wait 100"] {
+fn a_node_that_restarts_while_it_takes_a_side_connects_no_sides() {
+    for moment in ["", "sync-until 2 0 receiving", "wait 100"] {
         for restart in ["reload 2", "crash 2 \n restart 2"] {
             let story = format!(
-                "declare policy=ignore \n start all \n link all \n wait 100
+                "config policy=ignore \n start all \n link all \n wait 100
                  put 0 old one \n wait 60
                  cut 0 1 \n cut 0 2 \n cut 1 2 \n unlink 0 1 \n unlink 0 2 \n unlink 1 2 \n wait 40
                  put 0 a left \n put 0 b left \n put 1 c right
                  heal 0 2 \n link 0 2 \n {moment}
                  cut 0 2 \n {restart} \n heal 1 2 \n link 1 2 \n wait 500
                  heal 0 2 \n heal 0 1 \n wait 1000
-                 open 2 \n held 0 1 \n expect 1 a - \n expect 1 b - \n expect 0 c -
-                 whole"
+                 open 2 \n merge-blocked 0 1 \n expect 1 a - \n expect 1 b - \n expect 0 c -
+                 settle"
             );
             scenario(3, &story);
         }
@@ -438,19 +440,19 @@ fn a_node_that_restarts_while_it_takes_a_side_connects_no_islands() {
 
 /// Node 2 wins for its island, and joins node 0 before node 3 does, whose client keeps writing.
 #[test]
-fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
+fn a_losing_side_does_not_count_the_winner_and_reverse_the_decision() {
     let writes: String = (0..30).map(|it| format!("put 3 k{it} right \n wait 10 \n")).collect();
     let kept: String = (0..30).map(|it| format!("expect 0 k{it} right \n")).collect();
     for pause in (0..200).step_by(40) {
         let story = format!(
-            "declare policy=larger_side_wins \n start all \n link all \n wait 100
+            "config policy=larger_side_wins \n start all \n link all \n wait 100
              cut 0 2 \n cut 0 3 \n cut 1 2 \n cut 1 3 \n wait 40
              put 0 a left \n put 0 l left \n put 3 a right \n put 3 r right \n wait 40
              heal 0 2 \n link 0 2 \n heal 0 3 \n link 0 3
              heal 1 2 \n link 1 2 \n heal 1 3 \n link 1 3
              wait {pause}
              {writes}
-             whole
+             settle
              expect 0 a right \n expect 0 r right \n expect 0 l -
              {kept}"
         );
@@ -460,17 +462,17 @@ fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
 
 /// The middle node gets the writes of both ends at second hand, and each neighbour lags.
 #[test]
-fn a_chain_of_nodes_whose_ends_keep_writing_is_one_island() {
+fn a_chain_of_nodes_whose_ends_keep_writing_is_one_side() {
     let writes: String =
         (0..40).map(|it| format!("put 0 l v{it} \n put 4 r v{it} \n wait 10 \n")).collect();
     let story = format!(
-        "declare policy=ignore \n start all \n link all \n wait 100
+        "config policy=ignore \n start all \n link all \n wait 100
          cut 0 2 \n cut 0 3 \n cut 0 4 \n cut 1 3 \n cut 1 4 \n cut 2 4 \n wait 40
          {writes}
          put 0 left one \n put 4 right two
          {writes}
          expect 4 left one \n expect 0 right two
-         whole"
+         settle"
     );
     scenario(5, &story);
 }

@@ -5,7 +5,7 @@
 //! superseded in a table that hides. A ledger that overflowed reports the overflow itself.
 
 use super::{Checked, Violation};
-use crate::oracle::{Cause, Log, Op};
+use crate::oracle::{Cause, Op, WriteLog};
 use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ pub(super) fn check(world: &World) -> Checked {
                 let slot = world.procs[world.by_incarnation[&op.dot.origin]].slot;
                 let text = format!("{op:?} was discarded, and no ledger says so");
                 let slots = vec![slot];
-                return Err(Violation { invariant: Invariant::LedgerIsComplete, slots, text });
+                return Err(Violation { invariant: Invariant::ConflictLogComplete, slots, text });
             }
         }
     }
@@ -48,11 +48,11 @@ fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
     Some(noted)
 }
 
-fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
+fn was_lost(world: &World, table: TableId, log: &WriteLog, op: &Op) -> bool {
     let replacers = || log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
     // A client that replaced the value had seen it, so the value was not lost. The
     // database has its own check of what its upkeep frees.
-    if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::Upkeep)) {
+    if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::GarbageCollection)) {
         return false;
     }
     let has_ended = log.is_cleared(op) || log.was_reclaimed(op.dot);

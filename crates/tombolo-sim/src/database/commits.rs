@@ -4,10 +4,10 @@
 //! faults: the replies and the new content must be those of one Redis with that content.
 
 use super::streams::StreamsBefore;
-use crate::clients::{Form, Shown, Watch, Work};
-use crate::model::{Commit, Content, Effect, Item, Known, Reply, Type};
+use crate::clients::{ClientBatch, SendMode, Visible, Watch};
+use crate::coverage::Situation;
+use crate::model::{Applied, Commit, Content, Effect, Item, Reply, Type};
 use crate::oracle::Op;
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +16,10 @@ use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Pressure, Records, Subject};
 
 /// The state of a node before it commits.
-pub(crate) struct Before {
-    shown: Shown,
+pub(crate) struct StateBefore {
+    shown: Visible,
     streams: StreamsBefore,
-    knew: Vec<Known>,
+    knew: Vec<Applied>,
     /// The dots of the members that are shown, by key.
     pub(super) members: BTreeMap<String, Vec<Dot>>,
     /// See [`World::unrestored`].
@@ -36,7 +36,7 @@ pub(crate) struct Before {
 
 /// The way in which an attempt to execute a client's commands has ended.
 #[derive(Clone, Copy)]
-pub(crate) enum Ending<'a> {
+pub(crate) enum AttemptResult<'a> {
     Executed {
         answer: &'a [u8],
         has_written: bool,
@@ -51,7 +51,7 @@ pub(crate) enum Ending<'a> {
 
 impl World {
     /// Reads the state of a process for a transaction at `time`, or for one that begins now.
-    pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> Before {
+    pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> StateBefore {
         let has_run = time.is_some();
         let now = self.time_of_next(process);
         let time = time.map_or(now, |time| time.0);
@@ -66,7 +66,7 @@ impl World {
             parts.map(|part| part.key().to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
         let members = |key: &String| (key.clone(), self.members_shown(process, key, time));
-        Before {
+        StateBefore {
             needed: shown.content.keys.iter().flat_map(records).collect(),
             now,
             members: shown.content.keys.keys().map(members).collect(),
@@ -94,18 +94,18 @@ impl World {
     }
 
     /// Checks and records an attempt to execute `work`, which has sent `packets`.
-    pub(crate) fn judge_work(
+    pub(crate) fn check_attempt(
         &mut self,
         process: usize,
-        work: &Work,
-        before: Before,
-        ending: Ending<'_>,
+        work: &ClientBatch,
+        before: StateBefore,
+        ending: AttemptResult<'_>,
         mut packets: Vec<Vec<Dot>>,
     ) {
-        let has_written = matches!(ending, Ending::Executed { has_written: true, .. });
+        let has_written = matches!(ending, AttemptResult::Executed { has_written: true, .. });
         let own = packets.pop_if(|_| has_written).unwrap_or_default();
         if self.config.streams {
-            let judged = self.judge_on_streams(process, work, &before.streams, ending, &own);
+            let judged = self.check_stream_attempt(process, work, &before.streams, ending, &own);
             self.found = self.found.take().or(judged.err());
             return;
         }
@@ -123,7 +123,7 @@ impl World {
         freed.extend(evictions.iter().filter(|dot| self.frees_only(&before, &model, &[**dot])));
         self.note_freed(&freed);
         self.note_freed_early(process, &freed);
-        self.note_lifetimes_given_up(process, &freed);
+        self.note_reclaimed_ttl_records(process, &freed);
         // The lifetime of a key that is shown may only go together with that key.
         let is_of_shown = |dot: &Dot| {
             let record = &self.op(*dot).key;
@@ -136,51 +136,51 @@ impl World {
                     .is_some_and(|item| item.at(before.now).is_some())
         };
         evictions.retain(|dot| !freed.contains(dot) || is_of_shown(dot));
-        let mut checked = self.judge_evictions(process, work, &before, &model, &evictions);
+        let mut checked = self.check_evictions(process, work, &before, &model, &evictions);
         checked = checked.and_then(|()| match ending {
-            Ending::Executed { answer, .. } => {
-                self.judge_watch(process, work, &before, true)?;
-                self.judge_replies(process, work, &before, expected, answer)?;
-                self.judge_writes(process, time, &before, &model, &own)?;
-                self.sight_of_work(work, &model);
+            AttemptResult::Executed { answer, .. } => {
+                self.check_watch(process, work, &before, true)?;
+                self.check_replies(process, work, &before, expected, answer)?;
+                self.check_writes(process, time, &before, &model, &own)?;
+                self.cover_work(work, &model);
                 Ok(())
             }
-            Ending::Changed => self.judge_watch(process, work, &before, false),
-            Ending::Full => self.judge_refusal(process, work, &before, &model),
-            Ending::Nothing => Ok(()),
+            AttemptResult::Changed => self.check_watch(process, work, &before, false),
+            AttemptResult::Full => self.check_refusal(process, work, &before, &model),
+            AttemptResult::Nothing => Ok(()),
         });
         if let Err(violation) = checked {
             self.found.get_or_insert(violation);
         }
     }
 
-    fn judge_replies(
+    fn check_replies(
         &mut self,
         process: usize,
-        work: &Work,
-        before: &Before,
+        work: &ClientBatch,
+        before: &StateBefore,
         expected: Vec<Reply>,
         answer: &[u8],
     ) -> Checked {
         let found = work.replies(answer);
         let keys = self.keys_of(work);
         // A key may hold more than the model knows: members of a type that has lost.
-        let is_murky = keys.iter().any(|key| self.clients.history.may_hide(key));
-        if found != expected && !is_murky {
-            let Work { commands, .. } = work;
+        let may_have_hidden = keys.iter().any(|key| self.clients.history.may_hide(key));
+        if found != expected && !may_have_hidden {
+            let ClientBatch { commands, .. } = work;
             let text =
                 format!("{commands:?} on {:?} gave {found:?}, not {expected:?}", before.shown);
             return Err(self.broken(process, Invariant::RedisReplies, text));
         }
         // The model cannot tell what such commands have done.
-        if found != expected || is_murky && work.commands.len() > 1 {
+        if found != expected || may_have_hidden && work.commands.len() > 1 {
             keys.iter().for_each(|key| self.clients.history.give_up(key));
         }
         Ok(())
     }
 
     /// Returns the keys that the commands may use.
-    fn keys_of(&self, work: &Work) -> Vec<String> {
+    fn keys_of(&self, work: &ClientBatch) -> Vec<String> {
         let uses = |key: &&str| {
             work.commands.iter().any(|words| words.len() == 1 || words.iter().any(|it| it == key))
         };
@@ -188,11 +188,11 @@ impl World {
     }
 
     /// Checks the content after a transaction at `time`, and records the transaction.
-    fn judge_writes(
+    fn check_writes(
         &mut self,
         process: usize,
         time: u64,
-        before: &Before,
+        before: &StateBefore,
         model: &Content,
         dots: &[Dot],
     ) -> Checked {
@@ -226,21 +226,21 @@ impl World {
             return Ok(());
         }
         self.record_commit(time, before, model, dots);
-        self.note_renewals(process, time, dots);
+        self.note_ttl_updates(process, time, dots);
         // Read at the next deadline too: the schedule may never reach it with this content.
         let items = written.iter().filter_map(|key| expected.keys.get(key));
         items.flat_map(Item::deadlines).min().map_or(Ok(()), |at| self.check_shown(process, at))
     }
 
-    fn record_commit(&mut self, time: u64, before: &Before, model: &Content, dots: &[Dot]) {
+    fn record_commit(&mut self, time: u64, before: &StateBefore, model: &Content, dots: &[Dot]) {
         let number = self.clients.writes.len();
         let mut knew = before.knew.clone();
         // The node's own evictions may have come since.
-        knew.resize(number, Known::Wholly);
+        knew.resize(number, Applied::Fully);
         // A sum holds the earlier increments of its writer, whether they have arrived or not.
         let replaced = self.commits_replaced_by(dots);
         for earlier in &replaced {
-            knew[*earlier] = knew[*earlier].max(Known::Partly);
+            knew[*earlier] = knew[*earlier].max(Applied::Partly);
         }
         let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
         let last = stamp(dots.last());
@@ -250,7 +250,7 @@ impl World {
             stamps: stamp(dots.first()).0..=last.0,
             knew,
             replaced,
-            versions: self.lifetime_versions(dots),
+            versions: self.ttl_record_versions(dots),
         };
         self.clients.history.record(commit, model);
         self.clients.by_dot.extend(dots.iter().map(|dot| (*dot, number)));
@@ -292,7 +292,7 @@ impl World {
     }
 
     /// Records the lifetimes that the writes `dots` have reclaimed to make room.
-    fn note_lifetimes_given_up(&mut self, process: usize, dots: &[Dot]) {
+    fn note_reclaimed_ttl_records(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
         let ends_lifetime =
             |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Lifetime;
@@ -305,7 +305,7 @@ impl World {
 
     /// Tests if the writes `dots`, which made room, replace no record that readers see. `after` is
     /// the content with the transaction's writes.
-    fn frees_only(&self, before: &Before, after: &Content, dots: &[Dot]) -> bool {
+    fn frees_only(&self, before: &StateBefore, after: &Content, dots: &[Dot]) -> bool {
         // A key may have expired while a long transaction ran, unless that has renewed it.
         let has_expired = |record: &[u8]| {
             let key = self.clients.workload.key_in(record);
@@ -336,7 +336,7 @@ impl World {
             let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
             if is_member && !may_expire && !is_noted(op) {
                 let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
-                return Err(self.broken(process, Invariant::LedgerIsComplete, text));
+                return Err(self.broken(process, Invariant::ConflictLogComplete, text));
             }
         }
         Ok(())
@@ -362,7 +362,7 @@ impl World {
     }
 
     /// Tests if the memory may be too short for `work`.
-    fn is_short(&self, work: &Work, before: &Before, model: &Content) -> bool {
+    fn is_short(&self, work: &ClientBatch, before: &StateBefore, model: &Content) -> bool {
         // Far more than the key of a record takes, or a sum.
         const RECORD: usize = 200;
         let size = |effect: &Effect| match effect {
@@ -372,25 +372,26 @@ impl World {
             _ => 0,
         };
         let bytes: usize = model.effects.iter().map(|(_, effect)| RECORD + size(effect)).sum();
-        let is_murky = self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
+        let may_have_hidden =
+            self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
         let limit = self.config.tables[0].max_memory.map(|limit| limit as usize);
         before.pressure > Pressure::None
-            || limit.is_some_and(|limit| is_murky || before.bytes + 2 * bytes > limit)
+            || limit.is_some_and(|limit| may_have_hidden || before.bytes + 2 * bytes > limit)
     }
 
     /// Checks that only whole keys were evicted, only eligible ones, and only for lack of memory.
-    fn judge_evictions(
+    fn check_evictions(
         &mut self,
         process: usize,
-        work: &Work,
-        before: &Before,
+        work: &ClientBatch,
+        before: &StateBefore,
         model: &Content,
         dots: &[Dot],
     ) -> Checked {
         if dots.is_empty() {
             return Ok(());
         }
-        self.sight(Sight::Evicted);
+        self.cover(Situation::Evicted);
         let policy = self.config.tables[0].evict;
         let now = self.time_of_next(process);
         let after = self.shown_at(process, now).content;
@@ -413,28 +414,31 @@ impl World {
         }
         // An eviction may delete a sum instead of resetting it, so that it can return.
         self.note_freed(dots);
-        self.end_evicted_renewals(dots);
+        self.end_evicted_ttl_updates(dots);
         self.record_commit(now, before, &evicted, dots);
         Ok(())
     }
 
     /// Checks that a write is refused only for lack of memory, and that a removal always passes.
-    fn judge_refusal(
+    fn check_refusal(
         &mut self,
         process: usize,
-        work: &Work,
-        before: &Before,
+        work: &ClientBatch,
+        before: &StateBefore,
         model: &Content,
     ) -> Checked {
-        self.sight(Sight::MemoryFull);
+        self.cover(Situation::MemoryFull);
         let grows = |(_, effect): &(String, Effect)| {
             matches!(effect, Effect::Put(..) | Effect::Add(..) | Effect::Renew(..))
         };
-        let is_murky = self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
-        if (is_murky || model.effects.iter().any(grows)) && self.is_short(work, before, model) {
+        let may_have_hidden =
+            self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
+        if (may_have_hidden || model.effects.iter().any(grows))
+            && self.is_short(work, before, model)
+        {
             return Ok(());
         }
-        let Before { bytes, pressure, .. } = before;
+        let StateBefore { bytes, pressure, .. } = before;
         let text = format!(
             "{:?} was refused with {bytes} bytes in use and the pressure {pressure:?}; the model \
              expects {:?}",
@@ -444,15 +448,15 @@ impl World {
     }
 
     /// Checks that `EXEC` has run if and only if the watched key was left alone.
-    fn judge_watch(
+    fn check_watch(
         &mut self,
         process: usize,
-        work: &Work,
-        before: &Before,
+        work: &ClientBatch,
+        before: &StateBefore,
         has_run: bool,
     ) -> Checked {
         let Some(Watch { key, shown, knew }) = &work.watch else { return Ok(()) };
-        self.sight(if has_run { Sight::WatchHeld } else { Sight::WatchAborted });
+        self.cover(if has_run { Situation::WatchPassed } else { Situation::WatchAborted });
         let history = &self.clients.history;
         let old = shown.content.keys.get(key);
         let new = before.shown.content.keys.get(key);
@@ -476,23 +480,23 @@ impl World {
         Err(self.broken(process, Invariant::WatchAborts, text))
     }
 
-    fn sight_of_work(&mut self, work: &Work, model: &Content) {
+    fn cover_work(&mut self, work: &ClientBatch, model: &Content) {
         match work.form {
-            Form::Script => self.sight(Sight::Script),
-            Form::Proposal => self.sight(Sight::Proposal),
-            Form::Pipeline | Form::Exec => {}
+            SendMode::Script => self.cover(Situation::Script),
+            SendMode::Proposal => self.cover(Situation::Proposal),
+            SendMode::Pipeline | SendMode::Exec => {}
         }
         for (key, effect) in &model.effects {
             if !self.clients.history.is_serial(key) {
-                self.sight(if matches!(effect, Effect::Add(..)) {
-                    Sight::AddedUp
+                self.cover(if matches!(effect, Effect::Add(..)) {
+                    Situation::ForkedCounterIncreased
                 } else {
-                    Sight::Merged
+                    Situation::ForkedKeyWritten
                 });
             }
             let item = model.keys.get(key).filter(|item| item.of != Type::String);
             if item.is_some_and(|item| item.bytes() > 2_048) {
-                self.sight(Sight::LargeCollection);
+                self.cover(Situation::LargeCollection);
             }
         }
     }

@@ -3,22 +3,22 @@
 use crate::scenario;
 
 /// Plays `before` on two nodes with an ordered database, then `during` a split, then `after`.
-fn across_a_split(bytes: usize, before: &str, during: &str, after: &str) {
+fn across_a_partition(bytes: usize, before: &str, during: &str, after: &str) {
     let script = format!(
-        "database consistency=ordered \n leftovers {bytes}
+        "database consistency=ordered \n garbage-budget {bytes}
          start all \n wait 60 \n link all \n wait 60
          {before} \n wait 60
          cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          {during}
          heal 0 1 \n link 0 1 \n wait 200
-         {after} \n whole"
+         {after} \n settle"
     );
     scenario(2, &script);
 }
 
 #[test]
 fn expired_and_deleted_keys_are_freed_and_do_not_return() {
-    across_a_split(
+    across_a_partition(
         0,
         "send 0 INCRBY k0 1 ; PEXPIREAT k0 +200
          send 0 HSET k1 a 1 ; PEXPIREAT k1 +9000
@@ -26,20 +26,20 @@ fn expired_and_deleted_keys_are_freed_and_do_not_return() {
         "send 0 DEL k1 ; DEL k2 \n wait 100
          send 0 SADD k3 a ; PEXPIREAT k3 +20
          wait 300
-         records 0 2            # the lifetime of k1 and the reset of k2, which node 1 knows",
+         records 0 2            # the TTL record of k1 and the reset of k2, which node 1 knows",
         "records 1 0",
     );
 }
 
 #[test]
-fn expired_members_that_wait_hold_up_no_others() {
+fn expired_elements_that_wait_hold_up_no_others() {
     for (new, old) in [("a", "b c"), ("b", "a c"), ("c", "a b")] {
-        across_a_split(
+        across_a_partition(
             0,
             &format!("send 0 SADD k0 {old} ; PEXPIREAT k0 +300"),
             &format!(
                 "send 0 SADD k0 {new} \n send 1 PERSIST k0 \n wait 800
-                 records 0 2            # the lifetime, and the member that node 1 lacks"
+                 records 0 2            # the TTL record, and the element that node 1 lacks"
             ),
             "read 0 SCARD k0 = 3",
         );
@@ -49,13 +49,13 @@ fn expired_members_that_wait_hold_up_no_others() {
 #[test]
 fn resets_that_wait_hold_up_no_others() {
     for (theirs, mine) in [("a", "b"), ("b", "a")] {
-        across_a_split(
+        across_a_partition(
             0,
             &format!("send 0 HSET k0 c 1 \n wait 60 \n propose 1 HINCRBY k0 {theirs} 1"),
             &format!(
                 "send 0 HDEL k0 {theirs} \n send 0 HINCRBY k0 {mine} 1 \n send 0 HDEL k0 {mine}
                  wait 600
-                 records 0 2            # the field c, and the reset of the sum of node 1"
+                 records 0 2            # the field c, and the reset of the shard of node 1"
             ),
             "records 1 1",
         );
@@ -63,35 +63,35 @@ fn resets_that_wait_hold_up_no_others() {
 }
 
 #[test]
-fn a_write_to_an_expired_key_finds_room_in_the_next_one() {
+fn a_write_to_an_expired_key_finds_memory_in_the_next_one() {
     scenario(
         1,
         "database consistency=ordered \n start all \n wait 120
          send 0 SADD k0 a ; PEXPIREAT k0 +10 ; SADD k1 a ; PEXPIREAT k1 +10
          send 0 SADD k2 a ; PEXPIREAT k2 +10 ; SADD k3 a ; PEXPIREAT k3 +11 \n pass 15
-         short 0 \n exec 0 SADD k0 b ; SADD k1 a ; SADD k2 a
+         low-memory 0 \n exec 0 SADD k0 b ; SADD k1 a ; SADD k2 a
          records 0 7            # none of k3",
     );
 }
 
 #[test]
-fn a_renewal_brings_back_what_the_other_side_has_freed() {
-    across_a_split(
+fn a_ttl_update_brings_back_what_the_other_side_has_freed() {
+    across_a_partition(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +200 ; SADD k1 a ; PEXPIREAT k1 +300",
         "send 1 PERSIST k0 ; PERSIST k1
          wait 400
-         records 0 0 \n gave-up 0 -",
+         records 0 0 \n exceeded 0 -",
         "read 0 SMEMBERS k0 = a
          read 1 SMEMBERS k1 = a",
     );
 }
 
 #[test]
-fn a_delete_wins_over_a_renewal_of_members_that_were_reclaimed_elsewhere() {
+fn a_delete_wins_over_a_ttl_update_of_elements_that_were_reclaimed_elsewhere() {
     scenario(
         3,
-        "database consistency=eventual \n leftovers 0
+        "database consistency=eventual \n garbage-budget 0
          start all \n wait 60 \n link all \n wait 60
          send 0 SADD k0 a ; PEXPIREAT k0 +300 \n wait 60
          cut 0 1 \n cut 0 2 \n cut 1 2 \n unlink 0 1 \n unlink 0 2 \n unlink 1 2
@@ -101,49 +101,49 @@ fn a_delete_wins_over_a_renewal_of_members_that_were_reclaimed_elsewhere() {
          records 0 0
          heal 0 1 \n link 0 1 \n wait 200
          read 0 SMEMBERS k0 = a
-         whole
+         settle
          read 0 EXISTS k0 = 0",
     );
 }
 
 /// Plays `story` on three nodes with an eventual database.
 fn among_three(story: &str) {
-    let start = "database consistency=eventual \n leftovers 0
+    let start = "database consistency=eventual \n garbage-budget 0
                  start all \n wait 60 \n link all \n wait 60";
     scenario(3, &format!("{start} \n {story}"));
 }
 
 #[test]
-fn a_lifetime_that_overtakes_its_members_stays() {
+fn a_ttl_record_that_overtakes_its_elements_stays() {
     among_three(
         "send 0 SADD k1 a ; PEXPIREAT k1 +5 \n wait 200    # makes node 0 the leader
-         hold 2 0 ops 150
-         send 2 SADD k0 a \n rest
+         delay 2 0 ops 150
+         send 2 SADD k0 a \n drain
          send 1 PEXPIREAT k0 +900 \n wait 100
-         short 0 \n send 0 SADD k1 a
-         whole \n wait 1000
+         low-memory 0 \n send 0 SADD k1 a
+         settle \n wait 1000
          read 0 EXISTS k0 = 0",
     );
 }
 
 #[test]
-fn an_idle_node_leaves_the_winner_of_expired_lifetimes_to_the_others() {
+fn an_idle_node_leaves_the_winner_of_expired_ttl_records_to_the_others() {
     among_three(
         "send 0 SADD k0 a \n wait 60
-         send 0 PEXPIREAT k0 +300 \n send 1 PEXPIREAT k0 +301 \n rest
+         send 0 PEXPIREAT k0 +300 \n send 1 PEXPIREAT k0 +301 \n drain
          cut 2 0 \n cut 2 1
-         send 0 SADD k0 b \n rest
+         send 0 SADD k0 b \n drain
          unlink 2 0 \n unlink 2 1 \n down 2 0 \n down 2 1 \n down 0 2 \n down 1 2
          wait 600
-         short 2 \n send 2 SADD k1 a \n send 2 SADD k1 b \n send 2 SADD k1 c \n records 2 3
-         whole
+         low-memory 2 \n send 2 SADD k1 a \n send 2 SADD k1 b \n send 2 SADD k1 c \n records 2 3
+         settle
          read 0 EXISTS k0 = 0",
     );
 }
 
 #[test]
-fn a_sync_spares_a_sibling_that_its_answerer_has_only_reclaimed() {
-    across_a_split(
+fn a_sync_keeps_a_sibling_that_its_responder_has_only_reclaimed() {
+    across_a_partition(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +200",
         "send 1 PERSIST k0
@@ -151,7 +151,7 @@ fn a_sync_spares_a_sibling_that_its_answerer_has_only_reclaimed() {
          send 0 SADD k0 a
          heal 0 1 \n link 0 1
          deliver 0 1 messages 99 \n deliver 1 0 messages 99 \n deliver 0 1 messages 99
-         deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 99
+         deliver 1 0 messages 99 \n respond 0 1 99 \n deliver 0 1 messages 99
          finish 1 \n finish 1 \n finish 1 \n finish 1 \n finish 1
          cut 0 1 \n unlink 0 1
          send 0 SREM k0 a",
@@ -160,8 +160,8 @@ fn a_sync_spares_a_sibling_that_its_answerer_has_only_reclaimed() {
 }
 
 #[test]
-fn expired_members_do_not_join_a_new_collection_under_their_key() {
-    across_a_split(
+fn expired_elements_do_not_join_a_new_collection_under_their_key() {
+    across_a_partition(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +200",
         "pause 1 \n wait 400 \n records 0 0
@@ -172,8 +172,8 @@ fn expired_members_do_not_join_a_new_collection_under_their_key() {
 }
 
 #[test]
-fn a_member_that_only_one_side_has_waits_for_the_renewal_of_the_other() {
-    across_a_split(
+fn an_element_that_only_one_side_has_waits_for_the_ttl_update_of_the_other() {
+    across_a_partition(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +300",
         "send 0 SADD k0 b
@@ -184,36 +184,36 @@ fn a_member_that_only_one_side_has_waits_for_the_renewal_of_the_other() {
 }
 
 #[test]
-fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
+fn memory_pressure_frees_only_the_garbage_that_a_write_needs() {
     let members =
         ('a'..='z').map(|letter| letter.to_string().repeat(70)).collect::<Vec<_>>().join(" ");
-    across_a_split(
+    across_a_partition(
         100_000,
         "send 0 SADD k0 0 ; PEXPIREAT k0 +200",
         &format!(
             "send 0 SADD k0 {members}
-         wait 300 \n records 0 27 \n gave-up 0 -
-         short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 26 \n gave-up 0 garbage"
+         wait 300 \n records 0 27 \n exceeded 0 -
+         low-memory 0 \n send 0 SADD k1 a \n wait 100
+         records 0 26 \n exceeded 0 garbage"
         ),
         "",
     );
 }
 
 #[test]
-fn short_memory_frees_only_a_part_of_a_key_that_the_absent_member_cannot_know() {
+fn memory_pressure_frees_only_a_part_of_a_key_that_the_absent_node_cannot_know() {
     let members = ('a'..='z').map(|it| it.to_string().repeat(70)).collect::<Vec<_>>().join(" ");
     let during = format!(
         "send 0 SADD k0 0 {members} ; PEXPIREAT k0 +100
          wait 300 \n records 0 28
-         short 0 \n send 0 SADD k1 a \n wait 100 \n records 0 27"
+         low-memory 0 \n send 0 SADD k1 a \n wait 100 \n records 0 27"
     );
-    across_a_split(100_000, "", &during, "");
+    across_a_partition(100_000, "", &during, "");
 }
 
 #[test]
-fn a_sync_brings_no_expired_member_before_its_lifetime() {
-    across_a_split(
+fn a_sync_brings_no_expired_element_before_its_ttl_record() {
+    across_a_partition(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +300",
         "send 0 SADD k0 b \n wait 500 \n records 0 2 \n records 1 0",
@@ -222,8 +222,8 @@ fn a_sync_brings_no_expired_member_before_its_lifetime() {
 }
 
 #[test]
-fn a_clear_marker_keeps_the_increments_that_it_has_not_seen() {
-    across_a_split(
+fn a_range_tombstone_keeps_the_increments_that_it_has_not_seen() {
+    across_a_partition(
         100_000,
         &format!("send 0 HSET k0 b {} ; HINCRBY k0 a 1", "b".repeat(3_000)),
         "send 1 DEL k0 \n send 0 HINCRBY k0 a 2",
@@ -232,14 +232,14 @@ fn a_clear_marker_keeps_the_increments_that_it_has_not_seen() {
 }
 
 #[test]
-fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() {
-    across_a_split(
+fn an_element_that_the_other_side_added_expires_although_the_ttl_record_was_freed() {
+    across_a_partition(
         0,
         "send 0 HSET k0 a 1 ; PEXPIREAT k0 +900",
         "send 0 DEL k0
          send 1 HSET k0 b 2
          wait 100
-         short 0 \n send 0 SADD k1 a
+         low-memory 0 \n send 0 SADD k1 a
          records 0 1",
         "read 0 HKEYS k0 = b
          wait 600
@@ -249,7 +249,7 @@ fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() 
 
 #[test]
 fn a_reset_waits_for_the_increments_of_the_other_side() {
-    across_a_split(
+    across_a_partition(
         1_000,
         "send 0 INCRBY k0 1",
         "send 1 DEL k0
@@ -264,7 +264,7 @@ fn a_reset_waits_for_the_increments_of_the_other_side() {
 fn with_a_reset_on_its_way(story: &str) {
     for verb in ["send", "propose"] {
         let story = format!(
-            "database consistency=eventual \n leftovers 0
+            "database consistency=eventual \n garbage-budget 0
              start all \n wait 60 \n link all \n wait 60
              send 0 HINCRBY k0 a 1 \n wait 60
              send 1 HDEL k0 a
@@ -274,7 +274,7 @@ fn with_a_reset_on_its_way(story: &str) {
              send 0 HINCRBY k0 a 4
              heal 0 1 \n link 0 1 \n wait 200
              read 0 HGET k0 a = 6
-             whole"
+             settle"
         );
         scenario(2, &story);
     }
@@ -286,7 +286,7 @@ fn a_reset_outlasts_the_expiry_of_the_increments_beside_it() {
 }
 
 #[test]
-fn a_reset_outlasts_the_hash_in_which_its_sum_was_renewed() {
+fn a_reset_outlasts_the_hash_in_which_its_counter_shard_got_a_new_ttl() {
     for field_ends in [35, 9000] {
         with_a_reset_on_its_way(&format!(
             "HPEXPIREAT k0 +{field_ends} FIELDS 1 a \n wait 10
@@ -297,57 +297,57 @@ fn a_reset_outlasts_the_hash_in_which_its_sum_was_renewed() {
 }
 
 #[test]
-fn tombstones_beyond_their_memory_do_not_wait_for_a_member_that_is_away() {
+fn tombstones_beyond_their_memory_do_not_wait_for_a_node_that_is_away() {
     scenario(
         3,
-        "leftovers 128
+        "garbage-budget 128
          start all \n link all \n wait 60
          put 0 a one \n put 0 b two \n put 0 c three 100 \n wait 40
          cut 2 0 \n cut 2 1 \n unlink 2 0 \n unlink 2 1
          del 0 a \n del 0 b
          tick 0
-         tombstones 0 2         # the linked member has not reported them yet
+         tombstones 0 2         # the linked node has not reported them yet
          wait 300
          tombstones 0 1
          tombstones 1 1
-         gave-up 0 tombstones
-         whole
+         exceeded 0 tombstones
+         settle
          expect 2 a -
          expect 2 b -",
     );
 }
 
 #[test]
-fn a_clear_marker_beyond_the_budget_stays_until_its_members_have_arrived() {
+fn a_range_tombstone_beyond_the_budget_stays_until_its_elements_have_arrived() {
     let large = "b".repeat(3_000);
     let story = format!(
-        "leftovers 0 \n database consistency=eventual
+        "garbage-budget 0 \n database consistency=eventual
          start all \n wait 60 \n link all \n wait 60
-         hold 0 2 ops 30
-         send 0 SADD k0 a {large} \n rest
+         delay 0 2 ops 30
+         send 0 SADD k0 a {large} \n drain
          send 1 DEL k0
          wait 50
          read 2 EXISTS k0 = 0
-         whole"
+         settle"
     );
     scenario(3, &story);
 }
 
 #[test]
-fn a_clear_marker_beyond_the_budget_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
+fn a_range_tombstone_beyond_the_budget_raises_an_alarm_only_if_a_node_does_not_confirm_it() {
     let large = "b".repeat(3_000);
     for (before, after, alarm) in [
         ("", "wait 200 \n crash 1 \n wait 300", "-"),
         ("crash 1 \n wait 300", "wait 50", "markers"),
-        ("cut 0 1", "gave-up 0 - \n unlink 0 1 \n wait 50", "markers"),
-        ("pause 1", "wait 300 \n gave-up 0 - \n wait 10000", "markers"),
+        ("cut 0 1", "exceeded 0 - \n unlink 0 1 \n wait 50", "markers"),
+        ("pause 1", "wait 300 \n exceeded 0 - \n wait 10000", "markers"),
     ] {
         let story = format!(
-            "leftovers 0 \n database consistency=eventual
+            "garbage-budget 0 \n database consistency=eventual
              start all \n wait 60 \n link all \n wait 60
              send 0 SADD k0 a {large} \n wait 60 \n {before}
              send 0 DEL k0 \n tick 0 \n {after}
-             gave-up 0 {alarm}"
+             exceeded 0 {alarm}"
         );
         scenario(2, &story);
     }
@@ -357,11 +357,11 @@ fn a_clear_marker_beyond_the_budget_raises_an_alarm_only_if_a_member_does_not_co
 #[test]
 fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
     for key in ["k0", "k1", "k2", "k3"] {
-        across_a_split(
+        across_a_partition(
             0,
             &format!("send 0 SADD {key} a b c d ; PEXPIREAT {key} +200"),
             "pause 1 \n wait 300 \n records 0 0 \n unpause 1
-             heal 0 1 \n link 0 1 \n rest \n unlink 0 1",
+             heal 0 1 \n link 0 1 \n drain \n unlink 0 1",
             "records 1 0",
         );
     }
@@ -369,22 +369,22 @@ fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
 
 /// Node 0 learns from node 1 that the marker is gone, between the capture and the walk for node 2.
 #[test]
-fn a_sync_brings_a_clear_marker_that_its_answerer_has_dropped_meanwhile() {
+fn a_sync_brings_a_range_tombstone_that_its_responder_has_dropped_meanwhile() {
     let large = "b".repeat(3_000);
     let exchange = |a, b| format!("deliver {a} {b} messages 99 \n deliver {b} {a} messages 99 \n");
     let story = format!(
-        "leftovers 0 \n database consistency=eventual
+        "garbage-budget 0 \n database consistency=eventual
          start all \n wait 60 \n link all \n wait 60
          send 0 SADD k0 a c d e f g {large} \n wait 60
          cut 2 0 \n cut 2 1 \n unlink 2 0 \n unlink 2 1
-         send 1 DEL k0 ; SADD k1 a \n rest \n tick 1 \n records 1 1
+         send 1 DEL k0 ; SADD k1 a \n drain \n tick 1 \n records 1 1
          heal 2 0 \n link 2 0 \n {}
          link 0 1 \n {}
-         answer 1 0 99 \n deliver 1 0 messages 99 \n {}
+         respond 1 0 99 \n deliver 1 0 messages 99 \n {}
          records 0 1
-         rest
+         drain
          read 2 EXISTS k0 = 0
-         whole",
+         settle",
         exchange(0, 2).repeat(3),
         exchange(1, 0).repeat(3),
         "finish 0 \n".repeat(20),
@@ -394,22 +394,22 @@ fn a_sync_brings_a_clear_marker_that_its_answerer_has_dropped_meanwhile() {
 
 /// Node 1 misses the delete of the expired member, and gets the ops that follow it.
 #[test]
-fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_members() {
+fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_elements() {
     scenario(
         2,
         "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
          send 0 SADD k0 a ; PEXPIREAT k0 +30 \n wait 20 \n pass 20
-         send 0 SADD k0 b \n rest
-         hold 1 0 messages 400 \n overflow 0 1 \n wait 390
+         send 0 SADD k0 b \n drain
+         delay 1 0 messages 400 \n overflow 0 1 \n wait 390
          read 1 SMEMBERS k0 = b
-         whole
+         settle
          records 1 2",
     );
 }
 
 /// Node 1 adds a member after the deadline, of which it has not heard, and then reports no more.
 #[test]
-fn an_expired_lifetime_beside_a_new_member_stays_until_all_nodes_have_lost_the_old_ones() {
+fn an_expired_ttl_record_beside_a_new_element_stays_until_no_node_has_the_old_ones() {
     scenario(
         2,
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
@@ -417,42 +417,42 @@ fn an_expired_lifetime_beside_a_new_member_stays_until_all_nodes_have_lost_the_o
          send 0 PEXPIREAT k0 +5 \n pass 6
          send 1 SADD k0 b \n wait 40
          pause 1 \n wait 150 \n records 0 2
-         unpause 1 \n whole \n records 0 1",
+         unpause 1 \n settle \n records 0 1",
     );
 }
 
 /// Node 0 has not noticed the cut when it adds the member, and so does not repeat the lifetime.
 #[test]
-fn a_stable_lifetime_stays_with_the_members_that_wait_for_an_absent_node() {
+fn a_stable_ttl_record_stays_with_the_elements_that_wait_for_an_absent_node() {
     scenario(
         2,
-        "database consistency=ordered \n leftovers 0
+        "database consistency=ordered \n garbage-budget 0
          start all \n wait 60 \n link all \n wait 60
          send 0 SADD k0 a ; PEXPIREAT k0 +300 \n wait 60
          cut 0 1 \n send 0 SADD k0 b
          unlink 0 1 \n down 0 1 \n down 1 0 \n wait 500
          read 0 EXISTS k0 = 0
-         whole",
+         settle",
     );
 }
 
 /// Node 0 deletes the count of another site, whose next increment is delayed for `delay` ms.
 fn with_an_increment_on_its_way(before: &str, delay: u64, meanwhile: &str) {
     let script = format!(
-        "database consistency=zonal \n sites 3 \n leftovers 0
+        "database consistency=zonal \n sites 3 \n garbage-budget 0
          start all \n wait 60 \n link all \n wait 300
          send 0 SET k2 a \n send 1 INCRBY k0 100 \n wait 60 \n {before}
-         hold 1 0 ops {delay} \n send 1 INCRBY k0 1 \n send 0 DEL k0
+         delay 1 0 ops {delay} \n send 1 INCRBY k0 1 \n send 0 DEL k0
          {meanwhile} \n wait 300
-         read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n whole"
+         read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n settle"
     );
     scenario(3, &script);
 }
 
 #[test]
-fn short_memory_keeps_a_reset_while_an_increment_may_be_on_its_way() {
+fn memory_pressure_keeps_a_reset_while_an_increment_may_be_on_its_way() {
     for pause in (0..=40).step_by(10) {
-        let write = format!("wait {pause} \n short 0 \n send 0 SET k1 a");
+        let write = format!("wait {pause} \n low-memory 0 \n send 0 SET k1 a");
         with_an_increment_on_its_way("", pause + 5, &write);
     }
 }
@@ -465,14 +465,14 @@ fn a_full_budget_keeps_a_reset_while_an_increment_may_be_on_its_way() {
 }
 
 /// Makes node 1 free the garbage that it can do without.
-const PRESSURE: &str = "short 1 \n send 1 SET k1 a \n rest";
+const PRESSURE: &str = "low-memory 1 \n send 1 SET k1 a \n drain";
 
 /// Plays `story` on three sites with one node each. A node may keep `budget` bytes of garbage for
 /// an absent node.
 fn among_three_sites(budget: usize, story: &str) {
     let script = format!(
-        "database consistency=zonal \n sites 3 \n leftovers {budget}
-         start all \n wait 60 \n link all \n wait 300 \n {story} \n whole"
+        "database consistency=zonal \n sites 3 \n garbage-budget {budget}
+         start all \n wait 60 \n link all \n wait 300 \n {story} \n settle"
     );
     scenario(3, &script);
 }
@@ -480,9 +480,9 @@ fn among_three_sites(budget: usize, story: &str) {
 /// Site 1 deletes the count of site 2. Site 0 gets the delete first, and cannot ask for a sync.
 fn with_late_increments(budget: usize, meanwhile: &str) {
     let story = format!(
-        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
-         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n rest \n send 1 DEL k0 \n {meanwhile}
-         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
+        "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900
+         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n drain \n send 1 DEL k0 \n {meanwhile}
+         delay 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
     );
     among_three_sites(budget, &story);
 }
@@ -508,7 +508,7 @@ fn a_full_budget_does_not_make_a_deleted_count_show() {
 #[test]
 fn garbage_does_not_wait_for_ever_for_a_node_that_lags_behind() {
     let story = "pause 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
-                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n rest
+                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n drain
                  send 1 DEL k0 \n wait 600 \n records 1 2 \n wait 1000 \n records 1 0
                  unpause 0";
     among_three_sites(0, story);
@@ -517,7 +517,7 @@ fn garbage_does_not_wait_for_ever_for_a_node_that_lags_behind() {
 #[test]
 fn garbage_does_not_wait_for_late_writes_to_a_node_without_a_link() {
     let story = "crash 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
-                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n rest
+                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n drain
                  send 1 DEL k0 \n wait 400 \n records 1 0";
     among_three_sites(0, story);
 }
@@ -527,7 +527,7 @@ fn a_reset_goes_although_the_latest_write_is_never_stable() {
     let writes = "send 0 SET k1 a \n send 1 SET k2 a \n wait 10 \n".repeat(20);
     let script = format!(
         "database consistency=zonal \n sites 2 \n start all \n wait 60 \n link all \n wait 300
-         send 1 INCRBY k0 1 \n rest \n send 0 DEL k0 \n {writes} records 0 2 \n whole"
+         send 1 INCRBY k0 1 \n drain \n send 0 DEL k0 \n {writes} records 0 2 \n settle"
     );
     scenario(2, &script);
 }
@@ -535,17 +535,17 @@ fn a_reset_goes_although_the_latest_write_is_never_stable() {
 /// Site 1 never finds the member of site 2, which has come and gone between two of its rounds.
 fn with_a_late_element(budget: usize, meanwhile: &str) {
     let story = format!(
-        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
-         hold 1 2 ops 100 \n hold 2 1 ops 100 \n hold 1 2 messages 100 \n hold 2 1 messages 100
+        "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900
+         delay 1 2 ops 100 \n delay 2 1 ops 100 \n delay 1 2 messages 100 \n delay 2 1 messages 100
          send 2 SADD k0 m \n send 2 SREM k0 m
          send 1 SADD k0 a ; PEXPIREAT k0 +20 \n send 1 SREM k0 a \n {meanwhile}
-         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
+         delay 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
     );
     among_three_sites(budget, &story);
 }
 
 #[test]
-fn an_expired_key_does_not_show_while_a_member_and_its_removal_arrive() {
+fn an_expired_key_does_not_show_while_an_element_and_its_removal_arrive() {
     with_a_late_element(100_000, "wait 200");
 }
 
@@ -561,11 +561,11 @@ fn memory_pressure_does_not_make_an_expired_element_show() {
 fn a_full_budget_does_not_make_an_expired_element_show() {
     among_three_sites(
         0,
-        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
-         hold 1 2 ops 900 \n hold 1 2 messages 900 \n send 1 SET k2 a \n wait 200
-         send 2 SADD k0 m \n send 2 SREM k0 m \n rest
+        "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900
+         delay 1 2 ops 900 \n delay 1 2 messages 900 \n send 1 SET k2 a \n wait 200
+         send 2 SADD k0 m \n send 2 SREM k0 m \n drain
          send 1 SADD k0 a ; PEXPIREAT k0 +10 \n wait 400
-         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0",
+         delay 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0",
     );
 }
 
@@ -580,13 +580,13 @@ fn with_an_expired_element_beyond_a_gap(story: &str) {
          send 1 SADD k0 late
          send 0 SADD k0 a ; PEXPIREAT k0 +20 \n wait 30
          send 0 SADD k0 b ; DEL k0 \n wait 60
-         heal 1 2 \n link 1 2 \n come 2 1 begun
-         hold 1 2 pieces 100 \n wait 40      # node 0 syncs with node 2 too early
-         hold 1 2 pieces 0 \n come 2 1 ended
+         heal 1 2 \n link 1 2 \n sync-until 2 1 begun
+         delay 1 2 pieces 100 \n wait 40      # node 0 syncs with node 2 too early
+         delay 1 2 pieces 0 \n sync-until 2 1 ended
          crash 1 \n wait 60
          records 0 1 \n records 2 2
          {story}
-         whole
+         settle
          read 0 EXISTS k0 = 0
          read 2 EXISTS k0 = 0"
     );
@@ -601,9 +601,9 @@ fn an_expired_element_beyond_a_gap_stays_hidden_when_the_leader_frees_its_ttl_re
 #[test]
 fn the_leader_frees_no_ttl_record_while_a_sync_brings_an_element_that_it_hides() {
     with_an_expired_element_beyond_a_gap(
-        "link 0 2 \n come 0 2 begun \n hold 2 0 pieces 1000
+        "link 0 2 \n sync-until 0 2 begun \n delay 2 0 pieces 1000
          forget 0 1 \n wait 70
-         hold 2 0 pieces 0 \n come 0 2 ended
+         delay 2 0 pieces 0 \n sync-until 0 2 ended
          read 0 EXISTS k0 = 0",
     );
 }

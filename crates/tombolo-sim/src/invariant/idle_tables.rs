@@ -5,7 +5,7 @@ use crate::violation::Invariant;
 use tombolo_core::{Effect, Notice, TableId};
 
 /// Checks the effects of a tick that looked at all tables, of which some were `resting` before.
-pub(crate) fn check_rest(slot: usize, resting: &[TableId], effects: &[Effect]) -> Checked {
+pub(crate) fn check_idle_tick(slot: usize, resting: &[TableId], effects: &[Effect]) -> Checked {
     // Forgetting a member changes stability, which legitimately wakes all tables.
     if effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Forgotten { .. }))) {
         return Ok(());
@@ -15,11 +15,7 @@ pub(crate) fn check_rest(slot: usize, resting: &[TableId], effects: &[Effect]) -
         None => Ok(()),
         Some(missed) => {
             let text = format!("n{slot} would have missed {missed:?}");
-            Err(Violation {
-                invariant: Invariant::RestingTablesNeedNoTick,
-                slots: vec![slot],
-                text,
-            })
+            Err(Violation { invariant: Invariant::IdleTablesNeedNoTick, slots: vec![slot], text })
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn check(world: &World) -> Checked {
         if missing.is_some() || found != expected {
             let slots = vec![me.slot, world.procs[*first].slot];
             let text = format!("n{} knows {found:?}, another node {expected:?}", me.slot);
-            return Err(Violation { invariant: Invariant::SameMembers, slots, text });
+            return Err(Violation { invariant: Invariant::SameMembership, slots, text });
         }
         let reported = me.node.liveness().up();
         let running = |id: &NodeId| alive.iter().any(|other| world.procs[*other].id == *id);
@@ -33,7 +33,7 @@ pub(super) fn check(world: &World) -> Checked {
         {
             let text = format!("n{} reports {reported:?} as up, and is wrong about {id}", me.slot);
             let slots = vec![me.slot];
-            return Err(Violation { invariant: Invariant::RunningMembersUp, slots, text });
+            return Err(Violation { invariant: Invariant::RunningNodesUp, slots, text });
         }
     }
     Ok(())

@@ -7,8 +7,8 @@
 use super::next;
 use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::{Cluster, Holder};
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -70,7 +70,7 @@ pub async fn programs(cluster: &'static Cluster, program: Program) {
     };
     while takes_part && !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
-        if cluster.whole_since().is_some_and(|since| since <= now()) {
+        if cluster.healthy_since().is_some_and(|since| since <= now()) {
             let run = Run { cluster, table, key: format!("user:{}", next()) };
             let _ = match program {
                 Program::Presence => run.be_present(write, find).await,
@@ -85,7 +85,7 @@ impl Run {
     /// Connects to any node. The table is created first if a program begins, as all nodes may have
     /// lost it.
     async fn client(&self, begins: bool) -> Outcome<Client> {
-        let mut client = Client::connect(self.cluster, self.cluster.any_member()).await?;
+        let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         if begins {
             client.last_of(Batch::of(["FUNCTION", "LOAD", "REPLACE", UNION])).await?;
             client.ask(&format!("TOMBOLO CREATE {}", self.table)).await?;
@@ -101,11 +101,11 @@ impl Run {
 
     /// Asks any node, once all have had the time to hear of earlier writes. `None` unless the
     /// cluster is whole meanwhile.
-    async fn ask_whole(&self, line: &str) -> Option<Reply> {
-        let since = self.cluster.whole_since().filter(|since| *since <= now())?;
+    async fn ask_if_healthy(&self, line: &str) -> Option<Reply> {
+        let since = self.cluster.healthy_since().filter(|since| *since <= now())?;
         sleep(SLACK).await;
         let (reply, _) = self.ask(line).await.ok()?;
-        (self.cluster.whole_since() == Some(since)).then_some(reply)
+        (self.cluster.healthy_since() == Some(since)).then_some(reply)
     }
 
     async fn be_present(&self, write: &str, find: &str) -> Outcome<()> {
@@ -127,7 +127,7 @@ impl Run {
                 sleep(chance::millis(0..500)).await;
                 continue;
             };
-            let Some(found) = self.ask_whole(find).await else {
+            let Some(found) = self.ask_if_healthy(find).await else {
                 sleep(chance::millis(0..1_500)).await;
                 continue;
             };
@@ -138,7 +138,7 @@ impl Run {
         }
         if percent(40) {
             let (revoked, by) = self.ask(&format!("TOMBOLO LEASE REVOKE {id}")).await?;
-            if let Some(found) = self.ask_whole(find).await {
+            if let Some(found) = self.ask_if_healthy(find).await {
                 let is_over = number(&revoked) == 1 && self.cluster.keeps(&by);
                 self.expect(!is_over || number(&found) == 0, "has outlasted a revocation");
             }
@@ -164,10 +164,10 @@ impl Run {
         let line = chance::pick(tries).expect("there are three");
         match stranger.ask(&format!("TOMBOLO {line}")).await {
             Ok(reply) if !line.contains("REVOKE") || number(&reply) == 1 => {
-                fail(Promise::Rights, format!("a stranger gets {reply:?} for {line}"))
+                fail(Promise::LeaseOwnerOnly, format!("a stranger gets {reply:?} for {line}"))
             }
             Err(miss) if !miss.text().starts_with("NOLEASE") => {}
-            _ => see(Sight::StrangerRefused),
+            _ => cover(Situation::OtherUserRefused),
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Run {
         if !holds {
             fail(Promise::Leases, format!("{} in {} {otherwise}", self.key, self.table));
         }
-        see(Sight::LeaseJudged);
+        cover(Situation::LeaseChecked);
     }
 
     /// Adds items to a cart through any nodes. No island sees the cart of another.
@@ -214,10 +214,10 @@ impl Run {
         let line = format!("TOMBOLO RESOLVE drafts ? VALUE {merged} IF {dots}");
         let (reply, by) = self.ask(&line).await?;
         if text(&reply) != "OK" {
-            see(Sight::DraftOutdated);
+            cover(Situation::DraftOutdated);
             return Ok(None);
         }
-        (siblings.elements().len() > 1).then(|| see(Sight::DraftsMerged));
+        (siblings.elements().len() > 1).then(|| cover(Situation::DraftsMerged));
         Ok(Some((item, by)))
     }
 
@@ -230,7 +230,7 @@ impl Run {
     ) {
         while !self.cluster.is_over.get() {
             sleep(SLACK).await;
-            let Some(found) = self.ask_whole(line).await.map(|reply| read(&reply)) else {
+            let Some(found) = self.ask_if_healthy(line).await.map(|reply| read(&reply)) else {
                 continue;
             };
             let is_lost =
@@ -239,7 +239,7 @@ impl Run {
                 let Run { key, table, .. } = self;
                 fail(Promise::NothingLost, format!("{key} in {table} lacks {item}, from {by}"));
             }
-            return see(Sight::CartJudged);
+            return cover(Situation::CartChecked);
         }
     }
 }

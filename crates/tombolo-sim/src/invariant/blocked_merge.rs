@@ -11,7 +11,7 @@ use tombolo_core::{TableConfig, TableId, VersionVector};
 
 /// A table that a process holds apart from a peer, with its contents.
 #[derive(PartialEq)]
-pub(crate) struct Apart {
+pub(crate) struct BlockedTable {
     table: TableId,
     declared: Option<TableConfig>,
     seen: VersionVector,
@@ -19,7 +19,7 @@ pub(crate) struct Apart {
 }
 
 /// Records the tables that are held apart, before a message of the peer is applied.
-pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
+pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<BlockedTable> {
     let me = &world.procs[process];
     // Return early for speed: the code below copies `seen` for every frame, and few processes hold
     // a table apart.
@@ -31,7 +31,7 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
     for view in me.node.table_views() {
         if view.held.iter().any(|held| held.peer == from) {
             let found = me.look(view.id, |t| {
-                (!t.is_attached(from)).then(|| Apart {
+                (!t.is_attached(from)).then(|| BlockedTable {
                     table: view.id,
                     declared: me.node.tables().declared(view.id),
                     seen: t.seen(),
@@ -45,7 +45,7 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
 }
 
 /// Checks that the tables which are still held apart have not changed.
-pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[Apart]) -> Checked {
+pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[BlockedTable]) -> Checked {
     if apart.is_empty() {
         return Ok(());
     }
@@ -61,7 +61,7 @@ pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[Apart])
                 "n{} keeps {table:?} apart from n{}, which changed it all the same",
                 slots[0], slots[1]
             );
-            return Err(Violation { invariant: Invariant::ApartWhileHeld, slots, text });
+            return Err(Violation { invariant: Invariant::BlockedMergeIsolates, slots, text });
         }
     }
     Ok(())

@@ -4,10 +4,10 @@ use crate::listed::listed;
 
 listed! {
     /// A situation that a schedule reached.
-    Sight;
+    Situation;
 
     /// Every situation that is counted for coverage.
-    SIGHTS;
+    SITUATIONS;
 
     /// A table with the policy `last_writer_wins` was written.
     LastWriterWins,
@@ -30,67 +30,67 @@ listed! {
     /// A table with `owner_down=hide` was written.
     Hide,
     /// The outcome of a conflict replaced its siblings.
-    Outcome,
+    ConflictResolved,
     /// A conflict needed a decision by an operator.
-    Alarm,
+    ConflictUnresolved,
     /// A value that another island had written alone was replaced.
-    Override,
+    SideOverridden,
     /// A client changed only the expiry of a value.
-    Renewal,
+    TtlUpdated,
     /// A renewal was deleted, because its value was deleted concurrently.
-    Overtaken,
+    TtlUpdateDeleted,
     /// An op of another site was passed on.
-    FarOpPassedOn,
+    RemoteOpRelayed,
     /// A table was altered from ordered to zonal, or back.
-    Rescope,
+    ZonalToggled,
     /// A table was altered.
-    Alter,
+    TableAltered,
     /// Two islands altered a table in different ways.
-    AlteredApart,
+    AlteredOnBothSides,
     /// The merge of two islands was held.
-    Hold,
+    MergeBlocked,
     /// Two islands merged after their merge had been held.
-    Rejoin,
+    MergeUnblocked,
     /// An operator approved a merge.
-    Approve,
+    MergeApproved,
     /// An operator chose a side.
-    Choose,
+    SideChosen,
     /// A node found its own clock wrong, or that of a peer.
     WrongClock,
     /// A node was refused because its time was wrong.
     TimeRefused,
     /// A table was filled from several peers at once.
-    FillInParts,
+    ParallelInitialSync,
     /// A link was lost while the peer was filling a table.
-    FillCut,
+    InitialSyncCut,
     /// A record was hidden because its owner was down.
-    Hidden,
+    RecordHidden,
     /// A record was removed because a newer process replaced its owner.
-    Banished,
+    RemovedWithOwner,
     /// A merge was recorded in a ledger.
-    Noted,
+    ConflictLogged,
     /// More than eight nodes ran at once.
-    Crowd,
+    LargeCluster,
     /// Two processes with the same node name ran at once.
-    Twins,
+    DuplicateNames,
     /// A client sent an atomic operation.
-    Request,
+    RequestSent,
     /// A leader executed an atomic operation.
-    Served,
+    RequestExecuted,
     /// A leader executed a call of the procedure.
-    Called,
+    CallExecuted,
     /// A call ran again, because a key that it had read was written meanwhile.
-    CalledAgain,
+    CallRetried,
     /// A client got the reply to its atomic operation.
-    Answered,
+    ReplyReceived,
     /// Several keys were written as a batch.
     Batch,
     /// An op waited for a write that it follows.
     OpWaits,
     /// A table stopped catching up without writes that no running process had.
-    Lost,
+    WritesLost,
     /// An op arrived at a paused table.
-    HeldBack,
+    OpAtPausedTable,
     /// A watcher resumed at its old position, several changes behind.
     WatchLagged,
     /// A watcher had to start over, because the feed had dropped its changes or its process had
@@ -105,23 +105,23 @@ listed! {
     /// All processes ended at once, and no client wrote until the cluster had settled again.
     Blackout,
     /// A program declared a table differently from the existing declaration on its node.
-    DeclaredOtherwise,
+    ConfigMismatch,
     /// A declaration lost against another that was made independently.
-    Overruled,
+    ConfigOverruled,
     /// A table was dropped.
-    Drop,
+    TableDropped,
     /// A node learned that a table was dropped.
-    DropHeard,
+    DropLearned,
     /// A table was created again after a drop.
-    Anew,
+    TableRecreated,
     /// A client wrote a key of the database that had concurrent writes.
-    Merged,
+    ForkedKeyWritten,
     /// A client increased a number that had concurrent writes.
-    AddedUp,
+    ForkedCounterIncreased,
     /// A collection outgrew its page.
     LargeCollection,
     /// A collection was deleted by a clear marker.
-    Cleared,
+    RangeTombstoneWritten,
     /// A direct transaction committed writes.
     DirectCommit,
     /// A direct transaction committed writes to several keys.
@@ -139,7 +139,7 @@ listed! {
     /// A leader made the writes of a program's transaction.
     Proposal,
     /// `EXEC` ran, because its watched key was unchanged.
-    WatchHeld,
+    WatchPassed,
     /// `EXEC` did not run, because its watched key had changed.
     WatchAborted,
     /// A key was evicted.
@@ -147,25 +147,25 @@ listed! {
     /// A write was refused for lack of memory.
     MemoryFull,
     /// The upkeep of collections wrote something.
-    Cleaned,
+    GarbageCollected,
     /// The upkeep reclaimed a record of an expired collection.
     Reclaimed,
     /// A node took back a record that it had reclaimed.
-    Restored,
+    ReclaimedRestored,
     /// A node without clients was away while the keys expired.
     IdleAbsence,
     /// A table was held apart, because the merged one would not fit.
-    NoRoomToMerge,
+    MergeBlockedByMemory,
     /// A node evicted keys to make room for a sync.
     EvictionForSync,
     /// The upkeep folded the sums of ended processes.
-    Folded,
+    ShardsCompacted,
     /// The upkeep dropped members, because their key had another type.
     TypeLost,
     /// A node that was catching up wrote to a stream.
     StreamWithHoles,
     /// A writer folded the runs of a stream that had no entries left.
-    RunsFolded,
+    RunsCompacted,
     /// At the end, a group delivered an entry below one that it had delivered before.
     DeliveredLate,
     /// A node got back a lease that it had freed.
@@ -178,39 +178,39 @@ listed! {
 
 /// Number of times that each situation occurred, and number of schedules in which it did.
 #[derive(Clone, Copy, Debug)]
-pub struct SightCounts {
-    times: [u64; SIGHTS.len()],
-    schedules: [u64; SIGHTS.len()],
+pub struct SituationCounts {
+    times: [u64; SITUATIONS.len()],
+    schedules: [u64; SITUATIONS.len()],
 }
 
-impl Default for SightCounts {
+impl Default for SituationCounts {
     fn default() -> Self {
-        SightCounts { times: [0; SIGHTS.len()], schedules: [0; SIGHTS.len()] }
+        SituationCounts { times: [0; SITUATIONS.len()], schedules: [0; SITUATIONS.len()] }
     }
 }
 
-impl SightCounts {
+impl SituationCounts {
     /// Counts a situation.
-    pub fn count(&mut self, sight: Sight) {
-        self.times[sight as usize] += 1;
-        self.schedules[sight as usize] = 1;
+    pub fn count(&mut self, situation: Situation) {
+        self.times[situation as usize] += 1;
+        self.schedules[situation as usize] = 1;
     }
 
     /// Returns the number of times that a situation occurred, and the number of schedules.
-    pub fn of(&self, sight: Sight) -> (u64, u64) {
-        (self.times[sight as usize], self.schedules[sight as usize])
+    pub fn of(&self, situation: Situation) -> (u64, u64) {
+        (self.times[situation as usize], self.schedules[situation as usize])
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: &SightCounts) {
-        for at in 0..SIGHTS.len() {
+    pub fn add(&mut self, other: &SituationCounts) {
+        for at in 0..SITUATIONS.len() {
             self.times[at] += other.times[at];
             self.schedules[at] += other.schedules[at];
         }
     }
 
     /// Returns the situations that never occurred.
-    pub fn missing(&self) -> Vec<Sight> {
-        SIGHTS.iter().copied().filter(|sight| self.of(*sight).0 == 0).collect()
+    pub fn missing(&self) -> Vec<Situation> {
+        SITUATIONS.iter().copied().filter(|situation| self.of(*situation).0 == 0).collect()
     }
 }

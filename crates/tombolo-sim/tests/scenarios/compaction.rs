@@ -9,23 +9,23 @@ const HEAL: &str = "heal 0 1 \n link 0 1 \n wait 300";
 /// Plays `story` on two linked nodes with an eventual database.
 fn on_two_nodes(story: &str) {
     let beginning = "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60";
-    scenario(2, &format!("{beginning} \n {story} \n whole"));
+    scenario(2, &format!("{beginning} \n {story} \n settle"));
 }
 
 /// Plays `story` when the counter `k0` is 3, and node 0 is about to fold its two sums. Node 1 knows
 /// that both have the seals.
-fn just_before_a_fold(story: &str) {
+fn just_before_a_compaction(story: &str) {
     on_two_nodes(&format!(
         "send 0 INCRBY k0 1 \n {RESTART_0}
          send 0 INCRBY k0 2 \n wait 40 \n crash 0 \n restart 0 \n link all
-         sealed 1
+         await-frozen 1
          records 1 2
          {story}"
     ));
 }
 
 #[test]
-fn each_number_keeps_one_sum_of_all_ended_processes() {
+fn each_number_keeps_one_counter_shard_of_all_ended_processes() {
     let add = |by: u8| format!("INCRBY k0 {by} ; HINCRBY k1 a {by} ; ZINCRBY k2 {by} a");
     on_two_nodes(&format!(
         "send 0 {} \n {RESTART_0}
@@ -44,8 +44,8 @@ fn each_number_keeps_one_sum_of_all_ended_processes() {
 }
 
 #[test]
-fn two_islands_fold_the_same() {
-    just_before_a_fold(&format!(
+fn two_sides_compact_alike() {
+    just_before_a_compaction(&format!(
         "{SPLIT} \n wait 300
          records 0 1
          records 1 1
@@ -55,8 +55,8 @@ fn two_islands_fold_the_same() {
 }
 
 #[test]
-fn a_delete_cancels_the_fold_of_the_other_island() {
-    just_before_a_fold(&format!(
+fn a_delete_cancels_the_compaction_of_the_other_side() {
+    just_before_a_compaction(&format!(
         "{SPLIT}
          send 1 DEL k0 ; INCRBY k0 4 \n wait 300
          records 0 1
@@ -66,8 +66,8 @@ fn a_delete_cancels_the_fold_of_the_other_island() {
 }
 
 #[test]
-fn a_fold_does_not_escape_a_deadline_of_the_other_island() {
-    just_before_a_fold(&format!(
+fn a_compaction_does_not_escape_a_deadline_of_the_other_side() {
+    just_before_a_compaction(&format!(
         "{SPLIT}
          send 1 PEXPIREAT k0 +1 \n pass 5 \n wait 300
          records 0 1
@@ -77,7 +77,7 @@ fn a_fold_does_not_escape_a_deadline_of_the_other_island() {
 }
 
 #[test]
-fn a_sum_that_a_forgotten_member_may_have_is_not_folded() {
+fn a_counter_shard_that_a_forgotten_node_may_have_is_not_compacted() {
     scenario(
         3,
         &format!(
@@ -88,25 +88,25 @@ fn a_sum_that_a_forgotten_member_may_have_is_not_folded() {
              records 0 2
              send 0 INCRBY k0 4 \n {RESTART_0}
              send 0 INCRBY k0 8 \n {RESTART_0}
-             records 0 3            # the sums since then are folded
+             records 0 3            # the shards since then are compacted
              restart 2 \n link all \n wait 300
              records 0 1
              read 2 GET k0 = 15
-             whole"
+             settle"
         ),
     );
 }
 
 /// Nodes 1 and 2 have a reset and a later increment of the sum, which node 0 has deleted since.
 #[test]
-fn a_merged_sum_does_not_undo_the_delete_of_a_forgotten_member() {
+fn a_merged_counter_shard_does_not_undo_the_delete_of_a_forgotten_node() {
     let cut = |a, b| format!("cut {a} {b} \n unlink {a} {b}");
     let story = format!(
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
-         send 0 INCRBY k0 1 \n rest
+         send 0 INCRBY k0 1 \n drain
          {} \n {}
          send 1 DEL k0
-         send 0 INCRBY k0 2 \n rest
+         send 0 INCRBY k0 2 \n drain
          {}
          send 0 INCRBY k0 4 \n send 0 DEL k0
          down 1 0 \n down 2 0
@@ -114,7 +114,7 @@ fn a_merged_sum_does_not_undo_the_delete_of_a_forgotten_member() {
          read 1 GET k0 = 2
          heal 0 1 \n heal 0 2 \n link 0 1 \n link 0 2 \n wait 300
          read 1 GET k0 =
-         whole",
+         settle",
         cut(0, 1),
         cut(1, 2),
         cut(0, 2),

@@ -1,7 +1,7 @@
 //! The checks of folding: the sums of ended processes become one, and no number changes.
 
+use crate::coverage::Situation;
 use crate::oracle::{Cause, Op};
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use tombolo_data::{Aspect, Subject};
 impl World {
     /// Notes the folds among the writes `dots` of the upkeep of `process`. The merge rules hold for
     /// a folded number, unless stability was wrong about its sums (`docs/reference/data-types.md`).
-    pub(super) fn note_folds(&mut self, process: usize, dots: &[Dot]) {
+    pub(super) fn note_compactions(&mut self, process: usize, dots: &[Dot]) {
         let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_fold(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));
         let deletes = ops().filter(|op| op.value.is_none());
@@ -31,12 +31,12 @@ impl World {
             let key = self.clients.workload.key_in(&self.op(dot).key);
             self.clients.folds.entry(key).or_default().push(dot);
         }
-        self.sight(Sight::Folded);
+        self.cover(Situation::ShardsCompacted);
     }
 
     /// Returns the keys of which `process` may show a part of a fold, because it is catching up
     /// (rule 16). A sync brings the new total before it removes the sums that went into it.
-    pub(super) fn half_folded(&self, process: usize) -> BTreeSet<String> {
+    pub(super) fn half_compacted(&self, process: usize) -> BTreeSet<String> {
         let table = self.database();
         let me = &self.procs[process];
         if self.clients.has_settled || me.look(table, |t| t.is_whole()) != Some(false) {
@@ -72,7 +72,7 @@ impl World {
 
     /// Lets time pass until the sums of `process` are sealed. Then all nodes report that, while no
     /// upkeep runs.
-    pub(crate) fn wait_for_seals(&mut self, process: usize) -> Checked {
+    pub(crate) fn wait_for_frozen_shards(&mut self, process: usize) -> Checked {
         let is_sealed = |world: &World| {
             let mut all = true;
             world.procs[process].look(world.database(), |t| {
@@ -94,7 +94,7 @@ impl World {
 
     /// Checks that no number has two sums of ended processes. Those of a field must have the same
     /// expiry to be folded.
-    pub(super) fn check_folded(&self, process: usize) -> Checked {
+    pub(super) fn check_compacted(&self, process: usize) -> Checked {
         let mut sums: BTreeMap<String, Vec<_>> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {
             t.store().each(&mut |record, entry| {
@@ -109,7 +109,7 @@ impl World {
             let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = sums.into_iter().unzip();
             if records.len() > 1 && expiries.len() == 1 {
                 let text = format!("{number} has {} sums of ended processes", records.len());
-                return Err(self.broken(process, Invariant::SumsAreFolded, text));
+                return Err(self.broken(process, Invariant::ShardsAreCompacted, text));
             }
         }
         Ok(())

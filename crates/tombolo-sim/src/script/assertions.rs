@@ -1,7 +1,7 @@
 //! The commands of scripts that test a state.
 
 use super::{SCRIPT, require, running};
-use crate::judge::shown;
+use crate::policies::shown;
 use crate::tables::SimTable;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
@@ -14,22 +14,22 @@ pub(super) const WORDS: [&str; 27] = [
     "tombstones",
     "records",
     "alarms",
-    "ledger",
-    "gave-up",
+    "conflicts",
+    "exceeded",
     "hidden",
-    "outcomes",
-    "held",
-    "joined",
-    "off",
+    "resolutions",
+    "merge-blocked",
+    "merge-allowed",
+    "finds-clock-wrong",
     "leads",
     "released",
     "gone",
     "open",
-    "shut",
+    "closed",
     "stopped",
     "runs",
     "links",
-    "members",
+    "known-peers",
     "other-side",
     "missing",
     "acked",
@@ -38,10 +38,10 @@ pub(super) const WORDS: [&str; 27] = [
     "caught-up",
 ];
 
-pub(super) fn see(world: &mut World, words: &[&str]) -> Checked {
+pub(super) fn check(world: &mut World, words: &[&str]) -> Checked {
     let number = |at: usize| words[at].parse::<usize>().expect("a number");
     match words[0] {
-        "outcomes" => outcomes(world, words[1], number(2)),
+        "resolutions" => outcomes(world, words[1], number(2)),
         "stopped" | "runs" => {
             // Use the node's latest process, even if that process has ended.
             let last = world.procs.iter().rposition(|process| process.slot == number(1));
@@ -51,16 +51,18 @@ pub(super) fn see(world: &mut World, words: &[&str]) -> Checked {
         }
         _ => {
             let process = running(world, number(1));
-            see_on(world, process, words)
+            check_on(world, process, words)
         }
     }
 }
 
-fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
+fn check_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let found = match words[0] {
         "expect" | "siblings" => values(world, process, words),
-        "held" | "joined" | "open" | "shut" | "missing" => of_view(world, process, words),
-        "off" => {
+        "merge-blocked" | "merge-allowed" | "open" | "closed" | "missing" => {
+            of_view(world, process, words)
+        }
+        "finds-clock-wrong" => {
             let peer = running(world, words[2].parse().expect("a node"));
             let peer = &world.procs[peer].id;
             let node = &world.procs[process].node;
@@ -84,7 +86,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "released" if world.procs[process].node.is_released() => "released".to_string(),
         "released" => "a peer that needs it".to_string(),
         "links" => world.network.peers(process).len().to_string(),
-        "members" => world.procs[process].node.members().others().count().to_string(),
+        "known-peers" => world.procs[process].node.members().others().count().to_string(),
         "other-side" => {
             let node = &world.procs[process].node;
             let linked = node.liveness().linked();
@@ -93,8 +95,8 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "tombstones" => of_table(world, process, |t| t.tombstones()).to_string(),
         "records" => of_table(world, process, |t| t.len()).to_string(),
         "alarms" => of_table(world, process, |t| t.alarms()).to_string(),
-        "ledger" => of_table(world, process, |t| t.ledger().len()).to_string(),
-        "gave-up" => {
+        "conflicts" => of_table(world, process, |t| t.ledger().len()).to_string(),
+        "exceeded" => {
             let overruns = of_table(world, process, |t| t.overruns());
             let exceeded = Budget::ALL.into_iter().find(|budget| overruns.of(*budget) > 0);
             exceeded.map_or("-", Budget::name).to_string()
@@ -141,15 +143,15 @@ fn of_view(world: &World, process: usize, words: &[&str]) -> String {
     let view = view.expect("the table is there");
     match words[0] {
         "missing" => view.missing.len().to_string(),
-        "open" | "shut" if view.writable => "open".to_string(),
-        "open" | "shut" => "shut".to_string(),
+        "open" | "closed" if view.writable => "open".to_string(),
+        "open" | "closed" => "closed".to_string(),
         word => {
             let peer = running(world, words[2].parse().expect("a node"));
             let peer = world.procs[peer].incarnation;
             let held = view.held.iter().any(|held| held.peer == peer);
             // Return the expected word if the test holds, so that the caller's single comparison
             // passes.
-            let as_said = held == (word == "held");
+            let as_said = held == (word == "merge-blocked");
             if as_said { words[2].to_string() } else { "the other".to_string() }
         }
     }

@@ -5,7 +5,7 @@
 //! process under memory pressure. `leases/model.rs` notes those dots.
 
 use super::{View, Violation};
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Result<BTreeMap<Dot, bool
             truth.is_some_and(|truth| truth.live.get(&entry.dot) == Some(&false)) && is_value;
         if was_gone || was_tombstone {
             let text = format!("{:?} of {key:?} was gone and is back", entry.dot);
-            return Err(view.violation(Invariant::DeadForEver, text));
+            return Err(view.violation(Invariant::RemovedStaysRemoved, text));
         }
         lives.insert(entry.dot, is_value);
     }
@@ -45,7 +45,7 @@ pub(super) fn remember(
         return;
     }
     if lives.keys().any(|dot| !truth.live.contains_key(dot) && truth.gone.contains(dot)) {
-        world.counts.sights.count(Sight::Restored);
+        world.counts.situations.count(Situation::ReclaimedRestored);
     }
     let mut dropped = Vec::new();
     for (dot, was_value) in std::mem::replace(&mut truth.live, lives) {

@@ -1,10 +1,10 @@
 //! Rule 18: a collection that one node kept alive survives its expiry on the others, whole.
 
-use super::judging::Before;
-use crate::clients::Renewal;
+use super::commits::StateBefore;
+use crate::clients::TtlUpdate;
+use crate::coverage::Situation;
 use crate::oracle::{Cause, Op};
 use crate::process::Process;
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,29 +21,29 @@ impl World {
     }
 
     /// Returns the versions of the lifetimes among the writes `dots`, by key.
-    pub(super) fn lifetime_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
+    pub(super) fn ttl_record_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
         let versions = dots.iter().filter_map(|dot| {
             let op = self.op(*dot);
-            lifetime_in(op).map(|it| (self.clients.workload.key_in(&op.key), it.version.0))
+            ttl_record_in(op).map(|it| (self.clients.workload.key_in(&op.key), it.version.0))
         });
         versions.collect()
     }
 
     /// Records the members that the lifetimes among the writes `dots` of a client keep alive.
-    pub(super) fn note_renewals(&mut self, process: usize, time: u64, dots: &[Dot]) {
+    pub(super) fn note_ttl_updates(&mut self, process: usize, time: u64, dots: &[Dot]) {
         for dot in dots.iter().copied() {
-            if lifetime_in(self.op(dot)).is_none() {
+            if ttl_record_in(self.op(dot)).is_none() {
                 continue;
             }
             let key = self.clients.workload.key_in(&self.op(dot).key);
             let members = self.members_shown(process, &key, time);
-            self.clients.renewals.push(Renewal { process, dot, members });
+            self.clients.renewals.push(TtlUpdate { process, dot, members });
         }
     }
 
     /// Forgets the renewals whose TTL records the eviction `dots` has deleted. The evicting node
     /// had these renewals. Only a concurrent one must bring the key back.
-    pub(super) fn end_evicted_renewals(&mut self, dots: &[Dot]) {
+    pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
         let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
         let ended: BTreeSet<Dot> = replaced.copied().collect();
         self.clients.renewals.retain(|renewal| !ended.contains(&renewal.dot));
@@ -57,7 +57,7 @@ impl World {
             if !self.op(dot).is_reclaim() {
                 continue;
             }
-            self.sight(Sight::Reclaimed);
+            self.cover(Situation::Reclaimed);
             let key = self.clients.workload.key_in(&key);
             if self.clients.history.lacks_write(&key, &self.knowledge(process)) {
                 self.contest(&key, replaces);
@@ -67,7 +67,7 @@ impl World {
 
     /// Records that a process executes commands on a key. It may still show members that another
     /// has reclaimed, or may lack some that will come back.
-    pub(super) fn note_contest(&mut self, key: &str, before: &Before) {
+    pub(super) fn note_contest(&mut self, key: &str, before: &StateBefore) {
         let mut kept = before.members.get(key).cloned().unwrap_or_default();
         kept.retain(|dot| self.oracle.logs[&self.database()].was_reclaimed(*dot));
         self.contest(key, kept);
@@ -103,13 +103,13 @@ impl World {
     /// has not ended, as far as the writer of that lifetime had them and still runs.
     pub(super) fn check_kept_alive(&self, process: usize) -> Checked {
         let Some(log) = self.oracle.logs.get(&self.database()) else { return Ok(()) };
-        for Renewal { process: writer, dot, members } in &self.clients.renewals {
+        for TtlUpdate { process: writer, dot, members } in &self.clients.renewals {
             let renewal = self.op(*dot);
             let is_last =
                 |op: &&Op| log.replacers(op.dot).iter().all(|by| self.op(*by).value.is_none());
             let latest =
-                log.newest_first(&renewal.key).filter(is_last).filter_map(lifetime_in).max();
-            let counts = latest.filter(|latest| lifetime_in(renewal) == Some(*latest));
+                log.newest_first(&renewal.key).filter(is_last).filter_map(ttl_record_in).max();
+            let counts = latest.filter(|latest| ttl_record_in(renewal) == Some(*latest));
             if counts.is_none_or(|it| it.deadline.0 <= self.clients.latest)
                 || !self.procs[*writer].alive
             {
@@ -118,7 +118,7 @@ impl World {
             if let Some(lost) = members.iter().find(|it| !self.has_survived(process, self.op(**it)))
             {
                 let text = format!("{dot:?} kept {:?} alive, and it is gone", self.op(*lost));
-                return Err(self.broken(process, Invariant::KeptAliveSurvives, text));
+                return Err(self.broken(process, Invariant::ExtendedTtlSurvives, text));
             }
         }
         Ok(())
@@ -136,7 +136,7 @@ impl World {
         let ends_it = |by: &Op| match &by.value {
             Some(value) if subject.is_removal(value) => true,
             Some(_) => self.may_be_lost(by) || self.has_survived(process, by),
-            None => by.cause != Cause::Upkeep || is_sealed || may_lose,
+            None => by.cause != Cause::GarbageCollection || is_sealed || may_lose,
         };
         is_live == Some(true)
             || log.is_cleared(member)
@@ -152,7 +152,7 @@ impl World {
         let key = Subject::of(&value.key).key;
         let of_key = log.iter().filter(|op| Subject::of(&op.key).key == key);
         let was_written_anew =
-            of_key.filter_map(lifetime_in).any(|it| it.floor > value.stamp.millis());
+            of_key.filter_map(ttl_record_in).any(|it| it.floor > value.stamp.millis());
         let may_be_unknown = self.config.forgetting || self.procs.iter().any(|it| !it.alive);
         was_written_anew || may_be_unknown || self.config.short_of_memory
     }
@@ -171,7 +171,7 @@ fn resets(by: &Op, sum: &Op) -> bool {
 }
 
 /// Returns the lifetime that `op` writes, if it writes one.
-fn lifetime_in(op: &Op) -> Option<Lifetime> {
+fn ttl_record_in(op: &Op) -> Option<Lifetime> {
     let is_lifetime = Subject::of(&op.key).aspect == Aspect::Lifetime;
     op.value.as_deref().filter(|_| is_lifetime).and_then(Lifetime::parse)
 }

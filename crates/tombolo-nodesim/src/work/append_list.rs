@@ -5,9 +5,9 @@
 //! with the order of time. That needs no search, and a failure names two requests.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
-use crate::story::{at, see};
-use crate::verdict::{Promise, Sight};
+use crate::client::{Client, Outcome, RequestError, number};
+use crate::report::{Promise, Situation};
+use crate::story::{at, cover};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -34,42 +34,42 @@ pub enum Reads {
     Local(Duration),
 }
 
-pub struct Ledger {
+pub struct AppendList {
     pub reads: Reads,
     /// One list, or two that every request changes or reads together.
     keys: Vec<String>,
-    known: RefCell<Knowledge>,
+    known: RefCell<ListObservations>,
 }
 
 #[derive(Default)]
-struct Knowledge {
+struct ListObservations {
     /// For each place from 1 on, the first reply that showed it to be filled.
-    filled: Vec<Rc<Witness>>,
+    filled: Vec<Rc<Evidence>>,
     /// The greatest length that the reply to a write has shown.
     answered: usize,
     /// The value in each place, as far as a reply has shown it.
-    values: BTreeMap<u64, (u64, Rc<Witness>)>,
+    values: BTreeMap<u64, (u64, Rc<Evidence>)>,
     /// The values that were sent and not refused. Each is also the moment of its request.
     sent: BTreeSet<u64>,
 }
 
 /// A reply, for the story.
-struct Witness {
+struct Evidence {
     moment: u64,
     text: String,
 }
 
 /// A request that is under way.
-struct Asked {
+struct PendingRequest {
     /// The length that the list is known to have had before.
     floor: usize,
     text: String,
 }
 
-impl Ledger {
-    pub fn new(database: u64, lists: u8, reads: Reads) -> Ledger {
+impl AppendList {
+    pub fn new(database: u64, lists: u8, reads: Reads) -> AppendList {
         let keys = (0..lists).map(|list| format!("ledger:{database}:{lists}:{list}")).collect();
-        Ledger { reads, keys, known: RefCell::default() }
+        AppendList { reads, keys, known: RefCell::default() }
     }
 
     pub async fn step(&self, database: &Database, client: &mut Client) {
@@ -84,17 +84,17 @@ impl Ledger {
         }
     }
 
-    fn ask(&self, client: &Client, what: &str) -> Asked {
+    fn ask(&self, client: &Client, what: &str) -> PendingRequest {
         let text = format!("{what} on {} at {}", client.node.name(), at(now()));
-        Asked { floor: self.known.borrow().filled.len(), text }
+        PendingRequest { floor: self.known.borrow().filled.len(), text }
     }
 
-    fn ask_to_read(&self, client: &Client, what: &str) -> Asked {
+    fn ask_to_read(&self, client: &Client, what: &str) -> PendingRequest {
         let asked = self.ask(client, what);
         match self.reads {
             Reads::Linearizable => asked,
-            Reads::Local(since) if now() < since => Asked { floor: 0, ..asked },
-            Reads::Local(_) => Asked { floor: self.known.borrow().answered, ..asked },
+            Reads::Local(since) if now() < since => PendingRequest { floor: 0, ..asked },
+            Reads::Local(_) => PendingRequest { floor: self.known.borrow().answered, ..asked },
         }
     }
 
@@ -122,8 +122,8 @@ impl Ledger {
 
     fn same(&self, database: &Database, replies: &Reply) -> Outcome {
         let [first, others @ ..] = replies.elements() else {
-            see(Sight::WatchFailed);
-            return Err(Miss::Refused("a watched key has changed".to_owned()));
+            cover(Situation::WatchFailed);
+            return Err(RequestError::Refused("a watched key has changed".to_owned()));
         };
         if others.iter().any(|other| other != first) {
             let text = format!("a transaction is torn: {:?} answer {replies:?}", self.keys);
@@ -187,7 +187,7 @@ impl Ledger {
         let outcome = client.last_of(Batch::of(words)).await;
         let outcome = outcome.and_then(|replies| self.same(database, &replies));
         if self.appended(database, &asked, value, outcome).is_some() && is_long {
-            see(Sight::LongScript);
+            cover(Situation::LongScript);
         }
     }
 
@@ -211,7 +211,7 @@ impl Ledger {
     fn appended(
         &self,
         database: &Database,
-        asked: &Asked,
+        asked: &PendingRequest,
         value: u64,
         got: Outcome,
     ) -> Option<u64> {
@@ -221,7 +221,7 @@ impl Ledger {
                 self.placed(database, number(&length), value, &witness);
                 return Some(number(&length));
             }
-            Err(Miss::Refused(why)) => {
+            Err(RequestError::Refused(why)) => {
                 let mut known = self.known.borrow_mut();
                 known.sent.remove(&value);
                 if let Some((_, by)) = known.values.values().find(|(it, _)| *it == value) {
@@ -230,15 +230,21 @@ impl Ledger {
                     database.broken(Promise::OneOrder, text);
                 }
             }
-            Err(Miss::Uncertain(_)) => {}
+            Err(RequestError::Uncertain(_)) => {}
         }
         None
     }
 
     /// Checks a reply that shows a length, of which the request itself has `added` some.
-    fn shown(&self, database: &Database, asked: &Asked, length: u64, added: u64) -> Rc<Witness> {
+    fn shown(
+        &self,
+        database: &Database,
+        asked: &PendingRequest,
+        length: u64,
+        added: u64,
+    ) -> Rc<Evidence> {
         let text = format!("{} gave length {length} at {}", asked.text, at(now()));
-        let witness = Rc::new(Witness { moment: next(), text });
+        let witness = Rc::new(Evidence { moment: next(), text });
         let mut known = self.known.borrow_mut();
         if length < asked.floor as u64 + added {
             let earlier = asked.floor.checked_sub(1).and_then(|place| known.filled.get(place));
@@ -254,7 +260,7 @@ impl Ledger {
     }
 
     /// Checks a reply that shows `value` in a place.
-    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Witness>) {
+    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Evidence>) {
         let known = &mut *self.known.borrow_mut();
         let (before, by) = known.values.entry(place).or_insert((value, Rc::clone(witness)));
         let filled = &known.filled[place as usize - 1];

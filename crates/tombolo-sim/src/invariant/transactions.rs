@@ -12,22 +12,26 @@ use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Incarnation, TableId, VersionVector};
 
-const WHOLE: Invariant = Invariant::WholeTransactions;
+const NO_PARTIAL: Invariant = Invariant::NoPartialTransactions;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
     let state = view.process.look(view.table, |t| (t.is_whole(), t.is_catching_up()));
     match state {
         Some((_, true)) if world.config.calm && !view.process.truth[&view.table].has_waited_out => {
-            return Err(view.violation(WHOLE, "is catching up without a fault".to_string()));
+            return Err(view.violation(NO_PARTIAL, "is catching up without a fault".to_string()));
         }
         Some((true, _)) => {}
         Some((false, true)) => return Ok(()),
-        _ => return Err(view.violation(WHOLE, "is not whole, and does not say so".to_string())),
+        _ => {
+            return Err(view.violation(NO_PARTIAL, "is not whole, and does not say so".to_string()));
+        }
     }
     let counts = |dot: Dot| view.seen.covers(dot) || view.log.lost.covers(dot);
     if let Some((_, entry)) = view.entries.iter().find(|(_, entry)| !counts(entry.dot)) {
-        return Err(view.violation(WHOLE, format!("{:?} is shown ahead of its turn", entry.dot)));
+        return Err(
+            view.violation(NO_PARTIAL, format!("{:?} is shown ahead of its turn", entry.dot))
+        );
     }
     for op in view.log.iter().filter(|op| view.seen.covers(op.dot)) {
         let next = Dot { seq: op.dot.seq + 1, ..op.dot };
@@ -40,7 +44,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
         } else {
             continue;
         };
-        return Err(view.violation(WHOLE, text));
+        return Err(view.violation(NO_PARTIAL, text));
     }
     Ok(())
 }
@@ -71,7 +75,7 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
         && !view.log.is_cleared(op)
         && !loss::is_reclaimed(view, op.dot)
         && !world.oracle.may_be_over(op.expires)
-        && !loss::is_banished(world, view, op)
+        && !loss::is_removed_with_owner(world, view, op)
 }
 
 /// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
@@ -118,7 +122,7 @@ pub(crate) fn check_lost(
     };
     let slots = vec![world.procs[process].slot, origin.slot];
     let text = format!("n{} gave up on writes of its peer n{}", slots[0], slots[1]);
-    Err(Violation { invariant: WHOLE, slots, text })
+    Err(Violation { invariant: NO_PARTIAL, slots, text })
 }
 
 /// Checks that no table is catching up for ever.

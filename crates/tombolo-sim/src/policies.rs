@@ -6,7 +6,7 @@ use tombolo_data::{Merged, Subject};
 
 /// Decision of a policy about siblings with different values.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Judgement {
+pub enum Decision {
     /// This sibling wins, and the others are deleted.
     Keep(Entry),
     /// A value that replaces the siblings.
@@ -20,7 +20,7 @@ pub enum Judgement {
 }
 
 /// A conflict function under test. It gets the key and the siblings, the newest last.
-pub type Judge = Rc<dyn Fn(&[u8], &[Entry]) -> Judgement>;
+pub type ConflictFn = Rc<dyn Fn(&[u8], &[Entry]) -> Decision>;
 
 /// Names of the conflict functions that random schedules declare.
 pub const RESOLVERS: [&str; 4] = ["merges", "deletes", "keeps", "throws"];
@@ -33,17 +33,22 @@ const PIECES: usize = 6;
 
 /// Returns the decision of `policy` about siblings, the newest last. `own` replaces the named
 /// functions.
-pub fn judge(policy: &Policy, key: &[u8], siblings: &[Entry], own: Option<&Judge>) -> Judgement {
+pub fn judge(
+    policy: &Policy,
+    key: &[u8],
+    siblings: &[Entry],
+    own: Option<&ConflictFn>,
+) -> Decision {
     // Records of collections have rules of their own, whatever the policy.
     let values = siblings.iter().map(|entry| entry.value.as_deref().unwrap_or_default());
     if let Some(merged) = Subject::merge(key, values) {
         return match merged {
-            Merged::Keep(at) => Judgement::Keep(siblings[at].clone()),
-            Merged::Value(value) => Judgement::Value(value),
+            Merged::Keep(at) => Decision::Keep(siblings[at].clone()),
+            Merged::Value(value) => Decision::Value(value),
         };
     }
     match policy {
-        Policy::MergeOnly => Judgement::Unresolved("merge_only decides nothing".to_string()),
+        Policy::MergeOnly => Decision::Unresolved("merge_only decides nothing".to_string()),
         Policy::Resolve(name) => match own {
             Some(resolver) => resolver(key, siblings),
             None => resolve(name, siblings),
@@ -79,12 +84,12 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
 }
 
 /// Picks the newest sibling.
-pub fn newest(siblings: &[Entry]) -> Judgement {
+pub fn newest(siblings: &[Entry]) -> Decision {
     keep(siblings.last())
 }
 
-fn keep(sibling: Option<&Entry>) -> Judgement {
-    sibling.map_or(Judgement::KeepBoth, |sibling| Judgement::Keep(sibling.clone()))
+fn keep(sibling: Option<&Entry>) -> Decision {
+    sibling.map_or(Decision::KeepBoth, |sibling| Decision::Keep(sibling.clone()))
 }
 
 /// Returns the first byte of a value, which stands for its version.
@@ -92,7 +97,7 @@ fn version(entry: &Entry) -> u8 {
     entry.value.as_deref().and_then(|value| value.first()).copied().unwrap_or(0)
 }
 
-fn resolve(name: &str, siblings: &[Entry]) -> Judgement {
+fn resolve(name: &str, siblings: &[Entry]) -> Decision {
     match name {
         "merges" => {
             let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
@@ -102,10 +107,10 @@ fn resolve(name: &str, siblings: &[Entry]) -> Judgement {
             pieces.dedup();
             // Any choice of pieces would do, as long as it does not depend on the node.
             let skipped = pieces.len().saturating_sub(PIECES);
-            Judgement::Value(pieces[skipped..].concat())
+            Decision::Value(pieces[skipped..].concat())
         }
-        "deletes" => Judgement::Delete,
-        "keeps" => Judgement::KeepBoth,
-        _ => Judgement::Unresolved("the resolver threw".to_string()),
+        "deletes" => Decision::Delete,
+        "keeps" => Decision::KeepBoth,
+        _ => Decision::Unresolved("the resolver threw".to_string()),
     }
 }

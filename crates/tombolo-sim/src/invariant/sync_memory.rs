@@ -15,17 +15,17 @@ use tombolo_core::{JoinState, Replacement, Store, Tables};
 
 /// Bytes by which the estimate of a chunk may be too low: its page may have to name further
 /// processes. That matters only beside the tiny limits of a simulation.
-const MISJUDGED: u64 = 32;
+const ESTIMATE_SLACK: u64 = 32;
 
 /// The state of a process before a frame arrives.
-pub(crate) struct Room {
+pub(crate) struct MemoryBefore {
     used: u64,
     received: u64,
     added_by_evictions: u64,
 }
 
 /// Returns `None` if the frame is not to be judged.
-pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
+pub(crate) fn before(world: &World, process: usize) -> Option<MemoryBefore> {
     let me = &world.procs[process];
     // Ops can advance `seen` during the first filling of a node that began empty.
     if !me.has_restored && me.node.join_state() != JoinState::Joined {
@@ -35,22 +35,27 @@ pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
     let is_judged = |id| me.look(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
     let all = me.node.tables().ids().into_iter().all(|id| is_judged(id) == Some(true));
     let added_by_evictions = me.added_by_evictions;
-    all.then(|| Room { used, received: received(world, process), added_by_evictions })
+    all.then(|| MemoryBefore { used, received: received(world, process), added_by_evictions })
 }
 
-pub(crate) fn after(world: &World, process: usize, sender: usize, before: Option<Room>) -> Checked {
+pub(crate) fn after(
+    world: &World,
+    process: usize,
+    sender: usize,
+    before: Option<MemoryBefore>,
+) -> Checked {
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
     let ceiling = now.limit + now.limit / 10 + dropped_markers(world, process, sender);
-    let allowed = ceiling.max(before.used + now.limit / 128) + MISJUDGED;
+    let allowed = ceiling.max(before.used + now.limit / 128) + ESTIMATE_SLACK;
     let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
     if now.used <= allowed + resets || received(world, process) <= before.received {
         return Ok(());
     }
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
     Err(Violation {
-        invariant: Invariant::SyncKeepsToMemory,
+        invariant: Invariant::SyncWithinMemoryLimit,
         slots: vec![world.procs[process].slot],
         text,
     })
