@@ -1,6 +1,7 @@
 //! The steps of the model, as values.
 
-/// One step of the model. Each node is identified by its *place*, an index that survives restarts.
+/// One step of the model. Each node is identified by its index, which the code calls its `place`.
+/// The index survives restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// A node writes or deletes a key.
@@ -14,13 +15,13 @@ pub enum Action {
         /// True if the writer's clock is ahead of all others.
         fast: bool,
     },
-    /// A node writes the outcome for stable siblings, as the leader does.
+    /// A node writes the resolution for stable siblings, as the leader does.
     Resolve {
         /// The node that considers itself the leader.
         at: usize,
         /// The key.
         key: u8,
-        /// Outcome: a value or a delete.
+        /// Resolution: a value or a delete.
         kind: Kind,
     },
     /// The first message in a queue arrives.
@@ -30,41 +31,41 @@ pub enum Action {
         /// The node that receives the message.
         to: usize,
     },
-    /// The answerer of a sync processes one key.
+    /// The responder of a sync processes one key.
     Walk {
-        /// The node that answers the sync.
+        /// The node that responds to the sync.
         at: usize,
         /// The node that requested the sync.
         asker: usize,
         /// The key.
         key: u8,
     },
-    /// The answerer has processed all keys and sends the end of its response.
+    /// The responder has processed all keys and sends the end of its response.
     EndWalk {
-        /// The node that answers the sync.
+        /// The node that responds to the sync.
         at: usize,
         /// The node that requested the sync.
         asker: usize,
     },
-    /// The asker completes a sync, and advances its `seen`.
+    /// The requester completes a sync, and advances its `seen`.
     MoveSeen {
         /// The node that requested the sync.
         at: usize,
-        /// The node that answered the sync.
+        /// The node that responded to the sync.
         from: usize,
     },
     /// A node starts a sync without a cause, as it may at any time.
     Ask {
         /// The node that requests the sync.
         at: usize,
-        /// The node that is to answer the sync.
+        /// The node that is to respond to the sync.
         peer: usize,
     },
     /// A sync is interrupted.
     Cut {
         /// The node that requested the sync.
         asker: usize,
-        /// The node that answers the sync.
+        /// The node that responds to the sync.
         answerer: usize,
     },
     /// A send queue overflows, and its ops are dropped.
@@ -94,7 +95,7 @@ pub enum Action {
         /// Index of the node that restarts.
         place: usize,
     },
-    /// A report is sent and received.
+    /// A node gossips its version vector to another node. This is called a *report*.
     Report {
         /// The node that sends the report.
         from: usize,

@@ -35,7 +35,7 @@ impl State {
         for key in 0..bounds.keys as u8 {
             let shown = self.values(self.shown(at, key, &bounds.rules));
             let mut kinds = vec![Kind::Put];
-            // A delete of an empty key makes no op (rule 2).
+            // A delete of an empty key makes no op (rule "Local writes").
             if self.left.deletes > 0 && !shown.is_empty() {
                 kinds.push(Kind::Delete);
             }
@@ -62,8 +62,8 @@ impl State {
                 return false;
             }
         }
-        // A fresh process waits for its first sync (rule 1). One wrong variant lets it write
-        // earlier, and so does the exception for a process that has met nobody.
+        // A new process waits for its initial sync (rule "Joining a cluster"). One wrong variant
+        // lets it write earlier, and so does the exception for a process that has met nobody.
         let may_be_fresh =
             bounds.rules.has(Variant::FreshProcessWrites) && node.met || bounds.alone && !node.met;
         !node.fresh || may_be_fresh
@@ -161,7 +161,7 @@ impl State {
             Action::Drop { from, to } => {
                 self.left.drops -= 1;
                 let queue = &mut self.queues[from][to];
-                // `Resume` tells the receiver that ops are missing here (rule 13).
+                // `Resume` tells the receiver that ops are missing here (rule "Slow peers").
                 queue.retain(|message| !matches!(message, Message::Op(_)));
                 queue.push(Message::Resume);
             }
@@ -201,7 +201,8 @@ impl State {
     fn new_record(&self, at: usize, key: u8, kind: Kind, fast: bool, bounds: &Bounds) -> Record {
         let node = &self.nodes[at];
         let highest = self.ledger.iter().map(|record| record.stamp).max().unwrap_or(0);
-        // A fast clock skips one stamp, which leaves room for a later write with a slower clock.
+        // A fast clock skips one timestamp, which leaves room for a later write with a slower
+        // clock.
         let stamp = if fast { highest + 2 } else { node.clock + 1 };
         // Timestamps matter only under last-writer-wins. Elsewhere they would only make equal
         // states look different.

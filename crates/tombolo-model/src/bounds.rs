@@ -6,10 +6,11 @@ use crate::action::Action;
 /// Family of the replicated table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Family {
-    /// Concurrent writes stay side by side, and a delete leaves no trace (rules 2 to 5).
+    /// Concurrent writes stay side by side as siblings, and a delete leaves no tombstone.
     #[default]
     Sibling,
-    /// Each key holds one event, the latest. A delete is kept as a tombstone (rule 7).
+    /// Each key holds one version, the latest. A delete is kept as a tombstone
+    /// (rule "Last writer wins").
     LastWriterWins,
 }
 
@@ -17,42 +18,44 @@ pub enum Family {
 /// refute it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variant {
-    /// Rule 4b: the response claims the answerer's `seen` at its end instead of at its beginning.
+    /// A sync response claims the responder's `seen` at its end instead of at its beginning.
     SeenReadAtTheEnd,
-    /// Rule 4c: entries newer than the captured `seen` are not sent.
+    /// A sync response omits the entries that are newer than the `seen` at its beginning.
     NothingNewerThanCaptured,
-    /// Rule 4d: the response does not contain the removed-ahead dots.
+    /// A sync response does not contain the pending removals.
     AnswerWithoutRemovedAhead,
-    /// Rule 4d: the answerer names the dead dots of the asker's list, instead of sending the live
-    /// ones.
+    /// The responder names the dead dots among the requester's live dots, instead of sending its
+    /// own live dots.
     DeadFromAskersList,
-    /// Rule 4d: the asker's `seen` advances when the response begins, not when it ends.
+    /// The requester's `seen` advances when the response begins, not when it ends.
     SeenMovesFirst,
-    /// Rule 4d in steps: the removals are not computed again before `seen` advances.
+    /// If the end of a sync is applied in steps, the removals are not computed again before `seen`
+    /// advances.
     RemovalsWorkedOutOnce,
-    /// Rule 4b in its first version: the response does not contain the answerer's clock.
+    /// A sync response does not contain the responder's clock. The first version of the rule had
+    /// this mistake.
     BeginWithoutClock,
-    /// Rule 4d in its first version: the asker also removes tombstones that the answerer lacks.
+    /// The requester also removes the tombstones that the responder lacks. The first version of the
+    /// rule had this mistake.
     TombstonesRemoved,
-    /// Rule 3: a dot that is replaced before it arrives is not remembered.
+    /// A dot that is replaced before it arrives is not remembered as a pending removal.
     NothingRemovedAhead,
-    /// Rule 6: only linked peers must have seen a dot to make it stable.
+    /// A dot is stable once the linked peers, rather than all nodes, have seen it.
     LinkedPeersOnly,
-    /// Rule 6: a report counts at once, even if the receiver's own `seen` does not cover it.
+    /// A reported version vector counts for stability at once, even if the receiver's own `seen`
+    /// does not cover it.
     ReportCountsAtOnce,
-    /// Rule 6: a report that contains less than a pending one is discarded as outdated.
+    /// A report that contains less than a pending one is discarded as outdated.
     WaitingReportHidesOthers,
-    /// Rule 6: the reports that a node passes on do not name the members it knows.
+    /// A report does not name the nodes that its sender knows.
     ReportsWithoutMembers,
-    /// Rule 1: a fresh process with a peer writes before its first sync.
+    /// A new process with a peer writes before its initial sync.
     FreshProcessWrites,
-    /// Rule 8: siblings are resolved before they are stable.
+    /// Siblings are resolved before they are stable.
     UnstableCollapse,
-    /// Rule 8: siblings are resolved once all linked peers, rather than all members, have seen
-    /// them.
+    /// Siblings are resolved once the linked peers, rather than all nodes, have seen them.
     CollapseByLinkedPeers,
-    /// Rule 10: entries of a superseded incarnation are removed, but accepted when they arrive
-    /// later.
+    /// The entries of a superseded incarnation are removed, but accepted when they arrive later.
     SupersededPutAgain,
 }
 
@@ -61,11 +64,11 @@ pub enum Variant {
 pub struct Rules {
     /// Family of the table.
     pub family: Family,
-    /// Rule 8: stable siblings may be resolved.
+    /// True if stable siblings may be resolved (rule "Siblings").
     pub collapse: bool,
-    /// Rule 10: entries whose origin is not linked are hidden.
+    /// True if entries whose origin is not linked are hidden (rule "Hidden owners").
     pub hide: bool,
-    /// True if the end of a sync (rule 4d) is applied in two steps.
+    /// True if the end of a sync is applied in two steps: first the removals, and then `seen`.
     pub done_in_steps: bool,
     /// The wrong variant to refute, if there is one.
     pub wrong: Option<Variant>,
@@ -84,7 +87,8 @@ impl Rules {
         self.family == Family::LastWriterWins
     }
 
-    /// True if stability has any effect (rules 7 and 8). Otherwise reports can be left out.
+    /// True if stability has any effect, on tombstones or on siblings. Otherwise reports can be
+    /// left out.
     #[must_use]
     pub fn uses_stability(&self) -> bool {
         self.is_lww() || self.collapse
@@ -153,7 +157,8 @@ pub struct Bounds {
     pub prelude: &'static [Action],
     /// True if a writer's clock may run ahead of all others, so that a later write can lose.
     pub fast_clocks: bool,
-    /// True if a process without a peer may write before its first sync (the exception to rule 7).
+    /// True if a process without a peer may write before its initial sync (the exception to
+    /// rule "Last writer wins").
     pub alone: bool,
     /// True if the nodes make their first writes in a fixed order. This saves states: in sibling
     /// tables all nodes are alike, so that every run is a renaming of an ordered one. In tables

@@ -300,30 +300,31 @@ fn wrong_sync() -> Vec<Bounds> {
     let linked = Budget { links: 1, ..two };
     let deleted = Budget { deletes: 1, ..two };
     vec![
-        // The response's `seen` covers an op that arrived after the walk, and so was never sent.
+        // The response's `seen` covers an op that arrived after the scan, and so was never sent.
         case(Variant::SeenReadAtTheEnd, SIBLING, Bounds { budget: asked, ..TWO }),
         case(
-            // A newer value replaces a captured one during the walk, and the asker gets neither.
+            // A newer value replaces an old one during the responder's scan, and the requester gets
+            // neither.
             Variant::NothingNewerThanCaptured,
             SIBLING,
             Bounds { budget: linked, parted: NO_AC, ..BASE },
         ),
         case(
-            // The asker's `seen` covers the delete, but the asker keeps the value that the delete
-            // replaced.
+            // The requester's `seen` covers the delete, but the requester keeps the value that the
+            // delete replaced.
             Variant::AnswerWithoutRemovedAhead,
             SIBLING,
             Bounds { budget: Budget { links: 1, ..deleted }, parted: NO_BC, ..BASE },
         ),
         case(
-            // The answerer receives a newer value after the capture. The asker removes the old
-            // value, and does not get the new one.
+            // The responder receives a newer value after its response has begun. The requester
+            // removes the old value, and does not get the new one.
             Variant::DeadFromAskersList,
             SIBLING,
             Bounds { budget: linked, parted: NO_AB, ..BASE },
         ),
         case(
-            // The asker refuses the entries, because its `seen` covers them already.
+            // The requester refuses the entries, because its `seen` covers them already.
             Variant::SeenMovesFirst,
             SIBLING,
             Bounds { budget: Budget { cuts: 1, ..linked }, parted: NO_AB, ..TWO },
@@ -336,7 +337,7 @@ fn wrong_sync() -> Vec<Bounds> {
         ),
         // A newer write arrives before the value that it replaces.
         case(Variant::NothingRemovedAhead, SIBLING, Bounds { budget: deleted, ..BASE }),
-        // Without a tombstone, only the clock tells a new process how high its stamp must be.
+        // Without a tombstone, only the clock tells a new process how high its timestamp must be.
         case(Variant::BeginWithoutClock, LWW, Bounds { budget: THREE_AND_A_RESTART, ..TWO }),
         case(
             // C has dropped the tombstone, which A still needs to remove an older value in transit.
@@ -383,7 +384,7 @@ fn wrong_stability() -> Vec<Bounds> {
                 ..BASE
             },
         ),
-        // The new process does not know yet how high its stamps must be.
+        // The new process does not know yet how high its timestamps must be.
         case(Variant::FreshProcessWrites, LWW, Bounds { budget: THREE_AND_A_RESTART, ..TWO }),
         case(
             // A lacks the delete between the two values, which makes them look like siblings.

@@ -12,7 +12,7 @@ use crate::state::{Asking, State};
 /// A violated invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Violation {
-    /// Invariant A, no zombie: the process has taken in `by`, which replaced `dot`, but `dot` is
+    /// Invariant A, no zombie: the process has applied `by`, which replaced `dot`, but `dot` is
     /// still live there.
     Zombie {
         /// Index of the node with the violation.
@@ -22,7 +22,7 @@ pub enum Violation {
         /// The write that replaced the dot.
         by: Dot,
     },
-    /// Invariant B, no loss: the process has taken in `dot`, does not hold it, and knows no write
+    /// Invariant B, no loss: the process has applied `dot`, does not hold it, and knows no write
     /// that replaced it.
     Lost {
         /// Index of the node with the violation.
@@ -32,16 +32,16 @@ pub enum Violation {
         /// True if `seen` covers the dot. Otherwise the dot was only acknowledged.
         covered: bool,
     },
-    /// Rule 7: a live value is older than an event that the process has taken in.
+    /// A live value is older than a version that the process has applied (rule "Last writer wins").
     Older {
         /// Index of the node with the violation.
         at: usize,
         /// The live value.
         dot: Dot,
-        /// The newer event.
+        /// The newer version.
         than: Dot,
     },
-    /// Rule 7: a key holds more than one event.
+    /// A key has more than one version (rule "Last writer wins").
     TwoEvents {
         /// Index of the node with the violation.
         at: usize,
@@ -60,19 +60,19 @@ pub enum Violation {
         /// Index of the node with the violation.
         at: usize,
     },
-    /// The `seen`, live and removed-ahead sets of a process contradict each other.
+    /// The `seen`, the live dots and the pending removals of a process contradict each other.
     Muddled {
         /// Index of the node with the violation.
         at: usize,
     },
-    /// Rule 10: an entry is live, although its origin is known to be superseded.
+    /// An entry is live, although its origin is known to be superseded (rule "Hidden owners").
     Superseded {
         /// Index of the node with the violation.
         at: usize,
         /// The entry of the superseded origin.
         dot: Dot,
     },
-    /// Rule 8: siblings were resolved although the writer of one had seen the other.
+    /// Siblings were resolved although the writer of one had seen the other (rule "Siblings").
     ResolvedOrdered {
         /// The older sibling, which the other's writer had seen.
         older: Dot,
@@ -86,12 +86,12 @@ pub enum Violation {
         /// Index of the other node.
         other: usize,
     },
-    /// Invariant C, convergence: a removed-ahead dot remains after the final heal, although its
+    /// Invariant C, convergence: a pending removal remains after the final heal, although its
     /// origin is alive.
     LeftAhead {
         /// Index of the node with the violation.
         at: usize,
-        /// The dot that is still removed ahead.
+        /// The dot that is still a pending removal.
         dot: Dot,
     },
 }
@@ -125,7 +125,8 @@ impl State {
     fn check_superseded(&self, at: usize) -> Result<(), Violation> {
         let superseded = self.superseded(self.nodes[at].members);
         let mut live = self.nodes[at].live.into_iter();
-        // Rule 10 removes the entries as soon as the newer incarnation is known.
+        // The entries must be removed as soon as the newer incarnation is known
+        // (rule "Hidden owners").
         let left = live.find(|dot| superseded >> dot.origin() & 1 == 1);
         left.map_or(Ok(()), |dot| Err(Violation::Superseded { at, dot }))
     }
@@ -134,14 +135,14 @@ impl State {
         let node = &self.nodes[at];
         let ahead = node.removed_ahead;
         let whole = node.seen.is_prefix() && node.seen.is_within(node.taken);
-        // A removed-ahead dot must be neither covered by `seen` nor live.
+        // A pending removal must be neither covered by `seen` nor live.
         let apart = (ahead & node.seen).is_empty() && (ahead & node.live).is_empty();
         if whole && apart { Ok(()) } else { Err(Violation::Muddled { at }) }
     }
 
     /// Checks invariant A, also for ops that are acknowledged but not covered by `seen`.
     fn check_no_zombie(&self, at: usize, by: Dot) -> Result<(), Violation> {
-        // This runs for each event that was taken in, so every replaced dot is checked.
+        // This runs for each version that was applied, so every replaced dot is checked.
         let zombies = self.nodes[at].live & self.record(by).replaces;
         zombies.into_iter().next().map_or(Ok(()), |dot| Err(Violation::Zombie { at, dot, by }))
     }
@@ -156,8 +157,8 @@ impl State {
         Err(Violation::Lost { at, dot, covered: node.seen.contains(dot) })
     }
 
-    /// True if the absence of a value is justified: a write that this process has replaced the
-    /// value, the value was deleted, or rule 10 removed it with its incarnation.
+    /// True if the absence of a value is justified: this process has a write that replaced the
+    /// value, the value was deleted, or it was removed with its superseded owner.
     fn is_succeeded(&self, at: usize, dot: Dot, rules: &Rules) -> bool {
         let node = &self.nodes[at];
         let has = node.taken | node.live;
@@ -182,9 +183,9 @@ impl State {
         })
     }
 
-    /// Checks the part of invariant C that last writer wins guarantees at any moment. Events of a
-    /// process that began without a peer are exempt, as documented: that process knew neither the
-    /// events that it competes with, nor the members that a tombstone has to wait for.
+    /// Checks the part of invariant C that last-writer-wins guarantees at any moment. The writes of
+    /// a process that bootstrapped without a peer are exempt, as documented: that process knew
+    /// neither the competing versions, nor the nodes that a tombstone has to wait for.
     fn check_newest(&self, at: usize) -> Result<(), Violation> {
         let node = &self.nodes[at];
         for dot in node.live {
@@ -226,7 +227,7 @@ impl State {
             return Err(Violation::Diverged { one, other });
         }
         let origins = self.places_up().filter_map(|place| self.nodes[place].process);
-        // Removed-ahead dots of a dead origin may stay: no node can fill the gap before them.
+        // Pending removals of a dead origin may stay: no node can fill the gap before them.
         let alive = origins.map(|origin| Dots::of_origin(usize::from(origin)));
         let alive = alive.fold(Dots::NONE, |all, dots| all | dots);
         for at in self.places_up() {

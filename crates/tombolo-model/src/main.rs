@@ -1,7 +1,7 @@
 //! Explores every configuration exhaustively and prints the result, then checks that each wrong
 //! variant of the rules is refuted. The argument `traces` also prints the steps that refute each
-//! variant. Any other argument selects the configurations whose names contain it.
-//! Those of rule 18 are all named `reclaiming`.
+//! variant. Any other argument selects the configurations whose names contain it. Those of
+//! rule "Expired collections" are all named `reclaiming`.
 
 use std::process::ExitCode;
 use std::thread;
@@ -43,7 +43,8 @@ fn main() -> ExitCode {
     if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Returns true if rule 18 keeps its promises, and each of its wrong variants is refuted.
+/// Returns true if rule "Expired collections" keeps its promises, and each of its wrong variants is
+/// refuted.
 fn reclaiming_holds(with_traces: bool) -> bool {
     let mut holds = true;
     for limits in [reclaiming::configurations::LARGE, reclaiming::configurations::WRONG].concat() {

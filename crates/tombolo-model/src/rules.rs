@@ -1,5 +1,5 @@
-//! Members, writes, ops, reports, stability, and what depends on stability: rules 1 to 3 and 6 to
-//! 10.
+//! The rules for membership, writes, ops, reports and stability, and for what depends on stability:
+//! dropping tombstones and resolving siblings. `sync.rs` has the syncs.
 //!
 //! Each function follows one rule. The wrong variants are implemented beside the right one.
 
@@ -9,8 +9,8 @@ use crate::dots::{Dot, Dots, ORIGINS};
 use crate::state::{Asking, Message, PAIRS, Record, Reports, State, pair_of};
 
 impl State {
-    /// Removes a dot from the live set. If `seen` does not cover the dot, it is recorded as removed
-    /// ahead.
+    /// Removes a dot from the live set. If `seen` does not cover the dot, it becomes a pending
+    /// removal.
     pub(crate) fn remove(&mut self, at: usize, dot: Dot, rules: &Rules) {
         let node = &mut self.nodes[at];
         node.live.remove(dot);
@@ -27,10 +27,10 @@ impl State {
         }
     }
 
-    /// Makes a dot live, unless it is covered, removed ahead or live already.
+    /// Makes a dot live, unless `seen` covers it, it is a pending removal, or it is live already.
     pub(crate) fn put(&mut self, at: usize, dot: Dot, rules: &Rules) {
-        // The clock moves up even if the event is refused: the next write here must have a higher
-        // stamp than every event that arrived (rule 2).
+        // The clock moves up even if the version is refused: the next write here must have a higher
+        // timestamp than every version that arrived (rule "Local writes").
         self.hear_clock(at, self.record(dot).stamp);
         let node = &self.nodes[at];
         if (node.seen | node.removed_ahead | node.live).contains(dot) {
@@ -50,7 +50,7 @@ impl State {
         }
     }
 
-    /// Rule 7: keeps the latest event of a key and removes the others.
+    /// Keeps the latest version of a key and removes the others (rule "Last writer wins").
     fn keep_highest(&mut self, at: usize, key: u8, rules: &Rules) {
         let events = self.of_key(self.nodes[at].live, key);
         let highest = events.into_iter().max_by_key(|dot| self.rank(*dot));
@@ -82,7 +82,8 @@ impl State {
         }
     }
 
-    /// Rule 2: makes a write, a delete, or (if `marked`) the outcome of a conflict.
+    /// Makes a write, a delete, or (if `marked`) the resolution of a conflict
+    /// (rule "Local writes").
     pub(crate) fn write(&mut self, at: usize, record: Record, rules: &Rules) -> Dot {
         let node = &mut self.nodes[at];
         node.given += 1;
@@ -117,19 +118,21 @@ impl State {
         siblings.into_iter().filter(|dot| !self.is_hidden(at, *dot)).collect()
     }
 
-    /// Rule 10: true if the origin of an entry is down, which in this model means not linked.
+    /// True if the origin of an entry is down, which in this model means not linked
+    /// (rule "Hidden owners").
     fn is_hidden(&self, at: usize, dot: Dot) -> bool {
         let place = usize::from(self.place_of[dot.origin()]);
         let runs = self.nodes[place].process == Some(dot.origin() as u8);
         !(runs && (place == at || self.is_linked(place, at)))
     }
 
-    /// Rule 3: takes in an op that was received from its origin.
+    /// Applies an op that was received from its origin (rule "Applying ops").
     pub(crate) fn take_in(&mut self, at: usize, from: usize, dot: Dot, rules: &Rules) {
         let record = *self.record(dot);
         self.hear_clock(at, record.stamp);
         let node = &self.nodes[at];
-        // Ignore an op that already arrived by a sync, or earlier on this link (rule 3).
+        // Ignore an op that already arrived by a sync, or earlier on this link
+        // (rule "Applying ops").
         if (node.seen | node.applied).contains(dot) {
             return;
         }
@@ -159,15 +162,15 @@ impl State {
         }
         self.nodes[at].asking[peer] = Asking::Asked;
         let node = &self.nodes[at];
-        // In the wrong variant where the answerer names the dead dots, the answerer needs all live
-        // dots of the asker.
+        // In the wrong variant where the responder names the dead dots, the responder needs all
+        // live dots of the requester.
         let all = rules.has(Variant::DeadFromAskersList);
         let live = if all { node.live } else { node.live - node.seen };
         self.send(at, peer, Message::Ask { seen: node.seen, live });
     }
 
-    /// Brings a link up. The handshake comes first and exchanges the members. Then each side asks
-    /// the other for a sync.
+    /// Brings a link up. The handshake comes first and exchanges the membership. Then each side
+    /// requests a sync from the other.
     pub(crate) fn link(&mut self, pair: usize, rules: &Rules) {
         let (one, other) = PAIRS[pair];
         self.linked[pair] = true;
@@ -207,7 +210,7 @@ impl State {
         self.nodes[place] = Default::default();
     }
 
-    /// Starts a process with empty memory, as a new incarnation that knows no other member.
+    /// Starts a process with empty memory, as a new incarnation that knows no other node.
     pub(crate) fn restart(&mut self, place: usize) {
         let process = self.processes;
         self.processes += 1;
@@ -218,13 +221,13 @@ impl State {
         node.fresh = true;
     }
 
-    /// Adds members that a handshake or a report named.
+    /// Adds nodes that a handshake or a report named.
     fn meet(&mut self, at: usize, members: u8, rules: &Rules) {
         self.nodes[at].members |= members;
         let superseded = self.superseded(self.nodes[at].members);
         for origin in (0..ORIGINS).filter(|origin| superseded >> origin & 1 == 1) {
-            // Clear the reports of superseded members: they are never used again, and would only
-            // make equal states look different.
+            // Clear the reports of superseded nodes: they are never used again, and would only make
+            // equal states look different.
             self.nodes[at].reports[origin] = Reports::default();
             if rules.hide {
                 let dead = self.nodes[at].live & Dots::of_origin(origin);
@@ -245,7 +248,8 @@ impl State {
         older.fold(0, |bits, origin| bits | 1 << origin)
     }
 
-    /// Rule 6: `from` reports its `seen`, the counted reports of others, and the members it knows.
+    /// `from` reports its `seen`, the counted reports of others, and the nodes that it knows
+    /// (rule "Stability").
     ///
     /// The report arrives in the same step. This loses no generality: reports only grow, and a
     /// later report counts under weaker conditions, so that a delayed one allows nothing more.
@@ -256,21 +260,22 @@ impl State {
         }
         let superseded = self.superseded(self.nodes[to].members);
         for origin in 0..usize::from(self.processes) {
-            // A process needs no report about itself, and superseded members no longer count.
+            // A process needs no report about itself, and superseded nodes no longer count.
             let own = self.nodes[to].process == Some(origin as u8);
             if own || superseded >> origin & 1 == 1 {
                 continue;
             }
             let is_reporter = reporter.process == Some(origin as u8);
-            // Reports of other members are relayed only once they count for the reporter.
+            // Reports of other nodes are relayed only once they count for the reporter.
             let seen = if is_reporter { reporter.seen } else { reporter.reports[origin].counted };
             self.receive_report(to, origin, seen, rules);
         }
         self.count_reports(to);
     }
 
-    /// True if a report would tell the receiver something that matters: about a tombstone (rule 7),
-    /// a value that may have siblings (rule 8), or a member. Nothing else depends on stability.
+    /// True if a report would tell the receiver something that matters: about a tombstone
+    /// (rule "Last writer wins"), a value that may have siblings (rule "Siblings"), or a node.
+    /// Nothing else depends on stability.
     pub(crate) fn has_news(&self, from: usize, to: usize, rules: &Rules) -> bool {
         let matter = match (rules.is_lww(), rules.collapse) {
             (true, _) => self.written() - self.values(self.written()),
@@ -329,7 +334,7 @@ impl State {
         }
     }
 
-    /// Rule 6: the dots that every member is known to have seen.
+    /// The dots that every node is known to have seen (rule "Stability").
     pub(crate) fn stable(&self, at: usize, rules: &Rules) -> Dots {
         let node = &self.nodes[at];
         let superseded = self.superseded(node.members);
@@ -353,19 +358,19 @@ impl State {
         runs && place != at && self.linked[pair_of(at, place)]
     }
 
-    /// Rule 7: the tombstones that may be dropped.
+    /// The tombstones that may be dropped (rule "Last writer wins").
     pub(crate) fn droppable(&self, at: usize, rules: &Rules) -> Dots {
         let live = self.nodes[at].live;
         (live - self.values(live)) & self.stable(at, rules)
     }
 
-    /// Rule 8: the siblings of a key that a leader may resolve now, or `None`. Every node counts as
-    /// leader in this model, because nodes can disagree on who leads.
+    /// The siblings of a key that a leader may resolve now, or `None` (rule "Siblings"). Every node
+    /// counts as leader in this model, because nodes can disagree on who leads.
     pub(crate) fn resolvable(&self, at: usize, key: u8, rules: &Rules) -> Option<Dots> {
         let siblings = self.of_key(self.nodes[at].live, key);
         let all_marked = siblings.into_iter().all(|dot| self.record(dot).marked);
-        // Siblings that are all outcomes are not resolved again, so that two leaders cannot loop
-        // (rule 8).
+        // Siblings that are all resolutions are not resolved again, so that two leaders cannot loop
+        // (rule "Siblings").
         if siblings.len() < 2 || all_marked {
             return None;
         }

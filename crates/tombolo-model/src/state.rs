@@ -1,4 +1,4 @@
-//! State of the model: processes, links, pending messages, and the ledger of all writes.
+//! The state of the model: processes, links, pending messages, and the content of all writes.
 
 use std::hash::{Hash, Hasher};
 
@@ -6,22 +6,22 @@ use crate::action::Kind;
 use crate::bounds::{Bounds, Budget};
 use crate::dots::{DOTS, Dot, Dots, ORIGINS};
 
-/// Number of places. A *place* is the index of a node, and is shared by the node's successive
-/// processes.
+/// Largest number of nodes. A `place` is the index of a node, and is shared by the node's
+/// successive processes.
 pub const PLACES: usize = 3;
 
-/// The pairs of places, indexed by [`pair_of`].
+/// The pairs of nodes, indexed by [`pair_of`].
 pub const PAIRS: [(usize, usize); 3] = [(0, 1), (0, 2), (1, 2)];
 
-/// Index of a pair of places.
+/// Index of a pair of nodes.
 #[must_use]
 pub fn pair_of(one: usize, other: usize) -> usize {
-    // The places of the three pairs add up to 1, 2 and 3.
+    // The node indexes of the three pairs add up to 1, 2 and 3.
     one + other - 1
 }
 
-/// Content of a write or delete. The content never changes, so one global ledger holds it and
-/// messages only carry its dot.
+/// Content of a write or delete. The content never changes, so one global array stores it, and
+/// messages carry only its dot.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Record {
     /// Kind of the operation.
@@ -30,14 +30,14 @@ pub struct Record {
     pub key: u8,
     /// Timestamp of the writer, compared together with the origin. Always 0 in sibling tables.
     pub stamp: u8,
-    /// True for the outcome of a resolved conflict.
+    /// True for the resolution of a resolved conflict.
     pub marked: bool,
-    /// True if the writer began without a peer, and so without a first sync.
+    /// True if the writer bootstrapped without a peer, and so without an initial sync.
     pub alone: bool,
     /// Dots that the write replaces (its causal context). They are sent with the op but not stored,
     /// so a sync does not know them.
     pub replaces: Dots,
-    /// All dots that the writer had taken in. Used only to check resolved conflicts, not by any
+    /// All dots that the writer had applied. Used only to check resolved conflicts, not by any
     /// rule.
     pub past: Dots,
 }
@@ -61,49 +61,49 @@ pub enum Message {
     Op(Dot),
     /// A marker that ops were dropped at this point, so that the receiver has a gap.
     Resume,
-    /// Rule 4a: a request for a sync.
+    /// A request for a sync.
     Ask {
-        /// The asker's `seen`.
+        /// The requester's `seen`.
         seen: Dots,
-        /// The asker's live dots that its `seen` does not cover.
+        /// The requester's live dots that its `seen` does not cover.
         live: Dots,
     },
-    /// Rule 4b: the beginning of the response.
+    /// The beginning of a sync response.
     Begin {
-        /// The answerer's `seen` at the capture.
+        /// The responder's `seen` when the response began.
         seen: Dots,
-        /// The answerer's clock.
+        /// The responder's clock.
         clock: u8,
     },
-    /// Rule 4c: the content of one key.
+    /// The content of one key, in a sync response.
     Chunk {
         /// The key.
         key: u8,
-        /// The answerer's `seen` when it read the key.
+        /// The responder's `seen` when it read the key.
         now: Dots,
         /// All live dots of the key.
         list: Dots,
         /// The dots whose entries are included.
         entries: Dots,
     },
-    /// Rule 4d: the end of the response.
+    /// The end of a sync response.
     Done(Answer),
 }
 
 /// Content of the last message of a sync response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Answer {
-    /// The `seen` that the asker advances to.
+    /// The `seen` that the requester advances to.
     pub seen: Dots,
-    /// The live dots at the capture.
+    /// The responder's live dots when the response began.
     pub alive: Dots,
-    /// The removed-ahead dots at the capture.
+    /// The responder's pending removals when the response began.
     pub removed_ahead: Dots,
-    /// The dead dots of the asker's list. Only used by a wrong variant.
+    /// The dead dots of the requester's list. Only used by a wrong variant.
     pub dead: Dots,
 }
 
-/// State of a sync at the asker.
+/// State of a sync at the requester.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Asking {
     /// No sync is in progress.
@@ -115,20 +115,22 @@ pub enum Asking {
     Finishing(Answer),
 }
 
-/// State of a sync at the answerer.
+/// State of a sync at the responder.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Walk {
-    /// The asker's `seen`.
+    /// The requester's `seen`.
     pub asker_seen: Dots,
-    /// The asker's live dots that its `seen` does not cover.
+    /// The requester's live dots that its `seen` does not cover.
     pub asker_live: Dots,
-    /// The answerer's state, captured at the start of the response.
+    /// The responder's state, captured at the start of the response.
     pub captured: Answer,
     /// The keys that still have to be processed, one bit each.
     pub keys_left: u8,
 }
 
-/// The reports that a process has received from another one (rule 6).
+/// The version vectors that another process has reported to this one. A report *counts* for
+/// stability only once the receiver's own `seen` covers it, and is *pending* until then
+/// (rule "Stability").
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Reports {
     /// The dots that count as seen by the other process.
@@ -159,7 +161,7 @@ pub struct Node {
     pub given: u8,
     /// Hybrid logical clock of the process.
     pub clock: u8,
-    /// True until the first sync is complete.
+    /// True until the initial sync is complete.
     pub fresh: bool,
     /// True once the process has had a link.
     pub met: bool,
@@ -169,9 +171,9 @@ pub struct Node {
     pub live: Dots,
     /// Ops applied beyond a gap: one interval per link, and so per origin.
     pub applied: Dots,
-    /// Dots that were superseded before they arrived.
+    /// Pending removals: dots that were replaced before they arrived.
     pub removed_ahead: Dots,
-    /// Everything the process ever took in, and so acknowledged. Used to check invariants, not by
+    /// Everything the process ever applied, and so acknowledged. Used to check invariants, not by
     /// any rule.
     pub taken: Dots,
     /// The incarnations that the process knows, one bit each.
@@ -180,7 +182,7 @@ pub struct Node {
     pub reports: [Reports; ORIGINS],
     /// Syncs that the process requested, indexed by peer.
     pub asking: [Asking; PLACES],
-    /// Syncs that the process answers, indexed by peer.
+    /// Syncs that the process responds to, indexed by peer.
     pub walks: [Option<Walk>; PLACES],
 }
 

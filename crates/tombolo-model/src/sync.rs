@@ -1,4 +1,11 @@
-//! Rule 4, the sync, in steps that can interleave with all others.
+//! The rule "Syncs", in steps that can interleave with all other steps.
+//!
+//! 1. The requester sends its `seen`.
+//! 2. The responder notes its own `seen`, live dots and pending removals (`capture`).
+//! 3. The responder scans its keys, and sends each of which the requester lacks something (`walk`).
+//! 4. The responder sends what it noted in step 2 (`end_walk`).
+//! 5. The requester removes the values that the responder had seen and no longer stored (`finish`),
+//!    and then advances its `seen` (`move_seen`).
 
 use crate::bounds::{Rules, Variant};
 use crate::dots::Dots;
@@ -20,7 +27,7 @@ impl State {
         }
     }
 
-    /// Rule 4b: the answerer captures its state in one step.
+    /// Starts a sync response: the responder notes its state, in one step.
     fn capture(
         &mut self,
         at: usize,
@@ -54,10 +61,10 @@ impl State {
         }
     }
 
-    /// Rule 4c: sends the present content of a key, if the asker lacks any of it.
+    /// Sends the present content of a key, if the requester lacks any of it.
     pub(crate) fn walk(&mut self, at: usize, asker: usize, key: u8, rules: &Rules) {
         let node = &mut self.nodes[at];
-        // Send the key's current content, even if it is newer than the capture (rule 4c).
+        // Send the key's current content, even if it was written after the response began.
         let now = node.seen;
         let live = node.live;
         let walk = node.walks[asker].as_mut().expect("only a walk under way comes to a key");
@@ -68,14 +75,15 @@ impl State {
         if rules.has(Variant::NothingNewerThanCaptured) {
             entries = entries & walk.captured.seen;
         }
-        // If the asker lacks nothing of the key, the end of the sync is enough (rule 4d).
+        // If the requester lacks nothing of the key, the end of the sync is enough to remove its
+        // dead dots.
         if !entries.is_empty() {
             self.send(at, asker, Message::Chunk { key, now, list, entries });
         }
     }
 
-    /// Rule 4c: applies the entries of a chunk, and removes the asker's siblings of the key that
-    /// the answerer has seen and does not list.
+    /// Applies the entries of a chunk, and removes the requester's siblings of the key that the
+    /// responder has seen and does not list.
     fn take_chunk(
         &mut self,
         at: usize,
@@ -89,11 +97,11 @@ impl State {
             self.put(at, dot, rules);
         }
         let siblings = self.of_key(self.nodes[at].live, key);
-        // Remove only siblings that the answerer has seen: its list says nothing about newer ones.
+        // Remove only siblings that the responder has seen: its list says nothing about newer ones.
         self.remove_all(at, (siblings & now) - list, rules);
     }
 
-    /// Rule 4d at the answerer: sends the end of the response.
+    /// Sends the end of the response.
     pub(crate) fn end_walk(&mut self, at: usize, asker: usize, rules: &Rules) {
         let node = &mut self.nodes[at];
         let walk = node.walks[asker].take().expect("only a walk under way ends");
@@ -110,8 +118,8 @@ impl State {
         self.send(at, asker, Message::Done(answer));
     }
 
-    /// Rule 4d at the asker: makes the removals. `seen` advances last, in the same step or in its
-    /// own.
+    /// Applies the end of the response at the requester: makes the removals. `seen` advances last,
+    /// in the same step or in its own.
     fn finish(&mut self, at: usize, from: usize, answer: Answer, rules: &Rules) {
         self.make_removals(at, &answer, rules);
         self.nodes[at].asking[from] = Asking::Finishing(answer);
@@ -131,7 +139,8 @@ impl State {
         }
         self.nodes[at].asking[from] = Asking::Idle;
         self.nodes[at].fresh = false;
-        // Advance `seen` last, so that it never covers a dot before the dot has arrived (rule 4d).
+        // Advance `seen` last, so that it never covers a dot before the dot has arrived
+        // (rule "Syncs").
         self.advance(at, answer.seen, rules);
     }
 
@@ -141,16 +150,15 @@ impl State {
         if rules.has(Variant::DeadFromAskersList) {
             gone = answer.dead;
         }
-        // Tombstones are kept until they are stable. The answerer may have dropped one although
-        // older values are still on their way to the asker.
+        // Tombstones are kept until they are stable. The responder may have dropped one although
+        // older values are still on their way to the requester.
         if rules.is_lww() && !rules.has(Variant::TombstonesRemoved) {
             gone = self.values(gone);
         }
         self.remove_all(at, gone | answer.removed_ahead, rules);
     }
 
-    /// Rule 4e: interrupts a sync. What was applied stays. Pending parts of the response are
-    /// discarded.
+    /// Interrupts a sync. What was applied stays. Pending parts of the response are discarded.
     pub(crate) fn cut(&mut self, asker: usize, answerer: usize) {
         self.nodes[asker].asking[answerer] = Asking::Idle;
         self.nodes[answerer].walks[asker] = None;

@@ -1,5 +1,5 @@
-//! Checks that rule 18 keeps its promises within small limits, and that every wrong variant is
-//! refuted.
+//! Checks that rule "Expired collections" keeps its promises within small limits, and that every
+//! wrong variant is refuted.
 
 use tombolo_model::reclaiming::{configurations, explore};
 

@@ -1,4 +1,6 @@
-//! The choices of a run. All come from its seed.
+//! The random choices of a run. They all come from one global generator, so the seed decides them.
+//!
+//! Call [`seed`] first. The other functions panic without it.
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -13,7 +15,7 @@ pub fn seed(seed: u64) {
     *RNG.lock() = Some(StdRng::seed_from_u64(seed));
 }
 
-/// Returns a generator of its own.
+/// Returns a separate generator, seeded from the global one.
 pub fn fork() -> StdRng {
     StdRng::seed_from_u64(any())
 }
@@ -23,7 +25,7 @@ pub fn any() -> u64 {
     RNG.lock().as_mut().expect("the run has a seed").random()
 }
 
-/// Returns a number of a range that is not empty.
+/// Returns a random number in `range`, which must not be empty.
 pub fn within(range: Range<u64>) -> u64 {
     range.start + any() % (range.end - range.start)
 }
@@ -33,18 +35,18 @@ pub fn percent(percent: u64) -> bool {
     within(0..100) < percent
 }
 
-/// Returns a time of so many milliseconds.
+/// Returns a random duration, whose milliseconds are in `range`.
 pub fn millis(range: Range<u64>) -> Duration {
     Duration::from_millis(within(range))
 }
 
-/// Returns one of `items`, unless there is none.
+/// Returns a random one of `items`, or `None` if there are none.
 pub fn pick<T>(items: impl IntoIterator<Item = T>) -> Option<T> {
     let mut items: Vec<T> = items.into_iter().collect();
     (!items.is_empty()).then(|| items.swap_remove(within(0..items.len() as u64) as usize))
 }
 
-/// Returns one of `items`, of which there must be some.
+/// Returns a random one of `items`. Panics if there are none.
 pub fn one_of<T, const N: usize>(items: [T; N]) -> T {
     pick(items).expect("there are items")
 }

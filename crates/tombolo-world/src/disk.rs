@@ -1,4 +1,7 @@
 //! The disk of a machine, with its speed and its faults.
+//!
+//! The files are in memory. A killed process keeps all that it has written, and a power cut loses
+//! what was not flushed. Set the field `health` to make the disk slow, full or failing.
 
 use crate::chance;
 use crate::process::Process;
@@ -19,7 +22,7 @@ pub enum Health {
     Sound,
     /// A flush takes up to half a second.
     Slow,
-    /// Every third change fails.
+    /// About every third change fails.
     Failing,
     /// Only removals and flushes succeed.
     Full,
@@ -32,7 +35,7 @@ pub enum Health {
 pub struct Disk {
     /// The files.
     pub drive: Mutex<Drive>,
-    /// The state that the next operation meets.
+    /// The state of the disk. A change applies from the next operation on.
     pub health: Mutex<Health>,
     /// Least time that a flush takes.
     pub(crate) flush: Duration,
@@ -56,7 +59,7 @@ impl Disk {
             Operation::Read => return Ok(()),
             Operation::Write(bytes) => trace(path, bytes),
             Operation::Name | Operation::Remove => trace(path, &[]),
-            // A task cannot wait. Its flush is done at once.
+            // Only a simulated thread can block. A flush in an async task completes at once.
             Operation::Sync if thread::may_block() => self.take_time(),
             Operation::Sync => {}
         }

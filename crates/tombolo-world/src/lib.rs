@@ -1,6 +1,15 @@
-//! Machines, processes, disks and a network, on turmoil. Nothing here knows a node.
+//! A simulated world of machines, processes, disks and a network, built on the crate `turmoil`.
 //!
-//! The simulator of whole nodes [`run`]s many machines. A [`simulated!`] test has one.
+//! Tombolo gets its time, tasks, sockets and files through `tombolo-platform`. A
+//! [`process::Process`] implements that platform, so unchanged nodes can run here. Everything runs
+//! on one real thread, in simulated time, and a seed decides every choice. For example, a test can
+//! cut the power of a machine, wait a simulated minute in no real time, and restart it from what
+//! its disk had flushed.
+//!
+//! `tombolo-nodesim` calls [`run`] with many machines. A [`simulated!`] test has one. This crate
+//! knows nothing about nodes.
+//!
+//! The state is global, so a real process can have only one run at a time.
 
 pub mod bandwidth;
 pub mod chance;
@@ -35,7 +44,8 @@ static TRACE: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
 /// A task that stays on its thread.
 pub type Local = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Gives an order. It is carried out after this step, even if the result is dropped.
+/// Queues a change that turmoil allows only between two steps. The change is made after this step,
+/// even if the returned future is dropped.
 fn order(order: Order) -> impl Future<Output = ()> {
     let (sender, done) = oneshot::channel();
     ORDERS.lock().push((order, sender));

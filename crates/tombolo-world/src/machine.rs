@@ -1,4 +1,7 @@
-//! A machine: its address, clock and disk, and the process that it runs.
+//! A machine: its address, wall clock and disk, and the one process that it runs.
+//!
+//! The clock and the disk outlive the processes. [`Machine::kill`] is like `kill -9`: the peers see
+//! their connections close. After [`Machine::cut_power`] they see nothing, and have to time out.
 
 use crate::chance;
 use crate::disk::Disk;
@@ -13,10 +16,10 @@ use tombolo_platform::{Boxed, Output, Platform};
 /// The time at which a run begins: in January 2027.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
-/// Interval at which the kernel looks at the timeouts of its sockets.
+/// Interval at which the simulated kernel checks the timeouts of its sockets.
 const SWEEP: Duration = Duration::from_millis(100);
 
-/// Makes the main task of a process.
+/// A function that creates the main task of a process.
 pub type Program = Box<dyn FnOnce(&'static Process) -> Boxed<()> + Send>;
 
 /// A machine, which runs one process at a time.
@@ -52,7 +55,7 @@ pub(crate) enum Order {
     Halt(&'static Machine),
     /// Sets the longest delay between two machines.
     Delay(&'static Machine, &'static Machine, Duration),
-    /// Sets the shortest and the longest one.
+    /// Sets both the shortest and the longest delay between two machines.
     Distance(&'static Machine, &'static Machine, Duration),
 }
 
@@ -117,13 +120,15 @@ impl Machine {
         drop(order(Order::Boot(self, Some((process, program)))));
     }
 
-    /// Ends the process. Its connections are closed, and the system keeps what it has written.
+    /// Ends the process, as `kill -9` does. Its connections are closed, and its writes to files are
+    /// kept.
     pub fn kill(&'static self) {
         self.process().inspect(|process| process.end());
         drop(order(Order::Boot(self, None)));
     }
 
-    /// Ends the process without a sign to anyone, and loses what is not flushed.
+    /// Ends the process without closing its connections, and loses the writes that were not
+    /// flushed.
     pub fn cut_power(&'static self) -> impl Future<Output = ()> {
         network::set_power(self.ip, false);
         self.kill();
@@ -134,7 +139,8 @@ impl Machine {
         }
     }
 
-    /// The software of turmoil's host. It starts anew, with a new runtime, for each process.
+    /// The future that turmoil runs for this host. It starts again, with a new runtime, for each
+    /// process.
     pub(crate) async fn kernel(&'static self) -> turmoil::Result {
         let next = self.next.lock().take();
         let Some((process, program)) = next else {

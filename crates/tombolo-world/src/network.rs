@@ -1,4 +1,7 @@
-//! The paths between machines.
+//! Faults of the network paths between machines.
+//!
+//! [`cut`] breaks some paths, and returns a number with which [`mend`] repairs them. Cuts may
+//! overlap, and the newest cut of a path applies. A machine without power is unreachable too.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +14,9 @@ pub enum Cut {
     Stall,
     /// Nothing passes, and the connections die in silence, as behind a firewall that forgets them.
     Loss,
-    /// The same, but only for what this machine sends.
+    /// Like `Loss`, but only for the packets that this machine sends.
     LossFrom(IpAddr),
-    /// The same, but only for what this machine is sent.
+    /// Like `Loss`, but only for the packets that are sent to this machine.
     LossTo(IpAddr),
 }
 
@@ -25,7 +28,7 @@ struct Network {
     off: BTreeSet<IpAddr>,
     /// The cuts by their numbers. The newest of a path counts.
     cuts: BTreeMap<usize, (Vec<Pair>, Cut)>,
-    /// The paths as turmoil has them.
+    /// The fault of each path, as it was last applied to turmoil.
     applied: BTreeMap<Pair, Cut>,
     /// Number of times that each path has begun to lose segments.
     losses: BTreeMap<Pair, usize>,

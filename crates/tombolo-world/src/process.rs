@@ -1,4 +1,8 @@
-//! One process: the platform that a node runs on.
+//! A simulated process, which implements the platform that a node runs on.
+//!
+//! It gives the node its clocks, tasks, threads, sockets and disk. Each task is wrapped, so that it
+//! runs only while its process does. For example, after [`Process::freeze`] no task of the node is
+//! polled, but its sockets still accept connections and bytes, as after `SIGSTOP`.
 
 use crate::chance;
 use crate::machine::Machine;
@@ -42,7 +46,8 @@ pub struct Process {
     /// Number of times that it was frozen or thawed.
     freezes: AtomicUsize,
     tasks: AtomicUsize,
-    /// Bytes of the records of this process; while it runs, those of all others instead.
+    /// Bytes of the records that this process has allocated. While the process's code is running,
+    /// the bytes of all other processes instead.
     records: AtomicUsize,
 }
 
@@ -112,7 +117,9 @@ impl Process {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Returns a value that is the same at two times only if the process has run all along.
+    /// Returns a token for the present period of uninterrupted running, or `None` if the process is
+    /// frozen or has ended. If two calls return the same `Some`, the process has run all the time
+    /// between them.
     pub fn stretch(&self) -> Option<usize> {
         (!self.has_ended() && self.frozen.lock().is_none()).then(|| self.freezes.load(Relaxed))
     }
@@ -126,8 +133,8 @@ impl Process {
         if RUNNING.replace(Some(self)).is_some() {
             return step();
         }
-        // One heap has the records of all processes. This turns the own part into the rest of it,
-        // and back again.
+        // All processes share one real heap, with one count of record bytes. This switches
+        // `records` between the share of this process and that of all others.
         let switch = || {
             let other_part = allocated_records().wrapping_sub(self.records.load(Relaxed));
             self.records.store(other_part, Relaxed);
@@ -213,7 +220,7 @@ impl Platform for Process {
     }
 }
 
-/// Takes the time in which the system gets round to a thread.
+/// Waits for a random short time, as a real thread does until it is scheduled.
 async fn dawdle() {
     match chance::within(0..10) {
         0..5 => {}

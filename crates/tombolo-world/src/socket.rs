@@ -1,5 +1,8 @@
-//! The sockets of turmoil, with what a kernel adds: buffers of a size in bytes, timeouts, a backlog
-//! that fills while the process is frozen, and a connect that hangs if the path is cut.
+//! TCP sockets that behave more like real ones than those of turmoil.
+//!
+//! Without this, no writer would block and no connection would time out as in production. The
+//! module adds what a kernel does: buffers with a size in bytes, timeouts, a backlog that fills
+//! while the process is frozen, and a connect that hangs if the path is cut.
 
 use crate::bandwidth::{self, Flow};
 use crate::chance;
@@ -21,10 +24,11 @@ use tombolo_platform::Boxed;
 use tombolo_platform::net::{Keepalive, Listener, Port, Socket, Stream};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Time after which a system gives up a connection that has no timeout of its own.
+/// Time after which the kernel closes an unresponsive connection that has no timeout of its own.
 const GIVES_UP: Duration = Duration::from_secs(900);
 
-/// The bytes of one direction that are written and not read yet.
+/// Flow control for one direction of a connection. It limits the bytes that are written and not
+/// read yet.
 struct Window {
     free: usize,
     writer: Option<Waker>,
@@ -43,7 +47,8 @@ impl Window {
 /// A sender and a receiver.
 type Direction = (SocketAddr, SocketAddr);
 
-/// The windows that only one of their ends has taken so far.
+/// The windows of new connections, which only one end has fetched so far. The other end finds its
+/// window here.
 static WINDOWS: Mutex<BTreeMap<Direction, Arc<Mutex<Window>>>> = Mutex::new(BTreeMap::new());
 
 /// Forgets the connections of an earlier run.
@@ -95,7 +100,7 @@ struct End {
     peer: SocketAddr,
     /// The bytes that turmoil has delivered. Only [`End::readable`] of them have arrived.
     received: VecDeque<u8>,
-    /// The end of the input, behind `received`.
+    /// Set once the input has ended, by a close or an error. The reader gets it after `received`.
     input_end: Option<Result<(), io::ErrorKind>>,
     reader: Option<Waker>,
     incoming: Arc<Mutex<Window>>,
@@ -103,7 +108,8 @@ struct End {
     timeout: Option<Duration>,
     /// The time since which the peer has acknowledged nothing.
     silent_since: Option<Instant>,
-    /// The losses of the path before this connection. Turmoil never sends a segment again.
+    /// The path's count of losses when this connection was opened. Turmoil never retransmits, so a
+    /// higher count means that the connection is dead.
     losses: usize,
     is_reset: bool,
 }
@@ -150,7 +156,8 @@ impl End {
         self.input_end.get_or_insert(end);
     }
 
-    /// Takes in all that has arrived. Resolves if there is input, or its end.
+    /// Moves all bytes that turmoil has delivered into `received`. Ready if there is input to read,
+    /// or if the input has ended.
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.input_end.is_none() {
             let mut bytes = [std::mem::MaybeUninit::uninit(); 4096];
@@ -342,7 +349,8 @@ pub(crate) async fn connect(process: &'static Process, address: SocketAddr) -> i
         let is_cut = || network::between(process.machine.ip, address.ip()).is_some();
         if !is_cut() {
             match TcpStream::connect(address).await {
-                // Turmoil reports a request that was lost as refused.
+                // Turmoil reports a connection request over a cut path as refused. A real one would
+                // hang, so retry.
                 Err(_) if is_cut() => {}
                 connected => return open(process, connected?),
             }
@@ -354,7 +362,8 @@ pub(crate) async fn connect(process: &'static Process, address: SocketAddr) -> i
 struct Backlog {
     address: SocketAddr,
     accepted: Mutex<mpsc::UnboundedReceiver<(Stream, SocketAddr)>>,
-    /// The loop that has the port. It is here, so that a drop frees the port at once.
+    /// The accept loop, which owns the port. It is stored here, so that dropping the listener frees
+    /// the port at once.
     _accepting: Arc<Mutex<Boxed<()>>>,
 }
 
@@ -373,7 +382,7 @@ pub(crate) fn listen(process: &'static Process, address: SocketAddr) -> io::Resu
             let _ = open(process, stream).map(|stream| backlog.send((stream, peer)));
         }
     })));
-    // This task is the kernel's, and so goes on while the process is frozen.
+    // This task belongs to the simulated kernel, and so keeps running while the process is frozen.
     let kept = Arc::downgrade(&accepting);
     tokio::spawn(std::future::poll_fn(move |context| {
         kept.upgrade().map_or(Poll::Ready(()), |it| it.lock().as_mut().poll(context))

@@ -1,4 +1,4 @@
-//! Tests on one simulated machine, whose waits take no real time.
+//! Runs a test on one simulated machine, so that its sleeps and timeouts take no real time.
 
 use crate::chance;
 use parking_lot::Mutex;
@@ -39,7 +39,8 @@ macro_rules! simulated {
 
 /// Runs a test as a task, and passes on its panic.
 pub fn run(test: crate::Local) {
-    // A process has one world, and `cargo test` runs several tests in one process.
+    // Run one test at a time: the world is global state, and `cargo test` runs several tests in one
+    // process.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock();
     chance::seed(0);

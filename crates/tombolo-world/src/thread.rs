@@ -1,4 +1,8 @@
-//! Threads that may block, as coroutines. One runs until it waits, and the seed decides the rest.
+//! Simulates blocking threads as coroutines.
+//!
+//! Real threads would make a run depend on the operating system's scheduler. A coroutine has its
+//! own stack, and runs as a task on the one real thread. It runs until it blocks in [`block_on`],
+//! and the seed decides what runs next.
 #![allow(unsafe_code)]
 
 use corosensei::stack::DefaultStack;
@@ -14,9 +18,9 @@ use tombolo_platform::{Output, Work};
 const STACK: usize = 4 << 20;
 
 thread_local! {
-    /// The way out of the coroutine that is running.
+    /// The handle by which the running coroutine suspends itself. `None` outside of a coroutine.
     static RUNNING: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
-    /// The waker of the task that runs it.
+    /// The waker of the task that runs the coroutine.
     static WAKER: RefCell<Waker> = RefCell::new(Waker::noop().clone());
 }
 
@@ -57,7 +61,7 @@ pub fn may_block() -> bool {
 
 /// Lets other work run until `future` is ready, or `limit` is over.
 pub fn block_on(future: Pin<&mut dyn Future<Output = ()>>, limit: Option<Duration>) {
-    // The budget of a task must not make a wait out of a future that is ready.
+    // Bypass Tokio's cooperative budget, which could make a ready future return `Pending`.
     let mut future = pin!(tokio::task::unconstrained(future));
     let mut timer = limit.map(|limit| Box::pin(tokio::time::sleep(limit)));
     loop {

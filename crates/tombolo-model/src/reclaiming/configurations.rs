@@ -1,4 +1,5 @@
-//! The configurations in which rule 18 must hold, and those that refute its wrong variants.
+//! The configurations in which rule "Expired collections" must hold, and those that refute its
+//! wrong variants.
 
 use super::{Excuse, Limits, Step, Variant};
 

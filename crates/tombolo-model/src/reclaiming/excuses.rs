@@ -1,40 +1,44 @@
-//! The cases in which rule 18 breaks a promise. Each excuses only the members that it concerns.
+//! The known exceptions to the promises of rule "Expired collections".
+//!
+//! Each exception is an [`Excuse`], which exempts only the elements that it concerns. A search with
+//! one excuse denied must find a violation, which proves that the excuse is needed.
 
 use std::ops::{Index, IndexMut};
 
 use super::Limits;
 use super::rule::Dots;
 
-/// A case in which rule 18 breaks a promise.
+/// A case in which rule "Expired collections" breaks a promise.
 ///
-/// Only the first loses a member, and a string is lost in the same way. In the others a member
+/// Only the first loses an element, and a string is lost in the same way. In the others an element
 /// outlives an expiry that did not reach it in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Excuse {
-    /// A key that is written anew after its expiry outranks an earlier renewal that its writer has
-    /// not seen (`docs/reference/data-types.md`). The members of the expired collection may be
+    /// A key that is created again after its expiry wins over an earlier TTL update that its writer
+    /// has not seen (`docs/reference/data-types.md`). The elements of the expired collection may be
     /// lost.
     WrittenAnew,
-    /// A node frees a lifetime without having heard of a member. That member may never expire. An
-    /// `EXPIRE` or `PERSIST` that sees it counts as a renewal of the old collection.
+    /// A node frees a TTL record without having heard of an element. That element may never expire.
+    /// An `EXPIRE` or `PERSIST` that sees it counts as a TTL update of the old collection.
     MemberMissed,
-    /// A lifetime goes while it hides an older sibling of a shown member. That sibling may show
-    /// once the newer one is deleted.
+    /// A TTL record is freed while it hides an older sibling of a visible element. That sibling may
+    /// become visible once the newer one is deleted.
     SiblingHidden,
-    /// A lifetime is reclaimed before it meets a lesser one, which counts then. An `EXPIRE` or
-    /// `PERSIST` that follows counts as a concurrent renewal.
+    /// A TTL record is reclaimed before it meets a concurrent one that it would have beaten. The
+    /// other record then applies. An `EXPIRE` or `PERSIST` that follows counts as a concurrent TTL
+    /// update.
     LoserOutlives,
-    /// A node refuses a lifetime that was reclaimed ahead, and so shows its expired members. An
-    /// `EXPIRE` or `PERSIST` there counts as a concurrent renewal too.
+    /// A node refuses a TTL record whose reclaim has arrived first, and so shows its expired
+    /// elements. An `EXPIRE` or `PERSIST` there counts as a concurrent TTL update too.
     LifetimeRefused,
 }
 
-/// The members for which each excuse applies.
+/// The elements for which each excuse applies.
 #[derive(Clone, Copy, Hash, Default)]
 pub struct Excused([Dots; Excuse::LifetimeRefused as usize + 1]);
 
 impl Excused {
-    /// Returns the members for which one of the `excuses` applies, and is allowed.
+    /// Returns the elements for which one of the `excuses` applies, and is allowed.
     pub fn any_of(&self, excuses: &[Excuse], limits: &Limits) -> Dots {
         let allowed = excuses.iter().filter(|excuse| limits.allows(**excuse));
         allowed.fold(0, |dots, excuse| dots | self[*excuse])

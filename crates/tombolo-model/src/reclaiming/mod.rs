@@ -1,10 +1,17 @@
-//! A separate model of rule 18, expired collections.
+//! A separate model of rule "Expired collections".
 //!
-//! Two or three nodes hold one collection, and share one clock. A sync is one step. Any node may
-//! free expired records at any time, as if it had no budget and had forgotten all other members.
-//! Only the delete of another node's emptied lifetime waits, for all nodes. Not modelled are:
-//! forgetting reclaimed dots, clock drift, interrupted syncs, the resolution of siblings, and the
-//! lifetime that a new member repeats during a split.
+//! Suppose that a set expires on node A, while node B has concurrently received `PERSIST`. A wants
+//! to free the elements, but a delete would also remove them on B. So A *reclaims* them: it frees
+//! them locally, and remembers their dots, so that a sync from B can restore them. A TTL record
+//! *covers* a reclaimed element if it keeps that element alive.
+//!
+//! Two or three nodes store one collection, and share one clock. A sync is one step. Any node may
+//! free expired records at any time, as if it had no garbage budget and had forgotten all other
+//! nodes. Only the delete of another node's TTL record of an emptied collection waits for all
+//! nodes.
+//!
+//! Not modelled are: forgetting reclaimed dots, clock drift, interrupted syncs, the resolution of
+//! siblings, and the TTL record that the writer of a new element repeats during a partition.
 //!
 //! The promises to the user are listed in [`Violation`], and their exceptions in [`Excuse`]. From
 //! every state, all pairs sync until nothing changes, in two orders. The result is a state of the
@@ -27,44 +34,47 @@ pub use promises::Violation;
 use state::State;
 pub use state::Step;
 
-/// A wrong variant of rule 18, which the search must refute.
+/// A wrong variant of rule "Expired collections", which the search must refute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variant {
     /// Expired records are freed by a plain delete.
     FreeingDeletes,
-    /// The lifetime of a persisted collection is deleted, although the collection has members.
+    /// The TTL record of a persisted collection is deleted, although the collection has elements.
     PersistedLifetimeDeleted,
-    /// A lifetime covers a member whatever its birth, even if the other node has seen it.
+    /// A TTL record covers an element regardless of the collection's creation time, even if the
+    /// other node has seen the record.
     AnyLifetimeCovers,
-    /// A lifetime covers although it is dead on the other node.
+    /// A TTL record covers elements although it is dead on the other node.
     DeadLifetimeCovers,
-    /// A lifetime covers after its deadline.
+    /// A TTL record covers elements after its deadline.
     ExpiredLifetimeCovers,
-    /// An expired lifetime is reclaimed although it has siblings.
+    /// An expired TTL record is reclaimed although it has siblings.
     SiblingLifetimesReclaimed,
-    /// A lifetime inherits its birth, even if its writer holds an older member.
+    /// A TTL record inherits its creation time, even if its writer holds an older element.
     BirthOnlyInherited,
     /// The reclaim of a dot that has not arrived is ignored.
     NothingReclaimedAhead,
-    /// Another node's lifetime of an emptied collection is deleted before the peers have confirmed.
+    /// Another node's TTL record of an emptied collection is deleted before the peers have
+    /// confirmed.
     ConfirmationNotAwaited,
-    /// Another node's lifetime of an emptied collection is deleted while a sync is offered.
+    /// Another node's TTL record of an emptied collection is deleted while a sync is offered.
     OfferNotAwaited,
     /// A node without reclaimed dots ignores the offer of a sync.
     OfferIgnored,
-    /// A lifetime also inherits the births of the siblings that have lost.
+    /// A TTL record also inherits the creation times of the siblings that have lost.
     BirthOfLoserInherited,
-    /// A node without reclaimed dots deletes another node's lifetime at once.
+    /// A node without reclaimed dots deletes another node's TTL record at once.
     OnlyReclaimersAwait,
-    /// A node does not ask again for members that it has refused.
+    /// A node does not request a second sync for the elements that it has refused.
     RefusalIsFinal,
-    /// A node does not ask the others for members that a sync has brought as reclaimed.
+    /// A node does not ask the others for elements that a sync has brought as reclaimed.
     AdoptionIsFinal,
-    /// A chunk kills the siblings that the answerer has only reclaimed.
+    /// A chunk removes the siblings permanently that the responder has only reclaimed.
     ChunkKillsReclaimed,
-    /// The winner among expired lifetimes is deleted with the losers.
+    /// The winner among expired TTL records is deleted with the losers.
     WinnerDeleted,
-    /// A node follows the reclaim of a lifetime, although it holds a lesser one.
+    /// A node applies the reclaim of a TTL record, although it stores a concurrent one that would
+    /// then win.
     WinnerGoesFirst,
 }
 
@@ -75,13 +85,14 @@ pub struct Limits {
     pub nodes: usize,
     /// Number of nodes that have clients.
     pub writers: usize,
-    /// Number of member names.
+    /// Number of element names.
     pub names: u8,
     /// Number of possible deadlines.
     pub ticks: u8,
     /// Number of client commands.
     pub commands: u8,
-    /// Number of ops that upkeep may write. `None` means syncs only, and upkeep without a limit.
+    /// Number of ops that garbage collection may write. `None` means syncs only, and garbage
+    /// collection without a limit.
     pub upkeep_ops: Option<u8>,
     /// The steps that lead to the first state.
     pub prelude: &'static [Step],

@@ -15,12 +15,12 @@ pub enum Violation {
     /// The return of a node changes what the others show. The node had no clients, and was up to
     /// date when it was cut off.
     IdleNodeChangesMembers,
-    /// A member is missing that the latest `EXPIRE` or `PERSIST` saw. That deadline has not passed,
-    /// and no client has deleted or overwritten the member.
+    /// An element is missing that the latest `EXPIRE` or `PERSIST` saw. That deadline has not
+    /// passed, and no client has deleted or overwritten the element.
     RenewedMemberLost,
-    /// A member shows that a client has deleted.
+    /// An element is visible although a client has deleted it.
     DeletedMemberShows,
-    /// A member shows that has expired, and that nobody renewed concurrently.
+    /// An element is visible although it has expired, and nobody has extended its TTL concurrently.
     ExpiredMemberShows,
 }
 
@@ -29,17 +29,17 @@ const MAY_LOSE: &[Excuse] = &[Excuse::WrittenAnew];
 /// The excuses for [`Violation::ExpiredMemberShows`], beside those that are part of a [`Witness`].
 const MAY_SHOW: &[Excuse] = &[Excuse::SiblingHidden];
 
-/// The facts about a lifetime that only the promises use.
+/// The facts about a TTL record that only the promises use.
 #[derive(Clone, Copy, Hash)]
 pub struct Witness {
     pub dot: usize,
-    /// The lifetimes that the writer had seen.
+    /// The TTL records that the writer had seen.
     seen: Dots,
-    /// The members that the writer showed. There are none if the lifetime begins a new key.
+    /// The elements that the writer showed. There are none if the TTL record begins a new key.
     pub shown: Dots,
-    /// The members that the lifetime has hidden on any node.
+    /// The elements that the TTL record has hidden on any node.
     hid: Dots,
-    /// The members that a node had not heard of when it freed this lifetime or a successor.
+    /// The elements that a node had not heard of when it freed this TTL record or a successor.
     missed: Dots,
 }
 
@@ -49,7 +49,7 @@ impl Witness {
     }
 }
 
-/// Returns all pairs of asker and answerer, in two orders.
+/// Returns all pairs of requester and responder, in two orders.
 pub fn orders(nodes: usize) -> [Vec<(usize, usize)>; 2] {
     let all = (0..nodes).flat_map(|asker| (0..nodes).map(move |answerer| (asker, answerer)));
     let pairs = all.filter(|(asker, answerer)| asker != answerer);
@@ -113,7 +113,7 @@ impl State {
         checks.into_iter().find(|check| check.0).map_or(Ok(()), |check| Err(check.1))
     }
 
-    /// Returns the members that the other nodes show, if they have settled and `away` is idle.
+    /// Returns the elements that the other nodes show, if they have settled and `away` is idle.
     fn shown_without(&self, away: usize, limits: &Limits, world: &World<'_>) -> Option<Dots> {
         let one = (away + 1) % limits.nodes;
         let other = (away + limits.nodes - 1) % limits.nodes;
@@ -127,14 +127,14 @@ impl State {
         self.witnesses.iter().rfind(|witness| witness.shown != 0)
     }
 
-    /// Returns the members that the latest renewal keeps alive.
+    /// Returns the elements that the latest TTL update keeps alive.
     fn renewed(&self, world: &World<'_>) -> Dots {
         let running = self.latest().filter(|latest| world.lifetime(latest.dot).deadline > self.now);
         running.map_or(0, |latest| latest.shown & !self.deleted & !self.overwritten)
     }
 
-    /// Returns the members of the latest renewal that a later new key hides, whose writer had not
-    /// seen the renewal.
+    /// Returns the elements of the latest TTL update that a later new key hides, whose writer had
+    /// not seen the TTL update.
     fn outranked(&self, world: &World<'_>) -> Dots {
         let Some(renewal) = self.latest() else { return 0 };
         let is_anew = |new: &&Witness| {
@@ -144,8 +144,9 @@ impl State {
         world.before(floors.max().unwrap_or(0), renewal.shown)
     }
 
-    /// Returns the members that have expired without a concurrent renewal. A lesser lifetime is
-    /// no renewal once it has expired too, or was freed beside a greater one.
+    /// Returns the elements that have expired without a concurrent TTL update. A concurrent TTL
+    /// record that loses does not count as an update once it has expired too, or was freed beside
+    /// the winner.
     fn expired(&self, world: &World<'_>) -> Dots {
         let renews = |new: &Witness, old: &Witness| {
             let end = world.lifetime(old.dot).cutoff(self.now);

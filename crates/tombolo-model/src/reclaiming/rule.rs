@@ -1,4 +1,4 @@
-//! The replica of one node, and the decisions of rule 18.
+//! The replica of one node, and the decisions of rule "Expired collections".
 
 use super::{Limits, Variant};
 
@@ -21,7 +21,7 @@ pub fn select(dots: Dots, test: impl Fn(usize) -> bool) -> Dots {
     each(dots).filter(|dot| test(*dot)).fold(0, |set, dot| set | 1 << dot)
 }
 
-/// The expiry of a collection. The greatest of concurrent lifetimes counts.
+/// The TTL record of a collection. Of several concurrent records, the greatest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lifetime {
     pub version: u8,
@@ -106,12 +106,12 @@ impl<'a> World<'a> {
         lifetime
     }
 
-    /// Returns the dot of the lifetime that counts.
+    /// Returns the dot of the winning TTL record among the `live` dots.
     pub fn winner(&self, live: Dots) -> Option<usize> {
         each(live & self.lifetimes).max_by_key(|dot| self.lifetime(*dot))
     }
 
-    /// Returns the members among `dots` that were written before the cutoff.
+    /// Returns the elements among `dots` that were written before the cutoff.
     pub fn before(&self, cutoff: u8, dots: Dots) -> Dots {
         select(dots & self.members, |member| self.writes[member].stamp < cutoff)
     }
@@ -124,7 +124,7 @@ impl<'a> World<'a> {
         live & self.members & !self.hidden(live)
     }
 
-    /// Returns the entries that readers see: the newest sibling of each shown member.
+    /// Returns the entries that readers see: the newest sibling of each shown element.
     pub fn read(&self, live: Dots) -> Dots {
         let shown = self.shown(live);
         select(shown, |dot| self.beside(shown, 1 << dot) >> dot == 1)
@@ -135,12 +135,12 @@ impl<'a> World<'a> {
         select(dots, |dot| each(others).any(|other| self.is_same_record(dot, other)))
     }
 
-    /// Returns the hidden members that have a shown sibling.
+    /// Returns the hidden elements that have a shown sibling.
     pub fn buried(&self, live: Dots) -> Dots {
         self.beside(self.hidden(live), self.shown(live))
     }
 
-    /// Returns the entries of the members whose newest sibling is hidden.
+    /// Returns the entries of the elements whose newest sibling is hidden.
     pub fn remains(&self, live: Dots) -> Dots {
         self.hidden(live) & !self.buried(live)
     }
@@ -174,7 +174,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Applies a write at its origin, or takes it in as an op (rules 2 and 3).
+    /// Applies a write, either at its origin or as a received op.
     pub fn apply(&self, node: &mut Replica, dot: usize, is_origin: bool) {
         let write = self.writes[dot];
         node.seen |= 1 << dot;
@@ -191,7 +191,7 @@ impl<'a> World<'a> {
             Kind::Delete => node.kill(write.removes),
             Kind::Member { .. } | Kind::Lifetime(_) => {
                 node.kill(write.removes);
-                // A dot that was reclaimed ahead is refused. Only a sync restores it.
+                // A dot whose reclaim has arrived first is refused. Only a sync restores it.
                 node.put(1 << dot & !node.reclaimed);
             }
         }
@@ -204,15 +204,15 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Returns the asker after a sync (rule 4), and true if it must ask again. `request` is the
-    /// asker before the sync.
+    /// Returns the requester after a sync (rule "Syncs"), and true if it must ask again. `request`
+    /// is the requester before the sync.
     pub fn sync(&self, request: &Replica, answerer: &Replica) -> (Replica, bool) {
         let mut asker = *request;
         if request == answerer {
             return (asker, false);
         }
         let lacking = answerer.live & !request.seen & !request.reclaimed;
-        // A request does not tell the answerer which dots are dead.
+        // A request does not tell the responder which dots are dead.
         let asked = Replica { seen: request.seen, ..Replica::default() };
         let wanted = answerer.live & request.reclaimed;
         let kept = select(wanted, |dot| self.keeps(dot, answerer.live, &asked));

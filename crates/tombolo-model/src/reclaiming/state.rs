@@ -15,25 +15,25 @@ const TICK: u8 = 10;
 pub enum Step {
     /// The clock moves to the next possible deadline.
     Tick,
-    /// A client writes the member with this name.
+    /// A client writes the element with this name.
     Add(usize, u8),
     /// A client sets this deadline.
     Expire(usize, u8),
     /// A client clears the deadline.
     Persist(usize),
-    /// A client deletes the shown members.
+    /// A client deletes the shown elements.
     Del(usize),
-    /// Upkeep reclaims the hidden members.
+    /// Garbage collection reclaims the hidden elements.
     ReclaimMembers(usize),
-    /// Upkeep reclaims an expired lifetime that hides nothing.
+    /// Garbage collection reclaims an expired TTL record that hides nothing.
     ReclaimLifetime(usize),
-    /// Upkeep deletes the lifetimes that have lost against an expired one.
+    /// Garbage collection deletes the TTL records that have lost against an expired one.
     DeleteLosers(usize),
-    /// Upkeep deletes the lifetime of an emptied collection.
+    /// Garbage collection deletes the TTL record of an emptied collection.
     DeleteLifetime(usize),
     /// The node asks the second node for a sync.
     Sync(usize, usize),
-    /// The node takes in the next op or transaction of the second node.
+    /// The node applies the next op or transaction of the second node.
     Op(usize, usize),
 }
 
@@ -46,19 +46,20 @@ pub struct State {
     upkeep_ops: u8,
     /// Number of nodes that clients have used. Nodes are alike, so clients take them in order.
     used: usize,
-    /// For each node, its `seen` when it last gained a lifetime. The others must confirm these
-    /// writes before the node deletes another node's lifetime.
+    /// For each node, its `seen` when it last gained a TTL record. The others must confirm these
+    /// writes before the node deletes another node's TTL record.
     awaited: [Dots; 3],
     /// For each node, the peers that it is due to ask for a sync.
     offers: [[bool; 3]; 3],
-    /// For each node, the lifetimes that it has refused because they were reclaimed ahead.
+    /// For each node, the TTL records that it has refused because their reclaim had arrived first.
     refused: [Dots; 3],
-    /// The lifetimes that upkeep has freed together with a greater one.
+    /// The TTL records that garbage collection has freed together with a greater one.
     pub beaten: Dots,
     pub excused: Excused,
-    /// One witness for each lifetime, in the order of their writing.
+    /// One witness for each TTL record, in the order of their writing.
     pub witnesses: Rc<Vec<Witness>>,
-    /// True for a node that was equal to all others, and has done nothing but upkeep since.
+    /// True for a node that was equal to all others, and has done nothing but garbage collection
+    /// since.
     pub idle: [bool; 3],
     pub deleted: Dots,
     pub overwritten: Dots,
@@ -98,7 +99,7 @@ impl State {
         steps
     }
 
-    /// Returns the upkeep that the node may do.
+    /// Returns the step of garbage collection that the node may take, if any.
     fn due(&self, node: usize, world: &World<'_>, limits: &Limits) -> Option<Step> {
         let live = self.nodes[node].live;
         let dot = world.winner(live)?;
@@ -118,7 +119,8 @@ impl State {
         (is_spare && !waits).then_some(Step::DeleteLifetime(node))
     }
 
-    /// Returns true if the node's lifetime may be a renewal whose members are about to be restored.
+    /// Returns true if the node's TTL record may be a TTL update whose elements are about to be
+    /// restored.
     fn may_await_members(&self, node: usize, world: &World<'_>, limits: &Limits) -> bool {
         let Replica { live, reclaimed, .. } = self.nodes[node];
         let is_own = each(live & world.lifetimes).all(|dot| self.writes[dot].origin == node);
@@ -165,10 +167,10 @@ impl State {
                 self.offer(node, limits);
                 self.ask_all(node, limits);
             }
-            // The offer of an origin that has restored the dots since travels behind its op.
+            // If the origin has restored the dots since, its offer of a sync arrives after this op.
             let restored = removes & self.nodes[origin].live & self.nodes[node].reclaimed;
             self.offers[node][origin] |= restored != 0;
-            // The lifetime of a new key and its first member are one transaction.
+            // The TTL record of a new key and its first element are one transaction.
             if !self.witnesses.iter().any(|new| new.dot == dot && new.shown == 0) {
                 break;
             }
@@ -221,7 +223,8 @@ impl State {
                 world.buried(before) & world.shown(before & live);
         }
         for gained in self.witnesses.iter().filter(|it| live & !before & 1 << it.dot != 0) {
-            // The report of its writer counts only once this node has all that it names (rule 6).
+            // The report of the record's writer counts only once this node has all writes that the
+            // report names (rule "Stability").
             self.awaited[node] |= seen | gained.shown;
         }
         if live & world.lifetimes == 0 {
@@ -297,13 +300,14 @@ impl State {
             self.upkeep_ops += 1;
             return;
         }
-        // Only an op needs a dot. Without dots, any amount of upkeep has finitely many states.
+        // Only an op needs a dot. Without dots, any amount of garbage collection has finitely many
+        // states.
         Rc::make_mut(&mut self.writes).pop();
         self.nodes[node].seen &= !(1 << self.writes.len());
     }
 }
 
-/// Returns the lifetime that a node with the entries `live` writes.
+/// Returns the TTL record that a node with the entries `live` writes.
 fn next_lifetime(world: &World<'_>, live: Dots, deadline: u8) -> Lifetime {
     let now = world.now;
     let oldest = each(live & world.members).map(|member| world.writes[member].stamp).min();
