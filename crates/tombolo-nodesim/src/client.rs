@@ -1,5 +1,11 @@
-//! A client of the Redis protocol and of HTTP. It checks that every request ends, and that
-//! none is slow while the director knows that all it needs is healthy.
+//! The simulator's client for the Redis protocol and for HTTP.
+//!
+//! Every request goes through this client, so it checks two promises for all of them. A running
+//! node must reply within `REPLY_TIMEOUT`. And it must reply within `MAX_WAIT` if no fault concerns
+//! the nodes that the command needs.
+//!
+//! The client sorts errors into two kinds. After `-TRYAGAIN`, for example, the command must have no
+//! effect. After a lost connection, it may or may not have one.
 
 use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
 use crate::report::{Promise, Situation};
@@ -15,7 +21,7 @@ use tombolo_world::disk::Health;
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
-/// Time within which a node must answer: several times its `ack-timeout` of 5 s.
+/// Time within which a node must reply: several times its `ack-timeout` of 5 s.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest time that a client may wait for something that its command does not need.
@@ -29,15 +35,15 @@ const CLUSTER_COMMANDS: [&str; 5] = ["TOMBOLO", "CONFIG", "ACL", "FUNCTION", "SE
 
 const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
 
-/// Beginnings of the errors that promise that nothing was done.
+/// Prefixes of the errors which promise that the command has no effect.
 const REFUSALS: [&str; 4] = ["TRYAGAIN", "LOADING", "OOM", "EXECABORT"];
 
-/// The end of a request that has no result.
+/// The failure of a request, by what it says about the request's effect.
 #[derive(Clone, Debug)]
 pub enum RequestError {
-    /// Nothing was done, and nothing will be.
+    /// The request had no effect, and never will have one.
     Refused(String),
-    /// The request was executed once, or will be, or never.
+    /// The request may have been executed, or may be executed later, but at most once.
     Uncertain(String),
 }
 
@@ -54,12 +60,12 @@ pub struct Client {
     cluster: &'static Cluster,
     pub node: &'static Node,
     pub process: &'static Process,
-    /// `None` after an error.
+    /// The connection. `None` after an error.
     stream: Option<Stream>,
     input: Vec<u8>,
     /// The number or name of the selected database. Empty before the first `SELECT`.
     database: String,
-    /// Time after which the client gives up, and closes the connection.
+    /// Time after which the client stops waiting for a reply, and closes the connection.
     pub reply_timeout: Duration,
 }
 
@@ -87,7 +93,7 @@ impl Client {
         Client::open(cluster, node, RESP).await
     }
 
-    /// Opens another connection, to any member.
+    /// Opens another connection, to a random node.
     pub async fn to_any_node(&self) -> Outcome<Client> {
         self.to(self.cluster.any_node()).await
     }
@@ -107,12 +113,14 @@ impl Client {
         self.stream.is_some()
     }
 
-    /// Returns the process as the holder of what it has just shown.
+    /// Returns the node's process and the present time, as evidence that this process has the write
+    /// that it has just acknowledged or shown.
     pub fn holder(&self) -> Holder {
         Holder { process: self.process, time: now() }
     }
 
-    /// Waits for a message that is no reply, for `limit` at most.
+    /// Waits up to `limit` for a pushed message, such as that of a subscription. Returns `None` on
+    /// a timeout.
     pub async fn pushed(&mut self, limit: Duration) -> Outcome<Option<Reply>> {
         let closed = || RequestError::Uncertain("the connection is closed".to_owned());
         let mut stream = self.stream.clone().ok_or_else(closed)?;
@@ -128,12 +136,12 @@ impl Client {
         }
     }
 
-    /// Sends one command, whose words are separated by spaces.
+    /// Sends one command, whose arguments are separated by spaces, and returns its reply.
     pub async fn ask(&mut self, line: &str) -> Outcome {
         self.last_of(Batch::of(line.split(' '))).await
     }
 
-    /// Sends commands that take effect by the last one, and returns its result.
+    /// Sends a pipeline, and returns the result of its last command, such as `EXEC`.
     pub async fn last_of(&mut self, batch: Batch) -> Outcome {
         self.each_of(batch).await.pop().expect("a batch has a command")
     }
@@ -168,11 +176,13 @@ impl Client {
         let needs_followers =
             self.database != ORDERED_DATABASE || CLUSTER_COMMANDS.into_iter().any(has);
         let since = self.cluster.unaffected_since(self.node, needs_followers);
-        // One value of ballast can need seconds, because the smallest socket buffers do not grow.
+        // Runs with ballast are exempt. One large value can occupy a link for seconds, because the
+        // smallest simulated socket buffers do not grow.
         since.is_some_and(|since| since <= began) && !has("BLPOP") && !self.cluster.plan.has_ballast
     }
 
-    /// Returns [`Process::stretch`], or `None` while a hanging disk may hold up the start.
+    /// Returns [`Process::stretch`], which stays equal while the process runs without a pause.
+    /// Returns `None` while a hanging disk may delay the node's start.
     fn stretch(&self) -> Option<usize> {
         // A node opens its ports first, and serves only after it has flushed its log.
         let has_served = self.node.answered.get().is_some_and(|it| std::ptr::eq(it, self.process));
@@ -180,7 +190,8 @@ impl Client {
         self.process.stretch().filter(|_| has_served || !hangs)
     }
 
-    /// Ends the run for a request without a reply, unless its process has not run all the time.
+    /// Fails the run because a request got no reply, unless the process was frozen or has ended
+    /// meanwhile.
     fn note_silence(&self, stretch: Option<usize>, request: &str) {
         if stretch.is_some() && stretch == self.stretch() {
             fail(Promise::BoundedTime, format!("no reply to {request}"));
@@ -227,7 +238,7 @@ impl<F: Fn() -> String> std::fmt::Display for Lazy<F> {
     }
 }
 
-/// Returns the words of commands.
+/// Returns encoded commands as readable text, with long arguments shortened.
 fn show(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
@@ -263,7 +274,8 @@ pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'
     cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
 }
 
-/// Sends a request of HTTP. Returns the body of the answer, if its status is 200.
+/// Sends an HTTP request. Returns the body of the response if its status is 200, and an error
+/// otherwise.
 pub async fn http(
     cluster: &'static Cluster,
     node: &'static Node,

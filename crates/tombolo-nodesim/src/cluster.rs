@@ -1,4 +1,9 @@
-//! The nodes of a run, as their operator knows them.
+//! The nodes of a run, as their operator knows them, and the supervisor that restarts them.
+//!
+//! The [`Cluster`] also tells the clients which promises apply at the moment. Most hold only while
+//! the cluster is *healthy*: no fault is active, and all nodes have recovered from earlier ones.
+//! For example, an ordered table behaves like a single Redis only then. The director calls
+//! `end_healthy` before each fault, and `begin_healthy` once the cluster has recovered.
 
 use crate::plan::Plan;
 use crate::story::{at, tell};
@@ -30,13 +35,13 @@ const RESTART: Duration = Duration::from_secs(1);
 
 pub struct Cluster {
     pub plan: Plan,
-    /// The process of all clients.
+    /// The simulated process in which all clients run. It never fails.
     pub outside: &'static Process,
-    /// Every node that there ever was.
+    /// All nodes, including those that were removed.
     nodes: RefCell<Vec<&'static Node>>,
     pub databases: RefCell<Vec<&'static Database>>,
-    /// While the cluster is whole: the time from which on writers wait for all nodes, and the
-    /// ordered database as one Redis.
+    /// Set while the cluster is healthy: the time from which writers wait for all nodes, and fresh
+    /// keys of the ordered database, which must behave as in a single Redis.
     healthy: Cell<Option<(Duration, &'static Database)>>,
     /// While one follower is the only node with a fault: the time since which the other nodes are
     /// healthy, and that follower. It lasts through the follower's return.
@@ -48,7 +53,8 @@ pub struct Cluster {
     rush_begins: Notify,
     /// Notified just before a fault ends.
     pub repairing: Notify,
-    /// Held while a value of ballast is written. A scene takes it to keep the links free.
+    /// Locked while a *ballast* value is written, which is a large value that makes the Raft log
+    /// grow. A scene takes the lock to keep the links free.
     pub ballast: tokio::sync::Mutex<()>,
     /// True once a client has tried to change a user.
     pub has_users: Cell<bool>,
@@ -60,7 +66,7 @@ pub struct Node {
     pub machine: &'static Machine,
     pub has_disk: bool,
     pub zone: Option<&'static str>,
-    /// False once the node was removed for good.
+    /// False once the node was removed permanently.
     pub is_member: Cell<bool>,
     /// Number of faults that keep the supervisor from starting the node.
     pub held_down: Cell<usize>,
@@ -70,11 +76,13 @@ pub struct Node {
     pub answered: Cell<Option<&'static Process>>,
     /// The latest time at which a disk that failed at random was repaired.
     pub repaired: Cell<Option<Duration>>,
-    /// The disk must have all that these processes had shown by then.
+    /// The writes that are certainly on the node's disk: all that each of these processes had by
+    /// the given time.
     pub saved: &'static Mutex<Vec<Holder>>,
 }
 
-/// A process that has shown a write, and the time of that.
+/// Evidence of a write: a process that has acknowledged or shown it, and the time of that. The
+/// write must survive as long as [`Cluster::keeps`] is true for its holder.
 #[derive(Clone, Copy)]
 pub struct Holder {
     pub process: &'static Process,
@@ -130,12 +138,13 @@ impl Cluster {
         chance::pick(self.members()).expect("a cluster has a member")
     }
 
-    /// Returns the time from which on writers wait for all nodes, if the cluster is whole.
+    /// Returns the time from which on writers wait for all nodes, if the cluster is healthy.
     pub fn healthy_since(&self) -> Option<Duration> {
         self.healthy.get().map(|(since, _)| since)
     }
 
-    /// Begins the promises of a whole cluster, unless they hold. See [`Cluster::healthy_since`].
+    /// Marks the cluster as healthy, unless it is already. Writers wait for all nodes from `since`
+    /// on. See [`Cluster::healthy_since`].
     pub fn begin_healthy(&self, since: Duration) {
         if self.healthy.get().is_none() {
             tell("the cluster is whole");
@@ -146,7 +155,8 @@ impl Cluster {
         }
     }
 
-    /// Ends the promises of a whole cluster, before a fault or a change of the members.
+    /// Ends the promises of a healthy cluster. Call this before a fault or a change of the
+    /// membership.
     pub fn end_healthy(&self) {
         self.healthy.take().inspect(|(_, ordered)| ordered.has_ended.set(true));
         self.lost_follower.set(None);
@@ -160,15 +170,16 @@ impl Cluster {
         self.lost_follower.set(healthy_since.map(|since| (since, node)));
     }
 
-    /// Returns the time since which no fault concerns the requests to `node`, if there is one.
-    /// `needs_followers` is false for a request that needs only `node` and the ordered leader.
+    /// Returns the time since which no fault has affected the requests to `node`, or `None` if one
+    /// does. `needs_followers` is false for a request that needs only `node` and the ordered
+    /// leader.
     pub fn unaffected_since(&self, node: &Node, needs_followers: bool) -> Option<Duration> {
         let lost = self.lost_follower.get();
         let unneeded = lost.filter(|(_, lost)| !needs_followers && lost.name() != node.name());
         self.healthy_since().or(unneeded.map(|(since, _)| since))
     }
 
-    /// Returns the databases whose promises hold.
+    /// Returns the databases whose promises still apply.
     pub fn live_databases(&self) -> Vec<&'static Database> {
         self.databases.borrow().iter().filter(|it| !it.has_ended.get()).copied().collect()
     }
@@ -191,8 +202,9 @@ impl Cluster {
         node
     }
 
-    /// Returns true if the strict tables must follow no jump of a clock. A process that starts
-    /// after one cannot know of it, and two nodes cannot tell whose clock has jumped.
+    /// Returns true if the time of the strict tables must be unaffected by clock jumps. That is not
+    /// promised after a restart, because a new process cannot know of an earlier jump. Nor is it
+    /// with two nodes, which cannot tell whose clock has jumped.
     pub fn keeps_strict_time(&self) -> bool {
         let nodes = self.nodes.borrow();
         nodes.len() != 2 && nodes.iter().all(|it| it.started.get() < 2 * RESTART)
@@ -204,13 +216,15 @@ impl Cluster {
         self.rush_begins.notify_waiters();
     }
 
-    /// Lets a client pause, except in a rush.
+    /// Sleeps for `span` between two requests of a client. During a [`Cluster::rush`], it sleeps
+    /// only for a millisecond.
     pub async fn pause(&self, span: Duration) {
         let span = if now() < self.rush_ends.get() { Duration::from_millis(1) } else { span };
         let _ = timeout(span, self.rush_begins.notified()).await;
     }
 
-    /// Returns true if a write must still be there: its holder runs, or has saved it on a member.
+    /// Returns true if a write must still exist: its holder has not ended, or has saved the write
+    /// on the disk of a node that is still in the cluster.
     pub fn keeps(&self, Holder { process, time }: &Holder) -> bool {
         let covers = |it: &Holder| std::ptr::eq(it.process, *process) && it.time >= *time;
         !process.has_ended() || self.members().iter().any(|it| it.saved.lock().iter().any(covers))
@@ -224,7 +238,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node, unless it runs or is held down.
+    /// Starts a node, unless it is running or a fault keeps it down.
     pub fn start(&self, node: &'static Node) {
         if node.machine.process().is_some() || node.held_down.get() > 0 {
             return;
@@ -291,7 +305,7 @@ impl Cluster {
     }
 }
 
-/// Tells what is done to some nodes.
+/// Adds a line about some nodes to the story.
 pub fn tell_of(nodes: &[&Node], what: &str) {
     tell(format_args!("{}: {what}", names(nodes)));
 }

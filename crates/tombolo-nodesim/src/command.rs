@@ -1,4 +1,7 @@
-//! The command line: plays many seeds on all cores, or one seed with all that happens in it.
+//! The command line: plays many seeds on all cores, or one seed with its complete log.
+//!
+//! Each seed gets a child process, because the simulated world uses global state, and a failure
+//! ends the process. The child prints its report as JSON on its last line.
 
 use crate::plan::{RunKind, Scene};
 use crate::report::{Action, Failure, Promise, Report, Situation};
@@ -14,7 +17,7 @@ use std::thread;
 use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 
-/// Number of seeds from which on every action and every rare event must have happened.
+/// Number of seeds from which a run must have covered every action and every situation.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 500;
 
 /// Real time for which the simulated time may stand still.
@@ -23,7 +26,7 @@ const STUCK: Duration = Duration::from_secs(60);
 /// Stack of the one thread, on which all nodes run.
 const STACK: usize = 64 << 20;
 
-/// Runs whole nodes under a seed.
+/// Runs entire nodes in a deterministic simulation.
 #[derive(Parser)]
 #[command(name = "cargo xtask simulate --nodes")]
 struct Arguments {
@@ -89,10 +92,10 @@ pub fn run() -> ExitCode {
 fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
     let kind = arguments.scene.map_or(RunKind::of_seed(seed), RunKind::Scene);
     let is_control = arguments.control;
-    // A new thread has drawn no keys for its hash maps yet.
+    // Use a new thread, which has not drawn the random keys for its hash maps yet.
     let run = move || {
         tombolo_world::chance::seed(seed);
-        // This seeds the hash maps, Tokio and the handshakes.
+        // Seed the randomness of the hash maps, of Tokio and of the handshakes.
         mad_turmoil::rand::set_rng(tombolo_world::chance::fork());
         story::begin(log);
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
@@ -149,7 +152,7 @@ fn show(arguments: &Arguments, seed: u64, failure: &Failure) {
     println!("replay: cargo xtask simulate --nodes {}", flags.join(" "));
 }
 
-/// The sums of many seeds.
+/// The totals of many seeds.
 #[derive(Default)]
 struct Totals {
     seeds: u64,
@@ -158,7 +161,8 @@ struct Totals {
 }
 
 fn sweep(arguments: &Arguments) -> bool {
-    // Only new seeds find new faults. 48 bits are enough for runs that never overlap.
+    // Start at a random seed, because only new seeds find new bugs. With 48 bits, two runs
+    // practically never overlap.
     let first = arguments.first.unwrap_or_else(|| rand::random::<u64>() >> 16);
     let Arguments { seeds, every, .. } = *arguments;
     println!("playing --nodes --first {first} --seeds {seeds} --every {every}");

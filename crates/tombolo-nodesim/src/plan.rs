@@ -1,12 +1,16 @@
-//! The choices that hold for a whole run.
+//! The parameters of a run: its kind, its size, the nodes' flags, and the faults that may occur.
+//!
+//! Each run enables only a few kinds of fault (*swarm testing*). For example, one run has only
+//! power cuts and full disks, and so combines these two far more often than a run with all faults
+//! would.
 
 use crate::report::Action;
 use clap::ValueEnum;
 use std::time::Duration;
 use tombolo_world::chance::{self, one_of, percent};
 
-/// The faults of the runs that are about tables. Those go wrong only if several changes of one
-/// table meet a fault, which an even choice would seldom bring about.
+/// The faults of the runs that concentrate on changes of tables. Such changes go wrong only if
+/// several of them meet a fault on one table, which a uniform choice would seldom cause.
 const BESIDE_TABLES: [Action; 9] = [
     Action::Isolate,
     Action::Isolate,
@@ -41,7 +45,7 @@ pub enum Scene {
     LeaderChanges,
 }
 
-/// The course that a run takes.
+/// The kind of a run, which decides the module that directs it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RunKind {
     /// Random faults, several at a time.
@@ -72,8 +76,8 @@ pub struct Plan {
     pub disks: u8,
     /// True if the nodes have `--expect`.
     pub expects: bool,
-    /// True if the nodes are Sentinels. Those of a minority send their clients away, which hides
-    /// what these would have been told.
+    /// True if the nodes are Sentinels. A Sentinel node in a minority disconnects its clients,
+    /// which hides the replies that they would have got.
     pub has_sentinels: bool,
     /// True if the nodes have `--failover-scope site`.
     pub has_site_scope: bool,
@@ -85,11 +89,11 @@ pub struct Plan {
     pub clients: usize,
     /// True if the clients prefer the databases that merge, and else the strict ones.
     pub prefers_merging: bool,
-    /// The zones in which the nodes stand, by turns.
+    /// The three zones, which the nodes take in turn.
     pub zones: Option<[&'static str; 3]>,
-    /// The time after which a member that is down is forgotten.
+    /// The time after which a node that is down is forgotten.
     pub forget_after: Duration,
-    /// Length of a step. No packet is faster.
+    /// Length of a simulation step. No packet is faster.
     pub tick: Duration,
     /// Longest time that a packet takes.
     pub delay: Duration,
@@ -97,7 +101,8 @@ pub struct Plan {
     pub flush: Duration,
     /// The time for which faults go on.
     pub lasts: Duration,
-    /// Only a few kinds, so that rare ones get whole runs.
+    /// The kinds of action in this run. They are few, so that even a rare kind occurs often in some
+    /// runs.
     pub actions: Vec<Action>,
 }
 
@@ -191,7 +196,8 @@ impl Plan {
             lasts: Duration::from_secs(one_of([30, 60, 60, 150])),
             actions: actions.into_iter().copied().collect(),
         };
-        // The other scenes have no promises about a member that is forgotten, and runs.
+        // Only this scene gets a short `forget_after`. The others promise nothing about a node that
+        // is forgotten while it runs.
         if nodes > 1 && !is_about_tables && percent(12) {
             plan.actions = vec![Action::IdleAbsence];
             plan.forget_after = Duration::from_secs(one_of([20, 20, 3_600]));

@@ -1,4 +1,4 @@
-//! The promises that a run checks, the rare events that it counts, and its report.
+//! The promises that a run checks, the actions and situations that it counts, and its report.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -100,7 +100,7 @@ impl Promise {
 }
 
 listed! {
-    /// A thing that the director does to the cluster.
+    /// A fault that the director injects, or an administrative task that it carries out.
     Action {
         Isolate,
         Split,
@@ -141,7 +141,8 @@ listed! {
 }
 
 listed! {
-    /// An event that a long run must have seen.
+    /// A rare situation that a run of many seeds must reach at least once, or it has tested too
+    /// little.
     Situation {
         Uncertain,
         Refused,

@@ -1,4 +1,8 @@
-//! The story of a run, and its end.
+//! The *story* of a run: the log that explains a failure.
+//!
+//! It has each step of the director, such as "n1: power cut", and the last warnings of the nodes.
+//! [`fail`] adds it to the report and ends the process. With `--seed` the run is *loud*, and also
+//! prints every request and log line at once.
 
 use crate::report::{Action, Failure, Promise, Report, Situation};
 use parking_lot::Mutex;
@@ -16,10 +20,10 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 /// Number of the nodes' last warnings that the story of a failure has.
 const WARNINGS: usize = 12;
 
-/// Parts of the warnings that every start has.
+/// Fragments of the warnings that every node logs at its start. The story omits them.
 const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
-/// Parts of log lines that show rare events.
+/// Fragments of the nodes' log lines, each with the situation that it proves for coverage.
 const LOG_PATTERNS: [(&str, Situation); 11] = [
     ("the voters of the strict tables change", Situation::VotersChanged),
     ("installing the leader's snapshot", Situation::SnapshotInstalled),
@@ -70,12 +74,12 @@ fn line(is_director: bool, text: impl Display) {
     story.lines.push((is_director, line));
 }
 
-/// Tells a step of the director.
+/// Adds a step of the director to the story.
 pub fn tell(text: impl Display) {
     line(true, text);
 }
 
-/// Tells a detail, which only a loud run shows.
+/// Prints a detail if the run is loud. It does not become part of the story.
 pub fn mention(text: fmt::Arguments<'_>) {
     if STORY.lock().is_loud {
         println!("{:>10}      {text}", at(now()));

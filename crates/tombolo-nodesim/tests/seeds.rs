@@ -37,7 +37,7 @@ fn no_client_waits_for_a_peer_that_is_heard_only_through_published_messages() {
 }
 
 /// In this seed, the first script creates the table of scripts, and a node is frozen just after it
-/// has declared that table.
+/// has announced that table.
 #[test]
 fn a_new_table_does_not_wait_for_a_peer_that_froze_during_its_initial_sync() {
     digest(5_600_336);

@@ -1,5 +1,11 @@
-//! The long absence of a node, from a table that none of its clients writes to. Its return must
-//! change nothing. [`absence_leases`](super::absence_leases) adds a table with client leases.
+//! Takes a node away for a long time, from a table that none of its clients writes to. Its return
+//! must change nothing.
+//!
+//! For example, node n3 is cut off while a set has a TTL of 12 s. A client of n1 sends `PERSIST`.
+//! The set expires on n3, which frees it and may even forget the other nodes. After the heal, all
+//! nodes must show the set as n1 did.
+//!
+//! [`absence_leases`](super::absence_leases) adds a table with client leases.
 
 use super::faults::end;
 use super::{Director, seconds};
@@ -11,8 +17,8 @@ use tokio::time::sleep;
 use tombolo_cli::client::Reply;
 use tombolo_world::chance::{self, one_of, percent};
 
-/// For each type the command that writes it and the one that reads it. `?` stands for the key, and
-/// `#` for a word that no other write has.
+/// For each data type, the command that writes it and the command that reads it. `?` stands for the
+/// key, and `#` for a unique word.
 const TYPES: [(&str, &str); 8] = [
     ("SET ? #", "GET ?"),
     ("INCR ?", "GET ?"),
@@ -37,10 +43,10 @@ const FATES: [&[&str]; 9] = [
     &["DEL ?", "+", "EXPIRE ? 9000"],
 ];
 
-/// Seconds that a key lives unless it is renewed.
+/// The TTL of each key in seconds, unless a client extends it.
 const LIFE: u64 = 12;
 
-/// Number of members of a large set. The leftovers of two such sets exceed their budget.
+/// Number of members of a large set. The garbage of two such sets exceeds the garbage budget.
 const LARGE: usize = 3_000;
 
 struct Key {
@@ -92,7 +98,8 @@ impl Key {
 }
 
 impl Director {
-    /// Returns false if the cluster has no place for the absence now.
+    /// Plays the absence of a random node. Returns false if the cluster has only one node, or if a
+    /// request failed before the check.
     pub(super) async fn idle_absence(&mut self) -> bool {
         self.calm_down().await;
         let mut others = self.cluster.members();
@@ -111,7 +118,7 @@ impl Director {
     ) -> Outcome<()> {
         let table = format!("away{}", chance::any() >> 32);
         let keys: Vec<_> = (0..3 * TYPES.len()).map(Key::draw).chain([Key::with_field()]).collect();
-        // The idle node may be the writer of what it is about to let expire.
+        // The idle node may itself have written the keys that will expire on it.
         let mut leases = self.create_leases(one_of([idle, busy]), busy).await?;
         self.fill(one_of([idle, busy]), &table, &keys).await?;
         let mut client = self.client_of(busy, &table).await?;
@@ -137,7 +144,7 @@ impl Director {
             self.let_start_first(others).await;
         }
         self.repair_and_wait().await;
-        // The upkeep of the returned node has its turn.
+        // Give the garbage collection of the returned node time to run.
         sleep(seconds(5)).await;
         for node in self.cluster.members() {
             let mut client = self.client_of(node, &table).await?;
@@ -166,7 +173,8 @@ impl Director {
         for key in keys.iter().chain(keys) {
             key.send(&mut client, "+").await?;
         }
-        // A node learns of a new table a moment later, and its writers wait for it from then on.
+        // Wait, because the other nodes learn of a new table a moment later. Only then do writers
+        // wait for their acknowledgements.
         sleep(seconds(2)).await;
         for key in keys {
             let expiry = match key.name.as_str() {
@@ -178,7 +186,8 @@ impl Director {
         Ok(())
     }
 
-    /// Stops the `others` in order, and ends the absence, so that the idle node is alone.
+    /// Shuts the `others` down cleanly, and then ends the absence, so that the idle node runs alone
+    /// for a while.
     async fn let_start_first(&mut self, others: Vec<&'static Node>) {
         self.cluster.end_healthy();
         let down = end(Action::Stop, others).await;

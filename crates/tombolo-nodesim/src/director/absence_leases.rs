@@ -63,7 +63,8 @@ impl Director {
         let mut client = Client::connect(self.cluster, writer).await?;
         client.ask(&format!("TOMBOLO CREATE {name} OWNER_DOWN hide {settings}")).await?;
         client.select(&name).await?;
-        // A node learns of a new table a moment later, and its writers wait for it from then on.
+        // Wait, because the other nodes learn of a new table a moment later. Only then do writers
+        // wait for their acknowledgements.
         sleep(seconds(2)).await;
         let granted = now();
         let renewed = grant_and_write(&mut client, TERM, write, "renewed").await?;

@@ -1,9 +1,11 @@
-//! The oracles of failure detection, as `docs/internals/liveness.md` promises it.
+//! Checks failure detection, as `docs/internals/protocols/membership.md` promises it.
 //!
 //! [`Director::detect_one_fault`] injects a single fault into a healthy cluster, and checks on
-//! every node which states and events follow, and how soon. [`Director::check_reported_members`]
-//! covers any mix of faults: once they have lasted, a node reports as up exactly those members that
-//! a path of links leads to.
+//! every node which states and events follow, and how soon. For example, all nodes must report a
+//! killed node as down within 1.5 s.
+//!
+//! [`Director::check_reported_members`] covers any mix of faults: once they have lasted for a
+//! while, a node reports as up exactly those nodes that a path of links leads to.
 
 use super::faults::{Fault, split};
 use super::{Director, seconds};
@@ -26,10 +28,10 @@ const SILENT_WITHIN: Duration = Duration::from_secs(5);
 /// Time within which the states follow a repair, a restart, or a link that came up late.
 const SETTLED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Interval at which a node is asked for the states of the members.
+/// Interval at which a node's status is polled.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A state of a member that a node reports wrongly.
+/// A wrong state that one node reports for another.
 struct WrongState {
     text: String,
     /// False if the node reaches no other node, so that no news of a restart can be on its way.
@@ -38,7 +40,7 @@ struct WrongState {
 
 impl Director {
     /// Injects one fault into a healthy cluster, and then repairs it. Returns false if the cluster
-    /// has no place for the scene now.
+    /// has only one node, or if a request failed before the check.
     pub(super) async fn detect_one_fault(&mut self) -> bool {
         self.calm_down().await;
         let mut others = self.cluster.members();
@@ -140,7 +142,7 @@ impl Director {
         Ok(())
     }
 
-    /// Checks that each running node reports as up exactly those members that it can reach.
+    /// Checks that each running node reports as up exactly those nodes that it can reach.
     pub(super) async fn check_reported_members(&self) {
         let members = self.cluster.members();
         // The supervisor may have restarted a node a moment ago.
@@ -156,7 +158,7 @@ impl Director {
         }
     }
 
-    /// Describes a member whose state `node` reports wrongly, if there is one.
+    /// Describes a peer whose state `node` reports wrongly, if there is one.
     async fn find_wrong_state(&self, node: &'static Node) -> Option<WrongState> {
         node.runs().then_some(())?;
         let states = self.reported_states(node).await.ok()?;
@@ -200,7 +202,7 @@ impl Director {
         reached.into_iter().map(Node::name).collect()
     }
 
-    /// Returns the state of each member in the status of `node`.
+    /// Returns the state of each node in the status of `node`.
     async fn reported_states(&self, node: &'static Node) -> Outcome<BTreeMap<String, String>> {
         let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await?;
         let entry = |member| ["name", "state"].map(|it| text(field(member, it)).to_owned()).into();

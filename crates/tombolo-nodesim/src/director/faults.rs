@@ -1,4 +1,7 @@
-//! Faults that come at any time, and last until they are mended.
+//! Injects and repairs the random faults of the network, of processes, disks, clocks and memory.
+//!
+//! `strike` carries out an [`Action`], and keeps a [`Fault`] that says how to undo it. The fault
+//! stays active until the director passes it to `repair`. Several faults can be active at once.
 
 use super::{Director, seconds};
 use crate::client::{self, field, text};
@@ -16,7 +19,7 @@ use tombolo_world::now;
 use tombolo_world::process::Process;
 
 pub enum Fault {
-    /// A cut by its number, with its description.
+    /// A network cut: its number, and its description for the story.
     Cut(usize, String),
     Slow(&'static Node, &'static Node),
     Down(Vec<&'static Node>),
@@ -27,7 +30,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns true if the fault may keep a node from serving. Cuts are judged by their paths.
+    /// Returns true if the fault may keep a node from serving. Cuts are checked by their paths.
     pub fn harms(&self, node: &Node) -> bool {
         let is_it = |other: &&Node| other.name() == node.name();
         match self {
@@ -40,7 +43,8 @@ impl Fault {
 }
 
 impl Director {
-    /// Injects a fault. Returns false if the cluster has no place for it now.
+    /// Injects a fault, often at the leader and while the clients are busy. Returns false if the
+    /// fault is not possible now.
     pub(super) async fn inject(&mut self, action: Action) -> bool {
         let node = if percent(50) { self.leader().await } else { self.cluster.any_node() };
         if percent(70) {
@@ -50,7 +54,8 @@ impl Director {
         self.strike(action, node).await
     }
 
-    /// Injects a fault at once. If it is one of a single node, it hits `node`.
+    /// Injects a fault at once. A fault of a single node hits `node`. Returns false if the fault is
+    /// not possible now.
     pub(super) async fn strike(&mut self, action: Action, node: &'static Node) -> bool {
         let all = self.cluster.members();
         match action {
@@ -94,7 +99,8 @@ impl Director {
         true
     }
 
-    /// Takes one busy leader after the other away, each until another has taken over.
+    /// Freezes or cuts off the leader several times in a row, while the clients are busy. Each
+    /// fault lasts up to six seconds, so that another node can take over.
     pub(super) async fn fail_over(&mut self) -> bool {
         if !self.faults.is_empty() {
             return false;
@@ -112,7 +118,8 @@ impl Director {
         true
     }
 
-    /// Returns the leader of the strict tables, or any node if the one that is asked names none.
+    /// Asks a random node for the leader of the strict tables. Returns that leader, or the random
+    /// node if it names none.
     async fn leader(&self) -> &'static Node {
         let members = self.cluster.members();
         let any = *chance::pick(&members).expect("a cluster has a member");
@@ -138,7 +145,7 @@ impl Director {
         match fault {
             Fault::Cut(number, text) => {
                 tell(format_args!("mended: {text}"));
-                network::repair(number);
+                network::mend(number);
             }
             Fault::Slow(one, other) => {
                 tell_of(&[one, other], "the link is fast again");
@@ -180,7 +187,8 @@ impl Director {
     }
 }
 
-/// Returns the most times that a fault breaks a link between two processes that go on.
+/// Returns an upper bound for how often a fault breaks the link between two processes that keep
+/// running.
 fn breaks(action: Action) -> u32 {
     match action {
         Action::Isolate | Action::Split | Action::CutLinks | Action::Reset | Action::Freeze => 2,
@@ -238,12 +246,14 @@ async fn reset(node: &Node, others: &[&Node]) -> bool {
     };
     tell_of(&[node, other], "connections are reset");
     process.sockets.reset(other.machine.ip);
-    // The cluster still looks whole until the kernel has carried it out.
+    // Wait, because the cluster still looks healthy until the simulated kernel has reset the
+    // connections.
     sleep(Duration::from_millis(200)).await;
     true
 }
 
-/// Ends the processes of `nodes` by a kill, a power cut or SIGTERM, and holds them down.
+/// Ends the processes of `nodes` by a kill, a power cut or SIGTERM. The nodes stay down until the
+/// returned fault is repaired.
 pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
     nodes.iter().for_each(|node| node.held_down.update(|count| count + 1));
     match how {
@@ -253,7 +263,7 @@ pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
         }
         Action::PowerCut => {
             tell_of(&nodes, "power cut");
-            // All lose their power before the first is waited for.
+            // Cut the power of all nodes before waiting for the first, so that they fail together.
             let cuts: Vec<_> = nodes.iter().map(|node| node.machine.cut_power()).collect();
             for cut in cuts {
                 cut.await;
@@ -266,7 +276,7 @@ pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
                 process.terminate.notify_one();
                 sleep(chance::millis(0..apart)).await;
             }
-            // The time after which supervisors kill.
+            // Like a real supervisor, kill the processes that have not stopped after 30 s.
             let deadline = now() + seconds(30);
             while now() < deadline && nodes.iter().any(|node| node.machine.process().is_some()) {
                 sleep(Duration::from_millis(50)).await;

@@ -1,4 +1,12 @@
-//! The oracles that look at the whole cluster: liveness, the Sentinels, and convergence.
+//! The checks of the entire cluster: liveness, voters, Sentinels and convergence. They run at three
+//! moments:
+//!
+//! - `hold_still` lets the active faults last, and checks the service that is left. For example,
+//!   with n1 cut off, n2 and n3 must serve the strict tables, and no Sentinel may name n1.
+//! - `wait_until_healthy` follows the repair of all faults. The cluster must recover in bounded
+//!   time.
+//! - `check_final_state` runs after the clients have stopped. All nodes must converge, and must
+//!   have every write that was promised to survive.
 
 use super::faults::Fault;
 use super::{Director, seconds};
@@ -15,30 +23,31 @@ use tombolo_cli::client::Reply;
 use tombolo_world::disk::Health;
 use tombolo_world::{network, now};
 
-/// Time after the repair of a disk that has failed again and again, within which its voter must
-/// try it. That is the minute of `docs/reference/consistency.md`, and the time of the probes.
+/// Time after the repair of a failing disk within which its voter must try the disk again. That is
+/// the minute of `docs/reference/consistency.md`, plus the time of the probes.
 const RETRIED_WITHIN: Duration = Duration::from_secs(75);
 
-/// Time after the last fault within which the cluster must be whole.
+/// Time after the last fault within which the cluster must be healthy.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 
-/// Time after its start within which a node without `expect` stops waiting for silent peers. That
-/// is the 30 s of `bootstrap-timeout`, and the time to fill the tables.
+/// Time after its start within which a node without `expect` stops waiting for unreachable peers.
+/// That is the 30 s of `bootstrap-timeout`, plus the time for the initial sync.
 const BOOTSTRAPPED_WITHIN: Duration = Duration::from_secs(40);
 
-/// Time for which nothing changes before a cluster with faults is judged.
+/// Time for which nothing changes before a cluster with faults is checked.
 const QUIET_PERIOD: Duration = Duration::from_secs(25);
 
-/// Number of tasks that an idle node may have: for itself, and for each member.
+/// Number of tasks that an idle node may have: a base number, and a number for each node of the
+/// cluster.
 const TASKS: (usize, usize) = (60, 15);
 
-/// A promise that does not hold at the moment.
+/// A promise that is not met yet, with the details. It becomes a failure at the deadline.
 struct Unmet(Promise, String);
 
-/// The tables of a node, each with its declaration and its fingerprint.
+/// The tables of a node, each with its config and its fingerprint.
 pub type Listing = BTreeMap<String, (String, String)>;
 
-/// Returns Ok if a node takes a write to a database, or refuses it only for its size.
+/// Returns `Ok` if a node accepts a write to a database, or refuses it only for lack of memory.
 pub async fn serves(cluster: &'static Cluster, node: &'static Node, database: &str) -> Outcome<()> {
     let mut client = Client::connect(cluster, node).await?;
     client.select(database).await?;
@@ -70,8 +79,8 @@ pub async fn voters(
     Ok(voters.map(|it| (text(field(it, "name")).to_owned(), is_set(it, "up"))).collect())
 }
 
-/// Returns true if the voters are all up, and survive as much as the nodes with a disk could: the
-/// loss of any of three zones, or else that of any minority.
+/// Returns true if all voters are up, and tolerate as many failures as the nodes with a disk allow:
+/// the loss of any one of three zones, or else that of any minority.
 fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
     let able = || members.iter().filter(|node| node.has_disk);
     let zones: BTreeSet<_> = able().filter_map(|node| node.zone).collect();
@@ -80,12 +89,14 @@ fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
         2 * able().filter(votes).filter(|node| node.zone == Some(zone)).count() < voters.len()
     };
     let nodes = able().count();
-    // The most failures that a set survives in which no zone has more voters than that.
+    // Find the largest `spare` for which there are `2 * spare + 1` voters with at most `spare` in
+    // each zone. Such voters tolerate `spare` failures, and the loss of a zone.
     let size = |zone: &&str| able().filter(|node| node.zone == Some(zone)).count();
     let fits =
         |spare: &usize| zones.iter().map(|it| size(it).min(*spare)).sum::<usize>() > 2 * spare;
     let best = (1..=3).rev().find(fits).unwrap_or((nodes - 1) / 2);
-    // A machine that is gone for good counts as up until its links end.
+    // A machine that is gone permanently counts as up until its links time out, so also check that
+    // each voter is still in the cluster.
     voters.iter().all(|(name, is_up)| *is_up && members.iter().any(|it| it.name() == name))
         && voters.len() >= nodes.min(2)
         && (voters.len() - 1) / 2 == best
@@ -104,7 +115,7 @@ fn unanswered(node: &Node) -> impl FnOnce(RequestError) -> Unmet {
 
 impl Director {
     /// Waits until every node serves every database, the voters are complete, and all Sentinels
-    /// name a master. No fault may last.
+    /// name a master. Then marks the cluster as healthy. All faults must have been repaired.
     pub(super) async fn wait_until_healthy(&mut self) {
         self.wait_for(async |director| {
             director.forget_the_gone().await;
@@ -116,7 +127,7 @@ impl Director {
         self.cluster.begin_healthy(self.clocks_settle.max(now() + seconds(doubt)));
     }
 
-    /// Waits for the same, without the promises of an ordered database.
+    /// Waits like `wait_until_healthy`, but does not mark the cluster as healthy.
     pub(super) async fn wait_until_serving(&mut self) {
         self.wait_for(async |director| director.check_healthy().await).await;
     }
@@ -164,7 +175,7 @@ impl Director {
         Ok(())
     }
 
-    /// Lets the faults last, and then checks the service that is left.
+    /// Leaves the active faults unchanged for a while, and then checks the service that is left.
     pub(super) async fn hold_still(&mut self) {
         let cluster = self.cluster;
         tell(format_args!("nothing changes for {} s", QUIET_PERIOD.as_secs()));
@@ -233,27 +244,27 @@ impl Director {
         }
     }
 
-    /// Returns true if a node that has started since the cluster was whole says that it still waits
-    /// for others (`docs/reference/startup.md`).
+    /// Returns true if a node has restarted since the cluster was last healthy, and says that it
+    /// still waits for other nodes (`docs/reference/startup.md`).
     fn is_starting(&self, node: &Node, served: &Outcome<()>) -> bool {
         let says_so = |text: &str| text.starts_with("LOADING") || text.contains("has started");
         node.started.get() > self.was_healthy && served.as_ref().is_err_and(|it| says_so(it.text()))
     }
 
-    /// Returns true if a node may refuse because it could lack a change of the users
-    /// (`docs/reference/security.md`).
+    /// Returns true if a node may refuse clients because it could have missed a change of the ACL
+    /// users (`docs/reference/security.md`).
     fn awaits_users(&self, node: &Node, served: &Outcome<()>, asked: Duration) -> bool {
         self.cluster.has_users.get()
             && (self.cluster.plan.expects || asked < node.started.get() + BOOTSTRAPPED_WITHIN)
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
-    /// Returns true if `node` cannot have a majority (`docs/reference/failover.md`,
-    /// "The majority"). This follows from the simulated network and processes alone, and not from
-    /// what the node says.
+    /// Returns true if `node` cannot have a majority (`docs/reference/failover.md`, "The
+    /// majority"). This follows from the simulated network and processes alone, and not from what
+    /// the node says.
     ///
-    /// A member whose process has ended is left out, because the node may know that it has ended.
-    /// So is a member that the node may never have heard of.
+    /// A node whose process has ended is left out, because the node may know that it has ended. So
+    /// is a node that the node may never have heard of.
     fn is_in_minority(&self, node: &Node) -> bool {
         let mut electorate = self.cluster.members();
         electorate.retain(|it| !self.cluster.plan.has_site_scope || it.site() == node.site());
@@ -270,7 +281,8 @@ impl Director {
             || 2 * present == electorate.len() && lowest.is_some_and(|it| !is_present(it))
     }
 
-    /// Checks what a node says after its faults have lasted.
+    /// Checks the master, the voters and the alarms that a node reports after the faults have
+    /// lasted for a while.
     async fn check_still_node(&self, node: &'static Node, master: Option<&Node>) {
         if let Some(master) = master
             && self.is_in_minority(node)

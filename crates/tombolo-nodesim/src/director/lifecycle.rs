@@ -1,7 +1,8 @@
-//! Nodes and disks that come and go, by the steps of `docs/how-to/add-remove-nodes.md` and
-//! `docs/how-to/recover.md`.
+//! Adds, removes and replaces nodes and disks, by the steps of `docs/how-to/add-remove-nodes.md`
+//! and `docs/how-to/recover.md`. So these runs test the instructions too.
 //!
-//! Each function returns false if the cluster has no place for it now.
+//! A function returns false if its action is not possible now. For example, no disk is destroyed
+//! while the cluster has fewer than three voters.
 
 use super::faults::{Fault, end};
 use super::health::serves;
@@ -16,10 +17,10 @@ use tombolo_platform::disk::Drive;
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Largest number of members.
+/// Largest number of nodes.
 const MAX_NODES: usize = 7;
 
-/// Ends a node, and gives it an empty disk. It stays down until the result is mended.
+/// Ends a node, and gives it an empty disk. It stays down until the result is repaired.
 pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
     let down = end(how, vec![node]).await;
     tell_of(&[node], "gets an empty disk");
@@ -30,7 +31,7 @@ pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
 }
 
 impl Director {
-    /// Mends all faults, and returns a node whose disk the cluster can spare.
+    /// Repairs all faults, and returns a node whose disk may be lost without losing strict writes.
     async fn spare_disk(&mut self) -> Option<&'static Node> {
         self.repair_and_wait().await;
         self.cluster.end_healthy();
@@ -40,7 +41,8 @@ impl Director {
 
     pub(super) async fn lose_disk(&mut self) -> bool {
         let Some(node) = self.spare_disk().await else { return false };
-        // The lost disk then has writes that another node lacks, and a third may be away next.
+        // Sometimes add cuts. The lost disk then has writes that a second node lacks, and a third
+        // node may be unreachable next.
         let is_amid_cuts = percent(60);
         if is_amid_cuts {
             self.strike(Action::Isolate, self.cluster.any_node()).await;
@@ -96,7 +98,7 @@ impl Director {
         true
     }
 
-    /// Starts a new node. Faults may last meanwhile.
+    /// Repairs all faults, and adds a new node.
     pub(super) async fn add_node(&mut self) -> bool {
         if self.cluster.members().len() >= MAX_NODES {
             return false;
@@ -146,7 +148,7 @@ impl Director {
         if let Err(miss) = client::ask(self.cluster, asked, &command).await {
             fail(Promise::Voters, format!("{command}: {}", miss.text()));
         }
-        // The nodes save their members in the background.
+        // The nodes save their membership in the background.
         sleep(seconds(3)).await;
         if node.has_disk {
             self.cluster.start(node);
@@ -212,7 +214,8 @@ impl Director {
         self.gone.push(node);
     }
 
-    /// Has the members forget those that are gone, as far as they count them as down.
+    /// Sends `TOMBOLO FORGET` for each node that is gone permanently. A node stays in the list if
+    /// the command fails, for example because it does not count as down yet.
     pub(super) async fn forget_the_gone(&mut self) {
         for gone in std::mem::take(&mut self.gone) {
             let node = self.cluster.any_node();

@@ -1,5 +1,8 @@
-//! The life of tables that merge. Each step is taken at any time and on any node, and must stay as
-//! long as a write would.
+//! Creates, alters and drops *merging* tables, which are the ordered and eventual ones.
+//!
+//! Each change is made on a random node, also during faults. It must be as durable as an
+//! acknowledged write. For example, a dropped table must not come back with a node that was stopped
+//! during the drop.
 
 use super::Director;
 use super::health::listing;

@@ -1,4 +1,14 @@
-//! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
+//! The director: starts a cluster, injects faults and repairs them, and checks the result.
+//!
+//! A run with random faults has four phases:
+//!
+//! 1. Start the nodes, create the databases, and wait until the cluster is healthy.
+//! 2. Start the clients of `work`, which check their own replies.
+//! 3. Repeat `step`, which injects a fault, repairs one, or plays a *scene*: a fixed sequence of
+//!    faults with its own checks.
+//! 4. Repair everything, stop the clients, and check convergence and the content of all tables.
+//!
+//! `sites` and `availability` direct the two other kinds of run.
 
 mod absence;
 mod absence_leases;
@@ -29,19 +39,20 @@ use tombolo_world::process::Process;
 /// Number of faults that may last at the same time.
 const MAX_ACTIVE_FAULTS: usize = 3;
 
-/// Breaks the cluster as life does, and administers it as the docs say.
+/// Injects faults into the cluster, and administers it as the docs say.
 struct Director {
     cluster: &'static Cluster,
-    /// The faults that last.
+    /// The active faults.
     faults: Vec<Fault>,
-    /// The voters, as of the last time that the cluster was whole.
+    /// The voters, as of the last time that the cluster was healthy.
     voters: Vec<String>,
-    /// The nodes that are gone for good, and not forgotten yet.
+    /// The nodes that are gone permanently, and not forgotten yet.
     gone: Vec<&'static Node>,
-    /// The most times that a link may have broken. From two on, writers do not wait for the peer
-    /// for a while, although the cluster is whole (`docs/reference/failures.md`).
+    /// An upper bound for how often a link has broken. From two breaks on, the peer counts as
+    /// flapping, and writers do not wait for it for a while, although the cluster is healthy
+    /// (`docs/reference/failures.md`).
     breaks: u32,
-    /// The last time at which the cluster was found whole.
+    /// The last time at which the cluster was found healthy.
     was_healthy: Duration,
     /// The time by which all nodes have noticed that the clocks were set right.
     clocks_settle: Duration,
@@ -169,7 +180,8 @@ impl Director {
         }
     }
 
-    /// Leaves a whole cluster alone: until all nodes have written their snapshots, if that is soon.
+    /// Leaves a healthy cluster without faults for a while. If snapshots are frequent, waits until
+    /// all nodes have written one, and records that the earlier writes are on disk.
     async fn rest(&mut self) {
         self.wait_until_healthy().await;
         let time = now();
@@ -186,7 +198,7 @@ impl Director {
         }
     }
 
-    /// Ends all faults, and waits until the cluster is whole.
+    /// Ends all faults, and waits until the cluster is healthy.
     async fn repair_and_wait(&mut self) {
         self.repair_all().await;
         self.wait_until_healthy().await;

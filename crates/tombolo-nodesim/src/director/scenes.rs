@@ -1,6 +1,9 @@
-//! Single faults in a whole cluster, with promises that hold only then.
+//! Scenes with a single fault in a healthy cluster, whose promises do not hold under random faults.
 //!
-//! A function that returns false has found no place for its scene now.
+//! For example, writers must go on within a second when one follower is frozen. With several faults
+//! at once, a longer wait could be legitimate.
+//!
+//! A function returns false or an error if its scene could not be played to the end.
 
 use super::faults::{Fault, split};
 use super::{Director, seconds};
@@ -16,7 +19,7 @@ use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Most packets that a write and the probe of a silent follower need, one after the other.
+/// Largest number of network delays in a write that first has to probe an unresponsive follower.
 const MAX_HOPS: u32 = 8;
 
 impl Director {
@@ -36,7 +39,8 @@ impl Director {
     }
 
     /// Freezes a node that does not lead the ordered database. Writers must go on within a second.
-    /// When it wakes, it must show their writes, and run nothing for clients that have given up.
+    /// When the node wakes, it must show their writes, and must not execute the commands of clients
+    /// that have disconnected meanwhile.
     pub(super) async fn freeze_follower(&mut self) -> bool {
         self.calm_down().await;
         let mut others = self.cluster.members();
@@ -64,7 +68,7 @@ impl Director {
             let _ = leaver.ask(&command).await;
         }
         let began = now();
-        // A new table waits for the declarations of the peers.
+        // Creating a table needs more round trips, because it waits for the configs of the peers.
         let creates = percent(30);
         if creates {
             writer.ask(&format!("TOMBOLO CREATE beside{}", chance::any())).await?;
@@ -103,8 +107,8 @@ impl Director {
         Ok(())
     }
 
-    /// Freezes the leader of the ordered database while a request for a free key is on its way.
-    /// When it wakes, it must not give away the key that another client has got meanwhile.
+    /// Freezes the leader of the ordered database while a `SET NX` is on its way. When the leader
+    /// wakes, it must not grant that key, which another client has got meanwhile.
     pub(super) async fn freeze_leader(&mut self) -> Outcome<()> {
         self.calm_down().await;
         let mut nodes = self.cluster.members();
@@ -135,20 +139,23 @@ impl Director {
         self.repair_all().await;
     }
 
-    /// Stops all nodes, and starts those without a disk and a single voter, whose disk is slow.
-    /// The voter must know of its strict table from its first reply on, and no other may deny it.
+    /// Stops all nodes, and starts those without a disk and a single voter, whose disk is slow. The
+    /// voter must know of its strict table from its first reply on, and the other nodes must not
+    /// claim that the table does not exist.
     pub(super) async fn restart_one_voter(&mut self) {
         self.calm_down().await;
         let (mut others, mut first): (Vec<_>, Vec<_>) =
             self.cluster.members().into_iter().partition(|node| node.has_disk);
         let voter = others.remove(0);
-        // Without `expect` it may begin a cluster of its own.
+        // Without `expect`, a node without a disk may bootstrap a cluster of its own, so it is not
+        // checked.
         let learner = first.first().copied().filter(|_| self.cluster.plan.expects);
         first.push(voter);
         self.strike(Action::StopAll, voter).await;
         self.faults = vec![Fault::Down(others)];
         if first.len() > 2 && percent(50) {
-            // It can hear of the table only from peers that knew of none when they linked with it.
+            // This node can then hear of the table only from peers that knew of none when they
+            // linked with it.
             self.faults.extend(split(&[first[1]], &[voter]));
         }
         self.strike(Action::SlowDisk, voter).await;
@@ -174,8 +181,9 @@ impl Director {
         }
     }
 
-    /// Lets all clocks jump and come back, perhaps while no node runs. A lease from the meantime
-    /// must last, and an absolute expiry must be right from the first moment on.
+    /// Lets all clocks jump and come back, perhaps while no node runs. A key that got a TTL
+    /// meanwhile must not expire early, and an absolute expiry must be right from the first moment
+    /// on.
     pub(super) async fn turn_clocks_and_back(&mut self) -> bool {
         self.calm_down().await;
         let node = self.cluster.any_node();
@@ -187,7 +195,7 @@ impl Director {
         let held = now();
         if percent(40) {
             self.strike(one_of([Action::KillAll, Action::StopAll]), node).await;
-            // The clocks are mended first.
+            // The clocks are repaired first.
             self.faults.reverse();
         }
         self.repair_all().await;

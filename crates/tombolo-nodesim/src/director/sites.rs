@@ -1,5 +1,9 @@
-//! A run in three sites that are far apart, with zonal databases and a strict one
-//! (`docs/reference/sites.md`). It has one fault at a time.
+//! A run with three sites that are far apart, with zonal databases and a strict one
+//! (`docs/reference/sites.md`).
+//!
+//! The run alternates between a calm phase and one fault. For example, the site `asia` is cut off
+//! for 40 s. The clients of `eu` and `us` must not wait meanwhile, the status must show the lag of
+//! `asia`, and after the heal the missed writes must cross to `asia` only once.
 
 use super::faults::{end, split};
 use super::health::serves;
@@ -33,7 +37,7 @@ struct Run {
     director: Director,
     sites: [&'static Site; 3],
     round_trips: [Duration; 3],
-    /// Number of answered increments that may be lost with a site.
+    /// Number of acknowledged increments that may have been lost when a site was killed.
     may_be_lost: u64,
 }
 
@@ -145,7 +149,8 @@ impl Run {
         self.director.wait_until_serving().await;
     }
 
-    /// The table of the scripts is not zonal, so a first use would send an op to every node.
+    /// Loads the Lua scripts in advance. Their table is not zonal, so the first use of a script
+    /// would send an op to every node, and disturb the count of crossing ops.
     async fn load_scripts(&self) {
         let node = self.sites[0].nodes[0];
         for script in work::sites::scripts() {
@@ -182,7 +187,8 @@ impl Run {
         }
     }
 
-    /// Checks that a write which meets others waits for one more round with a majority at most.
+    /// Checks that a strict write which is concurrent with others waits for at most one more round
+    /// trip to a majority.
     async fn check_locks_together(&self) {
         let [_, majority, longest] = self.round_trips;
         let limit = longest + 2 * majority + 3 * (2 * JITTER + 4 * self.director.cluster.plan.tick);
@@ -206,7 +212,7 @@ impl Run {
         }
     }
 
-    /// Ends all faults, and lets some time pass in which all promises hold.
+    /// Repairs all faults, and checks the promises that hold only without faults.
     async fn calm(&mut self) {
         self.director.repair_all().await;
         self.director.wait_until_serving().await;
@@ -250,7 +256,8 @@ impl Run {
         (count * size) as u64
     }
 
-    /// Checks that `nodes`, whose links are all new, have got less than `most` bytes from afar.
+    /// Checks that `nodes`, whose links are all new, have received fewer than `most` bytes from
+    /// other sites.
     async fn check_crossed(&self, nodes: &[&'static Node], most: u64) {
         let mut crossed = 0;
         for node in nodes {
@@ -313,7 +320,7 @@ impl Run {
         cover(Situation::SiteSlowed);
     }
 
-    /// Gives a node an empty disk. It must be filled by its neighbour.
+    /// Gives a node an empty disk. Its initial sync must come from its own site.
     async fn refill(&mut self, site: &Site) {
         let node = *chance::pick(&site.nodes).expect("a site has nodes");
         let size = self.load(node).await;
@@ -334,7 +341,8 @@ impl Run {
         cover(Situation::SiteKilled);
     }
 
-    /// Makes the database ordered, and zonal again. In between, no two increments get one reply.
+    /// Makes the database ordered, and then zonal again. While it is ordered, no two increments may
+    /// return the same number.
     async fn rescope(&self, site: &Site) {
         self.set_condition(SiteCondition::Altered);
         tell_of(&site.nodes[..1], "makes the sessions ordered");

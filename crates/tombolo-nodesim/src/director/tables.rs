@@ -1,4 +1,10 @@
-//! Tables that are created, altered, dropped and restored, at any time and on any node.
+//! Creates, alters, drops and restores strict tables, on random nodes and during faults.
+//!
+//! An acknowledged change must stay, and a refused one must have no effect. For example, one side
+//! of a partition creates the strict table `jobs`, and the other side an ordered table of the same
+//! name, a *namesake*. After the heal, `jobs` must be the strict table.
+//!
+//! The director tracks an `ExpectedState` for each name, and checks it at the end.
 
 use super::health::{listing, voters};
 use super::{Director, seconds};
@@ -30,7 +36,7 @@ pub struct Tables {
     names: Vec<String>,
     /// Number of database numbers that are used up.
     numbers: u8,
-    /// The latest create of a strict table that was refused or not answered: its node and name.
+    /// The node and the name of the latest strict create that was refused or got no reply.
     refused: Option<(&'static Node, String)>,
 }
 
@@ -41,13 +47,14 @@ struct Table {
     /// The strict table of this name, from an acknowledged create until a drop is sent.
     strict: Option<&'static Database>,
     due: ExpectedState,
-    /// The time of the change that is due.
+    /// The time of the change that has set `due`.
     changed: Duration,
     /// True if a create may have made an ordered table of this name.
     has_namesake: bool,
 }
 
-/// The state of a strict table that acknowledged changes have promised. Refused ones leave it.
+/// The state that a strict table must have at the end, after the acknowledged changes. A refused
+/// change does not affect it, and one without a reply may make it unknown.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 enum ExpectedState {
     Unknown,
@@ -67,7 +74,8 @@ impl Tables {
         self.new_name()
     }
 
-    /// Adds a table. It may get a number, and the usual name of that.
+    /// Adds the name of a new table. The table may get a database number, and then perhaps the
+    /// default name of that number, such as `db7`.
     fn new_name(&mut self) -> String {
         let number = Some(CHANGED + self.numbers).filter(|it| *it < DATABASES && percent(50));
         self.numbers += u8::from(number.is_some());
@@ -130,7 +138,8 @@ impl Director {
             let is_promised = table.due != ExpectedState::Unknown && table.changed == now();
             self.tables.by_name.insert(name.to_owned(), table);
             if crash.is_some() && is_promised {
-                // No later change is to hide what the crash does to this one.
+                // Make no more changes to this table, because they could hide what the crash does
+                // to this one.
                 self.tables.names.retain(|other| other != name);
                 break;
             }
@@ -141,8 +150,8 @@ impl Director {
         true
     }
 
-    /// Cuts a node off, and creates one table on both sides. Each side picks a level. After the
-    /// heal the leader changes, so that either side may get the say.
+    /// Cuts a node off, and creates one table on both sides, each with a random consistency mode.
+    /// After the heal the leader changes, so that either side may get to decide.
     async fn create_on_both_sides(&mut self) -> bool {
         let one = self.cluster.any_node();
         let others = self.cluster.members().into_iter().filter(|it| it.name() != one.name());
@@ -167,7 +176,7 @@ impl Director {
         self.fail_over().await
     }
 
-    /// Tries again, as the refusal has advised.
+    /// Repeats the latest refused create of a strict table, as its error message advises.
     pub(super) async fn repeat_refused_create(&mut self) {
         let Some((node, name)) = self.tables.refused.take_if(|(node, _)| node.runs()) else {
             return;

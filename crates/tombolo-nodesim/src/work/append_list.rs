@@ -1,8 +1,12 @@
-//! A list that only grows, by values that are all different.
+//! Checks linearizability with an append-only list of unique values, as Jepsen's list-append test
+//! does.
 //!
-//! Each reply says how long the list was, so it names the request's place in the one order. The
-//! history is linearizable exactly if these places agree with each other, with the content, and
-//! with the order of time. That needs no search, and a failure names two requests.
+//! Each reply says how long the list was, and so gives the request's position in the total order.
+//! For example, `RPUSH` replies 5 on node n1. A later `LLEN` on n2 must then reply at least 5, and
+//! every `LRANGE` must show that value in the fifth position.
+//!
+//! The history is linearizable exactly if these positions agree with each other, with the content,
+//! and with real time. That needs no search, and a failure names two requests.
 
 use super::{Database, next};
 use crate::client::{Client, Outcome, RequestError, number};
@@ -16,20 +20,22 @@ use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance;
 use tombolo_world::now;
 
-/// Appends to all its keys, after as many commands as its second argument says.
+/// A script that appends its first argument to all its keys. It first runs as many `LLEN` commands
+/// as its second argument says.
 pub const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do redis.call('LLEN', KEYS[1]) end \
     local lengths = {} \
     for i, key in ipairs(KEYS) do lengths[i] = redis.call('RPUSH', key, ARGV[1]) end \
     return lengths";
 
-/// Number of commands that make a script long.
+/// Number of commands after which a node treats a script as long, and runs it without the table's
+/// lock.
 pub const LONG: &str = "6000";
 
 /// The promise of a database for its reads.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Reads {
     Linearizable,
-    /// From this time on, a read has every write that was answered. It may have others too, which
+    /// From this time on, a read sees every acknowledged write. It may see other writes too, which
     /// a later read on another node lacks.
     Local(Duration),
 }
@@ -43,17 +49,19 @@ pub struct AppendList {
 
 #[derive(Default)]
 struct ListObservations {
-    /// For each place from 1 on, the first reply that showed it to be filled.
+    /// For each position in the list, from 1, the first reply which showed that the position is
+    /// filled.
     filled: Vec<Rc<Evidence>>,
-    /// The greatest length that the reply to a write has shown.
+    /// The greatest length in the reply to a write.
     answered: usize,
-    /// The value in each place, as far as a reply has shown it.
+    /// The value at each position, as far as a reply has shown it.
     values: BTreeMap<u64, (u64, Rc<Evidence>)>,
-    /// The values that were sent and not refused. Each is also the moment of its request.
+    /// The values that were sent and not refused. Values come from `next`, so each is also the
+    /// logical time of its request.
     sent: BTreeSet<u64>,
 }
 
-/// A reply, for the story.
+/// A reply with its logical time, and a description for the failure message.
 struct Evidence {
     moment: u64,
     text: String,
@@ -61,7 +69,7 @@ struct Evidence {
 
 /// A request that is under way.
 struct PendingRequest {
-    /// The length that the list is known to have had before.
+    /// The length that the list certainly had when the request was sent.
     floor: usize,
     text: String,
 }
@@ -104,7 +112,7 @@ impl AppendList {
         value
     }
 
-    /// Returns a command for each list. They are a transaction if there are two lists.
+    /// Returns a batch with the command for each list.
     fn for_each_list(&self, command: &str, rest: &[&str]) -> Batch {
         let mut batch = Batch::default();
         self.keys.iter().for_each(|key| batch.push([&[command, key], rest].concat()));
@@ -235,7 +243,8 @@ impl AppendList {
         None
     }
 
-    /// Checks a reply that shows a length, of which the request itself has `added` some.
+    /// Checks a reply that shows the list's `length`. `added` is the number of values that the
+    /// request itself has appended.
     fn shown(
         &self,
         database: &Database,
@@ -259,7 +268,7 @@ impl AppendList {
         witness
     }
 
-    /// Checks a reply that shows `value` in a place.
+    /// Checks a reply that shows `value` at the position `place`.
     fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Evidence>) {
         let known = &mut *self.known.borrow_mut();
         let (before, by) = known.values.entry(place).or_insert((value, Rc::clone(witness)));

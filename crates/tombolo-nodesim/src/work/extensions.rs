@@ -1,8 +1,13 @@
-//! Programs for what no Redis has: presence with a lease, a cart that a function merges, and a
-//! draft that its writers merge.
+//! Applications that use features which Redis lacks:
 //!
-//! Each begins in a whole cluster, goes through any nodes and any faults, and is judged whenever
-//! the cluster is whole again.
+//! - *Presence* writes a record with a client lease. The record must be visible while the lease is
+//!   renewed, and must disappear afterwards.
+//! - *Cart* appends items to a key whose Lua conflict function forms the union.
+//! - *Draft* has two writers that merge the siblings of a key themselves.
+//!
+//! No acknowledged item of a cart or a draft may be lost. Each application starts in a healthy
+//! cluster, keeps running through random nodes and faults, and is checked whenever the cluster is
+//! healthy again.
 
 use super::next;
 use crate::client::{Client, Outcome, field, number, text};
@@ -16,7 +21,7 @@ use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Time for a write to reach all nodes of a whole cluster, and for their clocks to differ.
+/// Time for a write to reach all nodes of a healthy cluster, and for their clocks to differ.
 const SLACK: Duration = Duration::from_secs(2);
 
 /// The tables of the presence, each with the commands that write and find the key `?`.
@@ -34,15 +39,15 @@ redis.register_function('union', function(_, carts)
   return all
 end)";
 
-/// One run of a program.
+/// One run of an application.
 struct Run {
     cluster: &'static Cluster,
-    /// The words behind TOMBOLO CREATE.
+    /// The arguments of `TOMBOLO CREATE`, starting with the table's name.
     table: &'static str,
     key: String,
 }
 
-/// The kinds of programs.
+/// The kinds of application.
 #[derive(Clone, Copy)]
 pub enum Program {
     Presence,
@@ -54,7 +59,7 @@ impl Program {
     pub const ALL: [Program; 3] = [Program::Presence, Program::Cart, Program::Draft];
 }
 
-/// Has one program after the other, until the run is over.
+/// Runs one instance of `program` after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster, program: Program) {
     // A jump of the clocks ends leases early.
     let takes_part = !cluster.plan.has_clock_jumps() && percent(40);
@@ -82,8 +87,8 @@ pub async fn programs(cluster: &'static Cluster, program: Program) {
 }
 
 impl Run {
-    /// Connects to any node. The table is created first if a program begins, as all nodes may have
-    /// lost it.
+    /// Connects to a random node. With `begins`, creates the table first, because all nodes may
+    /// have lost it.
     async fn client(&self, begins: bool) -> Outcome<Client> {
         let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         if begins {
@@ -93,14 +98,14 @@ impl Run {
         client.select(self.table.split(' ').next().unwrap_or_default()).await.map(|()| client)
     }
 
-    /// Sends a command to any node. Returns the reply, and the process that has it.
+    /// Sends a command to a random node. Returns the reply, and the process that gave it.
     async fn ask(&self, line: &str) -> Outcome<(Reply, Holder)> {
         let mut client = self.client(false).await?;
         Ok((client.ask(&line.replace('?', &self.key)).await?, client.holder()))
     }
 
-    /// Asks any node, once all have had the time to hear of earlier writes. `None` unless the
-    /// cluster is whole meanwhile.
+    /// Waits until earlier writes have reached all nodes, and sends a command to a random node.
+    /// Returns `None` unless the cluster was healthy all that time.
     async fn ask_if_healthy(&self, line: &str) -> Option<Reply> {
         let since = self.cluster.healthy_since().filter(|since| *since <= now())?;
         sleep(SLACK).await;
@@ -144,7 +149,8 @@ impl Run {
             }
         } else if terms < 4 {
             sleep(terms * term + SLACK).await;
-            // A node that stood still finds out by its next tick.
+            // Try once more: a node that was frozen notices the end of the term only at its next
+            // tick.
             if number(&self.ask(find).await?.0) == 1 {
                 sleep(SLACK).await;
                 self.expect(number(&self.ask(find).await?.0) == 0, "has outlasted its lease");
@@ -153,7 +159,7 @@ impl Run {
         Ok(())
     }
 
-    /// Tries a lease as another user, who has all rights.
+    /// Tries to use the lease as another user, who has all ACL permissions. That must fail.
     async fn intrude(&self, id: &str, write: &str) -> Outcome<()> {
         let mut stranger = self.client(false).await?;
         self.cluster.has_users.set(true);
@@ -179,7 +185,8 @@ impl Run {
         cover(Situation::LeaseChecked);
     }
 
-    /// Adds items to a cart through any nodes. No island sees the cart of another.
+    /// Adds items to a cart through random nodes. During a partition, each side appends to its own
+    /// copy.
     async fn shop(&self) -> Outcome<()> {
         self.client(true).await?;
         let mut items = Vec::new();
@@ -192,7 +199,8 @@ impl Run {
         Ok(())
     }
 
-    /// Lets two rivals add items to a draft. Each replaces only the siblings that it has merged.
+    /// Lets two concurrent writers add items to a draft. Each replaces only the siblings that it
+    /// has merged.
     async fn draft(&self) -> Outcome<()> {
         self.client(true).await?.ask(&format!("SET {} ,", self.key)).await?;
         let mut items = Vec::new();
@@ -221,7 +229,7 @@ impl Run {
         Ok(Some((item, by)))
     }
 
-    /// Waits until the cluster is whole. The reply to `line` must have all items then.
+    /// Waits until the cluster is healthy. The reply to `line` must have all items then.
     async fn find_all(
         &self,
         items: &[(String, Holder)],

@@ -1,5 +1,8 @@
-//! A list in a database that merges. It shows each request that was executed twice, or although it
-//! was refused.
+//! Checks that an ordered or eventual database executes each request at most once.
+//!
+//! Clients append unique numbers to one list. In the end, a number that occurs twice was executed
+//! twice, for example by a retry after a change of the leader. A number whose request was refused
+//! must not occur at all.
 
 use super::append_list::{LONG, SCRIPT};
 use super::{Database, next};

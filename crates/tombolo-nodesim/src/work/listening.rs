@@ -1,4 +1,8 @@
-//! Subscribers and caches. Each gets all that is meant for it, or loses its connection.
+//! Clients that listen: subscribers of channels, client-side caches, and subscribers of node
+//! events.
+//!
+//! Each must get every message that is meant for it, or lose its connection. For example, a cache
+//! that misses an invalidation while its connection stays open would serve a stale value for ever.
 
 use super::next;
 use crate::client::{Client, Outcome, field, number, text};
@@ -14,7 +18,7 @@ use tombolo_world::now;
 /// Time within which a message must arrive, once nothing is in its way.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// Has one subscriber after the other, until the run is over.
+/// Runs one subscriber after the other, until the run is over.
 pub async fn subscribers(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         let _ = subscribe(cluster).await;
@@ -22,7 +26,7 @@ pub async fn subscribers(cluster: &'static Cluster) {
     }
 }
 
-/// Has one cache after the other, until the run is over.
+/// Runs one client-side cache after the other, until the run is over.
 pub async fn caches(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         let _ = cache(cluster).await;
@@ -30,7 +34,7 @@ pub async fn caches(cluster: &'static Cluster) {
     }
 }
 
-/// Has one listener for the events of nodes after the other, until the run is over.
+/// Runs one listener for node events after the other, until the run is over.
 pub async fn observers(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         let _ = observe(cluster).await;
@@ -38,7 +42,8 @@ pub async fn observers(cluster: &'static Cluster) {
     }
 }
 
-/// Follows the members by the events of one node, which must agree with its status when that rests.
+/// Tracks which nodes are up by the events of one node. Whenever that node's status is stable, it
+/// must agree with the events.
 async fn observe(cluster: &'static Cluster) -> Outcome<()> {
     let mut listener = Client::connect(cluster, cluster.any_node()).await?;
     let mut asker = listener.to(listener.node).await?;
@@ -75,7 +80,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns for each member whether it is up, and since when it is so.
+/// Returns for each node whether it is up, and since when it is so.
 async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> {
     let status = client.ask("TOMBOLO STATUS").await?;
     let members = field(&status, "nodes").elements().iter();
@@ -83,7 +88,8 @@ async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> 
     Ok(members.map(|it| (text(field(it, "name")).to_owned(), state(it))).collect())
 }
 
-/// Subscribes while the cluster is whole, and publishes numbers through whatever comes then.
+/// Subscribes while the cluster is healthy, and then publishes 1, 2, 3 and so on, through any
+/// faults. The subscriber must get them in order and without a gap, or be disconnected.
 async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let since = cluster.healthy_since();
     if since.is_none() {
@@ -93,7 +99,8 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let mut subscriber = Client::connect(cluster, cluster.any_node()).await?;
     let mut publisher = subscriber.to_any_node().await?;
     subscriber.ask(&format!("SUBSCRIBE {channel}")).await?;
-    // The confirmation does not wait for other sites, so a publisher there waits by itself.
+    // The confirmation does not wait for other sites, so a publisher in another site first waits
+    // until its node knows the subscription.
     let deadline = now() + ARRIVES_WITHIN;
     while publisher.node.site() != subscriber.node.site()
         && cluster.healthy_since() == since
@@ -135,7 +142,8 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     Ok(())
 }
 
-/// Caches a key, and changes it through any node. Once the cache's node shows that, it must tell.
+/// Reads a key with client-side tracking, and changes it through a random node. Once the reader's
+/// node shows the change, it must send an invalidation.
 async fn cache(cluster: &'static Cluster) -> Outcome<()> {
     let mut told = Client::connect(cluster, cluster.any_node()).await?;
     let mut reader = told.to(told.node).await?;

@@ -1,4 +1,6 @@
-//! A lock with a lease and a fencing token, by the recipe of `docs/how-to/recipes/lock.md`.
+//! Checks a lock with a TTL and a fencing token, by the recipe of `docs/how-to/recipes/lock.md`.
+//!
+//! No two clients may own the lock at the same time, and a later owner must get a higher token.
 
 use super::{Database, next};
 use crate::client::{Client, Outcome, number};
@@ -17,7 +19,7 @@ pub const SCRIPT: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARG
 
 const LEASE: Duration = Duration::from_secs(8);
 
-/// The part of the lease that clocks may take which differ as much as `max-drift` allows.
+/// The part of the lock's TTL that may be lost because clocks differ, as far as `max-drift` allows.
 const DRIFT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -25,7 +27,7 @@ pub struct Lock(RefCell<Vec<Holder>>);
 
 struct Holder {
     token: u64,
-    /// The moment of the reply that gave the lock.
+    /// The logical time of the reply that granted the lock.
     got: u64,
     /// The time until which the client is sure to hold it.
     until: Duration,
@@ -58,7 +60,7 @@ impl Lock {
         let _ = client.ask(&format!("DELEX {lock} IFEQ {me}")).await;
     }
 
-    /// Checks a new holder, who asked at the moment `asked`.
+    /// Checks a new owner of the lock, who sent its request at the logical time `asked`.
     fn taken(&self, database: &Database, asked: u64, new: Holder) {
         cover(Situation::LockTaken);
         let mut holders = self.0.borrow_mut();
@@ -79,8 +81,8 @@ impl Lock {
     }
 }
 
-/// Checks that a lease ends, whatever the clocks have done before. The table's time may stand still
-/// until `runs_from`.
+/// Checks that a key with a short TTL expires, whatever the clocks have done before. The table's
+/// time may stand still until `runs_from`.
 pub async fn check_expiry(
     database: &Database,
     client: &mut Client,
@@ -102,8 +104,8 @@ pub async fn check_expiry(
     }
 }
 
-/// Checks that a strict table takes an absolute expiry by the clocks, which must all be right.
-/// Returns the complaint, if there is one.
+/// Checks that a strict table measures an absolute expiry by the wall clocks, which must all be
+/// right. Returns a description of the error, if there is one.
 pub async fn check_absolute_expiry(client: &mut Client) -> Outcome<Option<String>> {
     let began = now();
     let ends = client.node.machine.wall().as_secs() + 60;

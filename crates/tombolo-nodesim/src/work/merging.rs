@@ -1,6 +1,9 @@
-//! A set and a counter in a database that merges.
+//! Checks the durability of an ordered or eventual database, with a set and a counter.
 //!
-//! A write must stay as long as a process that has shown it runs, or has saved it.
+//! Such a database may lose a write if all nodes that have it crash. So each write is recorded with
+//! its holders. For example, node n1 acknowledges `SADD set 7`, and n2 later shows 7. The member
+//! must exist in the end if either process still runs, or has saved it. The same holds for removals
+//! and increments.
 
 use super::{Database, next};
 use crate::client::{Client, Outcome, RequestError, number};
@@ -95,7 +98,7 @@ impl Merging {
         }
     }
 
-    /// Checks that in a whole cluster OK means that every node has the write.
+    /// Checks that in a healthy cluster OK means that every node has the write.
     async fn read_elsewhere(
         &self,
         database: &Database,

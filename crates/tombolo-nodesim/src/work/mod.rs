@@ -1,4 +1,13 @@
-//! The clients. Each kind of work is its own oracle, and judges by replies alone.
+//! The clients. Each workload checks its own promises, from the replies alone.
+//!
+//! A `client` visits random databases on random nodes. The workloads depend on the database:
+//!
+//! - A strict database has one total order, and so has an ordered one while the cluster is healthy.
+//!   They get `append_list`, `lock` and `queue`.
+//! - The ordered and eventual databases must merge correctly after any fault. They get `merging`
+//!   and `journal`.
+//!
+//! The other modules have clients of their own, which the director starts.
 
 mod append_list;
 pub mod extensions;
@@ -28,15 +37,15 @@ use tokio::time::sleep;
 use tombolo_cli::client::Batch;
 use tombolo_world::chance::{self, one_of, percent};
 
-/// A table as its clients know it: by the word that they select it with. So another table in its
-/// place is noticed.
+/// A table as its clients know it, by the argument of `SELECT`. So the checks notice if that
+/// argument comes to select another table.
 pub struct Database {
     /// The database number, or else the name.
     pub selector: String,
     /// A number for the keys, which no other database of the run has.
     id: u64,
     pub name: String,
-    /// True once no promise holds, as from the moment at which an operator sends a drop.
+    /// True once the promises no longer apply, for example because an operator has sent a drop.
     pub has_ended: Cell<bool>,
     /// True if a node that does not know this strict table may have another of its name.
     pub has_namesake: Cell<bool>,
@@ -49,8 +58,8 @@ enum Content {
     Merging(Merging, Journal),
 }
 
-/// Returns a number that is greater than all earlier ones: a new value, or a moment in the order
-/// of the clients' events.
+/// Returns a number that is greater than all earlier ones. It serves as a unique value, and as a
+/// logical time that orders the events of all clients.
 fn next() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Relaxed)
@@ -62,8 +71,8 @@ impl Database {
         Database::with(selector, name, is_strict.then_some(Reads::Linearizable))
     }
 
-    /// Returns new keys of an ordered database, for as long as the cluster is whole. `since` is the
-    /// time from which on writers wait for all nodes.
+    /// Returns fresh keys in this ordered database, which must behave as in a single Redis for as
+    /// long as the cluster is healthy. `since` is the time from which writers wait for all nodes.
     pub fn as_one_redis(&self, since: Duration) -> &'static Database {
         Database::with(self.selector.clone(), &self.name, Some(Reads::Local(since)))
     }
@@ -89,7 +98,7 @@ impl Database {
         }))
     }
 
-    /// Ends the run, unless the promises of the database have ended.
+    /// Fails the run, unless the promises of the database have ended.
     pub fn broken(&self, promise: Promise, text: impl Display) {
         if !self.has_ended.get() {
             let text = format!("database {} ({}): {text}", self.selector, self.name);
@@ -97,7 +106,8 @@ impl Database {
         }
     }
 
-    /// Selects the database. Only a number is promised to lead to no other table.
+    /// Selects the database. Returns `None` on an error, or if the name selects an ordered table of
+    /// the same name on this node. A database number never selects another table.
     async fn select(&self, client: &mut Client) -> Option<()> {
         client.select(&self.selector).await.ok()?;
         if self.has_namesake.get() && self.selector == self.name {
@@ -138,8 +148,9 @@ impl Database {
                 for list in append_lists {
                     list.read_all(self, client).await?;
                 }
-                // After clocks were set back, writes go on from the latest stamp, if that is at
-                // most a minute ahead (rule 9). A clock may have jumped in both directions.
+                // After clocks were set back, writes go on from the latest timestamp, if that is at
+                // most a minute ahead (rule "Expiry and clocks"). A clock may have jumped in both
+                // directions.
                 let ahead = (2 * cluster.jumped.get()).min(Duration::from_secs(61));
                 let runs_from = match append_lists[0].reads {
                     Reads::Local(since) if !ahead.is_zero() => since + ahead,
@@ -195,15 +206,17 @@ async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks
         }
         database.step(cluster, client).await;
         cluster.pause(chance::millis(0..thinks)).await;
-        // An idle connection is used again when its node has long been cut off, or frozen.
+        // Sometimes stay idle, so that the connection is used again after its node has long been
+        // cut off or frozen.
         if percent(3) {
             sleep(chance::millis(1_000..5_000)).await;
         }
     }
 }
 
-/// Keeps an idle connection to a node, and reads the first database at the end of each fault. The
-/// node is then furthest behind, and the busy clients are all waiting or elsewhere.
+/// Keeps an idle connection to a node, and reads the strict database just before each fault is
+/// repaired. The node is then furthest behind, so a stale read is most likely. The busy clients are
+/// all blocked or elsewhere at that moment.
 pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
     let database = cluster.live_databases()[0];
     let Content::OneOrder { append_lists, .. } = &database.content else {
@@ -222,7 +235,7 @@ pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
     }
 }
 
-/// Writes large values to the first database, so that the log is compacted again and again.
+/// Writes large values to the strict database, so that the Raft log is compacted again and again.
 pub async fn ballast(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         sleep(chance::millis(200..1_000)).await;

@@ -1,7 +1,8 @@
-//! Small programs that rest on the order and the exact answers of Redis.
+//! Small applications that depend on the exact behaviour of Redis: keyspace events, the order in
+//! which blocked clients are served, floating-point sums, and idempotent `XADD`.
 //!
-//! Each begins in a whole cluster and runs through whatever comes then. Most of their promises hold
-//! only if nothing has come.
+//! Each starts in a healthy cluster, and keeps running if a fault follows. Most of their checks
+//! apply only if none has.
 
 use super::next;
 use crate::client::{Client, Outcome, number, text};
@@ -14,7 +15,8 @@ use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Time in which all nodes take over a setting, or a blocked command gets its place in the line.
+/// Time within which all nodes apply a setting, or a blocked command gets its position in the wait
+/// queue.
 const SETTLES: Duration = Duration::from_secs(2);
 
 /// Commands on the key `?`, with their events. Each line needs a missing key.
@@ -28,10 +30,10 @@ const WRITES: [(&str, &str); 7] = [
     ("XADD ? 1 a 1;XADD ? 2 a 2;XDELEX ? IDS 1 1", "xadd xadd xdel"),
 ];
 
-/// The ends of a key, with their events.
+/// The commands that remove a key, with their events.
 const ENDS: [(&str, &str); 2] = [("DEL ?", "del"), ("PEXPIRE ? 500", "expire expired")];
 
-/// One run of a program.
+/// One run of an application.
 struct Run {
     cluster: &'static Cluster,
     healthy_since: Duration,
@@ -40,9 +42,9 @@ struct Run {
     key: String,
 }
 
-/// Has one program after the other, until the run is over.
+/// Runs one random application after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster) {
-    // A jump of the clocks ends keys and tickets early.
+    // A clock jump ends keys, and the positions of blocked clients, early.
     let is_checked = !cluster.plan.has_clock_jumps();
     // Notifications change the writes of all clients, so most runs stay without them.
     let notifies = percent(40);
@@ -75,7 +77,8 @@ impl Run {
         self.cluster.healthy_since() == Some(self.healthy_since)
     }
 
-    /// Ends the run if the cluster has been whole all the time, and the two differ.
+    /// Fails the run if `found` differs from `expected`, and the cluster has been healthy all the
+    /// time.
     fn expect(&self, found: &str, expected: &str, situation: Situation) {
         if self.is_undisturbed() && found != expected {
             let Run { key, database, .. } = self;
@@ -87,7 +90,8 @@ impl Run {
         self.is_undisturbed().then(|| cover(situation));
     }
 
-    /// Writes a key through several nodes, lets it end, and begins it anew.
+    /// Writes a key through several nodes, removes it, and creates it again. A subscriber must get
+    /// the same keyspace events as from Redis.
     async fn listen(&self) -> Outcome<()> {
         let mut subscriber = self.client().await?;
         subscriber.ask("CONFIG SET notify-keyspace-events KA").await?;
@@ -104,7 +108,7 @@ impl Run {
             }
             expected.push(events);
         }
-        // The upkeep frees the remains meanwhile, which is no event.
+        // Garbage collection frees the remains of the key meanwhile, which must cause no event.
         let mut found = Vec::new();
         while let Some(message) = subscriber.pushed(2 * SETTLES).await? {
             found.push(text(&message.elements()[2]).to_owned());
@@ -149,8 +153,8 @@ impl Run {
         self.client().await?.ask(&format!("DEL {}", self.key)).await.map(drop)
     }
 
-    /// Sends a message again and again through any node. A strict stream takes it once, whatever
-    /// fails meanwhile.
+    /// Repeats one `XADD` with an idempotency id, through random nodes. A strict stream must add
+    /// the entry at most once, whatever fails meanwhile.
     async fn send_again(&self, is_checked: bool) -> Outcome<()> {
         let add = format!("XADD {} IDMP producer message * a 1", self.key);
         // A stream remembers a message for 100 s.

@@ -1,4 +1,7 @@
-//! A queue of jobs, whose workers block.
+//! Checks a job queue with `RPUSH` and `BLPOP`.
+//!
+//! Each job goes to at most one worker. An acknowledged job must be delivered or still be in the
+//! list, unless a pop without a reply may have taken it.
 
 use super::{Database, next};
 use crate::client::{Client, Outcome, RequestError, number};
@@ -19,7 +22,7 @@ const WAKES_WITHIN: Duration = Duration::from_secs(10);
 pub struct Queue {
     acknowledged: RefCell<BTreeSet<u64>>,
     refused: RefCell<BTreeSet<u64>>,
-    /// The jobs that a worker got, with the story of that.
+    /// The jobs that a worker got, each with a description of the delivery.
     delivered: RefCell<BTreeMap<u64, String>>,
     /// Number of pops that may have taken a job without a reply.
     uncertain: Cell<usize>,
@@ -38,7 +41,7 @@ impl Queue {
             return;
         }
         let asked = next();
-        // A pop that the client gives up would excuse a lost job.
+        // Block for less than the client's timeout. A pop without a reply would excuse a lost job.
         let blocks = (client.reply_timeout / 3).as_secs_f64().min(1.0);
         match client.ask(&format!("BLPOP {key} {blocks}")).await {
             Ok(reply) => {

@@ -1,4 +1,7 @@
-//! The clients of one site, which share a zonal database with those of the others.
+//! The client of one site, which shares a zonal database with the clients of the other sites.
+//!
+//! Its requests must stay fast whatever happens to other sites, and must see their own site as a
+//! single Redis. The director sets a [`SiteCondition`], which says which of these promises apply.
 
 use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Node};
@@ -14,24 +17,27 @@ use tombolo_world::now;
 /// The number of the database.
 pub const DATABASE: u8 = 3;
 
-/// Limiters that count requests, and visitors. Only the first of a window sets the expiry.
+/// Two rate limiters, which count requests and distinct visitors. Only the first request of a
+/// window sets the TTL.
 const LIMITERS: [&str; 2] = [
     "if redis.call('INCR', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
     "redis.call('SADD', KEYS[1], ARGV[1]) \
      if redis.call('SCARD', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
 ];
 
-/// Returns the scripts of the other clients in a run with sites. They may be rare.
+/// Returns the Lua scripts of the other clients in a run with sites, so that they can be loaded in
+/// advance.
 pub fn scripts() -> [&'static str; 2] {
     [super::lock::SCRIPT, super::append_list::SCRIPT]
 }
 
-/// The promises that hold for a site, the weakest first.
+/// The faults that concern a site, which decide the promises that apply. The worst condition comes
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SiteCondition {
     /// A node of the site itself has a fault.
     LocalFault,
-    /// The table is altered, or ordered. Requests take long, but none fails.
+    /// The table is being altered, or is ordered for a while. Requests may be slow, but none fails.
     Altered,
     /// Other sites have faults, or come back. No request takes a second.
     RemoteFault,
@@ -42,12 +48,11 @@ pub enum SiteCondition {
 pub struct Site {
     pub name: &'static str,
     pub nodes: Vec<&'static Node>,
-    /// Each change of the weather, with its time.
+    /// Each change of the condition, with its time.
     condition: RefCell<Vec<(Duration, SiteCondition)>>,
-    /// The increments of the common counter that were answered: the time of the request, and the
-    /// reply.
+    /// The acknowledged increments of the common counter: the time of the request, and the reply.
     pub counted: RefCell<Vec<(Duration, u64)>>,
-    /// Number of those that were not answered.
+    /// Number of increments whose effect is uncertain.
     pub uncertain: Cell<u64>,
 }
 
@@ -63,7 +68,7 @@ impl Site {
         self.condition.borrow_mut().push((now(), condition));
     }
 
-    /// Returns the worst weather since a time.
+    /// Returns the worst condition since `time`.
     fn condition_since(&self, time: Duration) -> SiteCondition {
         let all = self.condition.borrow();
         let first = all.partition_point(|(since, _)| *since < time).saturating_sub(1);
@@ -131,7 +136,8 @@ impl Site {
         });
         let count = number(&count?);
         self.counted.borrow_mut().push((began, count));
-        // The leader has the difference after a cut before the others.
+        // After a cut, the leader gets the other sites' increments before its followers. So a lower
+        // count is wrong only without faults.
         let shown = reader.ask("GET common").await?;
         let text = || format!("counts {count}, and {} shows {shown:?}", reader.node.name());
         Ok((shown == Reply::Bulk(None) || number(&shown) < count)
@@ -163,5 +169,5 @@ impl Site {
     }
 }
 
-/// A wrong result, with the worst weather in which it counts.
+/// A wrong result, if any: the worst condition in which it is a violation, and a description.
 type WrongResult = Option<(SiteCondition, String)>;

@@ -2,7 +2,8 @@
 //!
 //! The other runs have little data and links of unlimited bandwidth, so every sync ends at once.
 //! They cannot notice that a client waits for one. A run of this module plays one [`Scene`] with
-//! thin links and megabytes of data, while [probes](crate::work::probes) measure every wait.
+//! *thin* links, which have little bandwidth, and with megabytes of data. Meanwhile
+//! [probes](crate::work::probes) measure every wait.
 //!
 //! Each scene has a *control*, which lacks the cause of the wait: for example, its links are wide.
 //! If a scene fails and its controls pass, the failure is due to that cause, and not to the scene.

@@ -136,7 +136,8 @@ impl Sides {
     }
 }
 
-/// Checks that two nodes of different sides do not both grant a lock, if both are offered.
+/// Checks that two nodes of different sides do not both grant a lock, if a load balancer or a
+/// Sentinel sends clients to both.
 async fn check_offered_nodes(cluster: &'static Cluster, sides: &Sides, table: &str) {
     let Some((one, other)) = chance::pick(sides.pairs(table)) else { return };
     let Some(one_offer) = offer_of(cluster, one).await else { return };
