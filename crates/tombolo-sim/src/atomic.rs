@@ -1,5 +1,13 @@
-//! Atomic operations: requests of clients, their execution by leaders, and replies that wait for
-//! the peers.
+//! Simulates requests to the leader, and checks that each takes effect at most once.
+//!
+//! For example, clients of the nodes A and B both insert the key `lock` if it is absent. Both nodes
+//! forward their request to the leader, which executes one after the other, and replies once its
+//! peers have applied the write. Meanwhile links break and leaders change, so the nodes retry.
+//!
+//! Every request has a `RequestState` with all writes that were made for it. The checks use it to
+//! prove that no retry executes a request twice, that each reply names a write that really
+//! happened, and that each request gets a reply in the end. See rule "Requests to the leader" and
+//! rule "At most once".
 
 use crate::coverage::Situation;
 use crate::requests::{ReceivedRequest, RequestState, UnansweredRequest};
@@ -35,8 +43,8 @@ impl World {
         self.request(process, wanted.table, &wanted.key, expect, edit);
     }
 
-    /// Sends an atomic operation as a client of `process`. Returns true if the process has the
-    /// table.
+    /// Sends an atomic operation as a client of `process`. Returns false if the table is not open
+    /// there.
     pub fn request(
         &mut self,
         process: usize,
@@ -52,8 +60,8 @@ impl World {
         self.ask(process, table, &call, |asked| asked.operation = Some(operation))
     }
 
-    /// Sends a call as a client of `process`. `describe` adds what the checks need to the request's
-    /// record. Returns true if the process has the table.
+    /// Sends a call as a client of `process`. `describe` fills in the `RequestState` that the
+    /// checks will read. Returns false, and sends nothing, if the table is not open on the process.
     pub(crate) fn ask(
         &mut self,
         process: usize,
@@ -61,7 +69,7 @@ impl World {
         call: &Call<'_>,
         describe: impl FnOnce(&mut RequestState),
     ) -> bool {
-        // A driver also refuses requests until the table is open.
+        // A real node also refuses requests until the table is open.
         if !self.procs[process].writable.contains(&table) {
             return false;
         }
@@ -85,8 +93,8 @@ impl World {
         true
     }
 
-    /// Executes the requests that a process has received, and answers those that all peers have
-    /// applied. The requests of a table wait behind a long one that is running.
+    /// Executes the requests that a process has received, and replies to those whose writes the
+    /// peers have applied. While a long request runs, later requests for the same table wait.
     pub(crate) fn serve_all(&mut self, process: usize) {
         let mut busy = BTreeSet::new();
         let mut waiting = Vec::new();
@@ -106,7 +114,8 @@ impl World {
         }
     }
 
-    /// Records and checks that the writes `dots` have executed a request.
+    /// Records that the writes `dots` are the effect of the request `id`, and checks that the
+    /// process was allowed to execute the request.
     pub(crate) fn note_executed(&mut self, process: usize, id: RequestId, dots: &[Dot]) {
         let table = self.requests[&id].table;
         if let Err(violation) = self.check_served(process, table, id, dots[0]) {
@@ -148,7 +157,8 @@ impl World {
         }
     }
 
-    /// Answers the requests whose writes all linked nodes have applied.
+    /// Replies to the executed requests whose writes all linked peers have applied. Peers in other
+    /// sites of a zonal table are not waited for.
     fn answer_served(&mut self, process: usize) {
         let serving = std::mem::take(&mut self.procs[process].serving);
         for one in serving {
@@ -164,7 +174,8 @@ impl World {
                     self.procs[process].serving.push(one);
                     continue;
                 }
-                // The write arrived after a gap that no node can fill any more.
+                // The table is gone, or the write arrived after a gap that no node can fill any
+                // more.
                 _ => {
                     let asked = (one.id, one.attempt);
                     self.reply(process, one.table, one.asker, asked, Reply::Uncertain);
@@ -177,7 +188,7 @@ impl World {
         }
     }
 
-    /// Passes the reply to the process that made the request.
+    /// Hands a reply to the client that made the request, and checks that the reply is truthful.
     pub(crate) fn answered(&mut self, process: usize, id: RequestId, reply: Reply) {
         let Some(table) = self.requests.get(&id).map(|asked| asked.table) else { return };
         if let Err(violation) = self.check_own_write(process, table, &reply) {
@@ -187,7 +198,8 @@ impl World {
         if let Reply::Done(tombolo_core::Done { dot: Some(dot), told, lost, .. }) = &reply {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
             let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
-            // The reply must name a write that really executed this request, and have its answer.
+            // The reply must name a write that really executed this request, and carry the payload
+            // of that execution.
             if !carried || !lost && told.as_ref() != answers.next() {
                 let slots = vec![self.procs[process].slot];
                 let text = format!("{id:?} is said to be done by {dot:?}, which did not");
@@ -204,21 +216,22 @@ impl World {
         self.cover(Situation::ReplyReceived);
     }
 
-    /// Returns true if `leader` and `other` are still merging, and `other` may have a leader of its
-    /// own meanwhile. A copy that has just opened has none.
+    /// Returns true if `leader` and `other` are still merging after a partition, so that `other`
+    /// may still follow the leader of its own side. A copy that has just opened has no such leader.
     fn may_lead_apart(&self, leader: usize, other: usize, table: TableId) -> bool {
         let [leader, other] = [leader, other].map(|at| &self.procs[at]);
         leader.node.is_merging_with(table, other.incarnation)
             && !other.node.awaits_first_merge(table, leader.incarnation)
     }
 
-    /// Checks rule 12: a request is executed at most once, on whatever island. Of two inserts of
-    /// the same new key in one island, the second sees the first.
+    /// Checks an execution of the request `id` by the write `by`, on the leader `process`.
     ///
-    /// An island is recognised by its links: if the leader is linked in both directions with every
-    /// running process, and none of them may have another leader, the leader must know every write
-    /// that any of them has. In a zonal table
-    /// that holds for each site, and the writes that its clients have asked for.
+    /// No request may be executed twice, even on two sides of a partition (rule "At most once").
+    ///
+    /// More holds if the leader is linked in both directions with every running process, and none
+    /// of them may follow another leader. The leader must then have all their writes, so an insert
+    /// of an absent key must not succeed while any of them has a value for the key. In a zonal
+    /// table, only the processes of the leader's site count.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = Invariant::ExecutedOnce;
         let asked = &self.requests[&id];
@@ -228,7 +241,7 @@ impl World {
             let both = self.network.up(process, other).zip(self.network.up(other, process));
             let carries = |at: usize, to: usize| {
                 let to = self.procs[to].incarnation;
-                // An island whose merge is held is attached, but its writes do not reach the
+                // A peer whose merge is blocked may be attached, but its writes do not reach the
                 // leader.
                 let is_apart = self.procs[at].node.is_apart_from(table, to);
                 self.procs[at].look(table, |t| t.is_attached(to)) == Some(true) && !is_apart
@@ -238,7 +251,8 @@ impl World {
                 && carries(other, process)
                 && !self.may_lead_apart(process, other, table)
         });
-        // An asker that has ended is no part of `whole`, and may have lost its leader or its table.
+        // A requester that has ended is not among the running processes above. Before its end it
+        // may have lost its leader or its table, and have got the reply `Uncertain`.
         let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;
         let may_be_done =
             |reply: &Reply| reply.is_done() || has_ended && *reply == Reply::Uncertain;
@@ -271,8 +285,8 @@ impl World {
                     let log = self.oracle.logs.get(&table).and_then(|log| log.find(*dot));
                     log.is_some_and(|op| op.expires.is_none() && self.procs[at].holds(table, op))
                 };
-                // The write of an ended process may return with a snapshot, for which no leader
-                // waits.
+                // A write of an ended process may come back from a snapshot. No leader waits for
+                // that.
                 let is_merging = |at: usize| {
                     self.procs[process].node.is_merging_with(table, self.procs[at].incarnation)
                 };
@@ -292,7 +306,7 @@ impl World {
     pub(crate) fn check_replied(&self) -> Checked {
         let waits = self.requests.iter().find(|(_, asked)| {
             let me = &self.procs[asked.process];
-            // A crashed process waits for no answer.
+            // A crashed process waits for no reply.
             asked.reply.is_none() && me.alive
         });
         match waits {

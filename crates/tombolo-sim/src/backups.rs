@@ -1,4 +1,8 @@
-//! Backups that processes make while clients write, and restores of them.
+//! Makes backups while clients write, and checks that they can be restored.
+//!
+//! A backup saves one key at a time from a copy-on-write snapshot, with other steps in between. The
+//! finished backup must equal what readers saw at its start. Restoring it over the present content
+//! must then give each key its saved value again.
 
 use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
@@ -18,7 +22,7 @@ type Saved = BTreeMap<Vec<u8>, Vec<u8>>;
 pub(crate) struct Backup {
     capture: Capture,
     at: Millis,
-    /// The keys that the capture has yielded.
+    /// The keys that were read from the snapshot so far, each with its encoded pieces.
     saved: Vec<(Vec<u8>, Vec<u8>)>,
     /// The keys that readers saw when the backup began.
     shown: Saved,
@@ -31,7 +35,8 @@ impl fmt::Debug for Backup {
 }
 
 impl World {
-    /// Saves the next key of a database's backup, or begins a backup. A complete one is checked.
+    /// Saves the next key of a database's backup, or starts a backup if none is in progress. After
+    /// the last key, checks the backup and its restore.
     pub(crate) fn back_up(&mut self, process: usize, id: TableId) {
         let tables = self.procs[process].node.tables();
         let Some(mut backup) = self.disks.backups.remove(&(process, id)) else {
@@ -82,8 +87,8 @@ fn pieces(key: &[u8], value: Value<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Restores keys over what they hold by now, in a transaction that is never committed. Describes
-/// the first key that then differs from its backup.
+/// Restores `keys` over the present content, in a transaction that is never committed. Returns a
+/// description of the first key that then differs from its backup, if any.
 fn restore(transaction: &mut Transaction<'_>, keys: &[(Vec<u8>, Vec<u8>)]) -> Option<String> {
     let now = millis_at(transaction.now());
     keys.iter().find_map(|(key, saved)| {

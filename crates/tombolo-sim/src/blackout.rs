@@ -9,20 +9,20 @@ use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Consistency, TableId};
 
-/// The facts of a blackout that the state afterwards is checked against.
+/// The facts about a blackout that `invariant/existed.rs` compares the restarted cluster with.
 #[derive(Debug)]
 pub(crate) struct Blackout {
     /// Number of the first process that started after the crash.
     pub(crate) first: usize,
     /// The state of each snapshot that a node restarted from.
     pub(crate) moments: BTreeMap<TableId, Vec<TableState>>,
-    /// True if one leader had ordered all writes, so that all snapshots are of one history.
+    /// True if one leader had ordered all writes. Each snapshot is then a prefix of the newest one.
     pub(crate) was_ordered: bool,
 }
 
 impl World {
-    /// Crashes every process, and starts all nodes again in any order. An early one may begin the
-    /// cluster before the others are there.
+    /// Crashes every process, and restarts all nodes in a random order. The first node may
+    /// bootstrap the cluster before the others have started.
     pub(crate) fn black_out(&mut self) -> Checked {
         self.cover(Situation::Blackout);
         let was_calm = std::mem::take(&mut self.config.calm);
@@ -31,7 +31,7 @@ impl World {
             self.fault(Fault::Crash, &[self.procs[process].slot]);
             self.crash(process);
         }
-        // A node uses no file that was not completed.
+        // A restarted node ignores snapshot files that were not completed.
         self.disks.open.clear();
         self.network.cut.clear();
         let first = self.procs.len();

@@ -1,5 +1,10 @@
-//! The execution of calls. A short one runs under the table's lock. A long one runs without it, and
-//! other steps of the schedule come between its reads and its commit.
+//! Executes requests on the leader.
+//!
+//! A *call* is the content of a request: a procedure and its argument. A short call runs under the
+//! table's lock, in one step. A long call runs without the lock, so other steps of the schedule
+//! come between its reads and its commit. For example, a call reads the key `a`, and a client then
+//! writes `a`. The commit must notice this and run the call again, which the invariant
+//! `ReadsAreValidated` checks.
 
 use crate::coverage::Situation;
 use crate::database::{self, AttemptResult};
@@ -13,7 +18,8 @@ use tombolo_core::{Done, Entry, Millis, Refused, Reply, Request, Served, TableId
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Transaction};
 
-/// Name of the procedure of the simulated programs. Each byte of its argument is a key.
+/// Name of the only procedure that the simulated applications register. Each byte of its argument
+/// is a key.
 const PROCEDURE: &str = "rewrite";
 
 /// Number of keys that a call may use.
@@ -73,8 +79,8 @@ impl World {
         served
     }
 
-    /// Lets `execute` finish a request under the table's lock, and records the writes. `time` is
-    /// that of a transaction which has run already.
+    /// Calls `execute` under the table's lock to finish a request, and records and checks its
+    /// writes. `time` is the time of the transaction if it has already run without the lock.
     fn commit(
         &mut self,
         process: usize,
@@ -108,7 +114,8 @@ impl World {
         served
     }
 
-    /// Runs a long call without the table's lock, unless its request has a result already.
+    /// Runs a long call without the table's lock. Returns `Err` with the result if the request
+    /// needs no run, for example because it was executed before.
     fn run_long(
         &mut self,
         process: usize,
@@ -156,7 +163,8 @@ fn serve_commands(transaction: &mut Transaction<'_>, call: &[u8]) -> Result<Vec<
     Ok(database::serve(transaction, call))
 }
 
-/// Deletes the first key if it holds something, and writes the others. Returns the written value.
+/// The procedure: deletes the first key if it exists, and writes all keys that it has not deleted.
+/// Returns the written value.
 fn rewrite(transaction: &mut Transaction<'_>, keys: &[u8], number: u64) -> Vec<u8> {
     let value = [&[0], &number.to_le_bytes()[..]].concat();
     for (at, key) in keys.iter().enumerate() {

@@ -1,5 +1,9 @@
-//! The simulator for users: tests a user's conflict function against the laws that make all nodes
-//! agree, and under seeded network splits.
+//! Lets users test their own conflict functions.
+//!
+//! Nodes converge only if the function obeys some laws. For example, two leaders may resolve the
+//! same conflict, and their results then conflict in turn. A function that adds its inputs would
+//! double the value. `check_resolver` first tests each law directly on sample values, and then runs
+//! the function in simulated clusters with partitions and crashes.
 
 mod laws;
 
@@ -22,7 +26,7 @@ struct TestSibling {
     value: Vec<u8>,
     /// The logical time of the write. Higher is later.
     stamp: u64,
-    /// True for the outcome of an earlier conflict.
+    /// True if the value is the resolution of an earlier conflict.
     outcome: bool,
 }
 
@@ -45,11 +49,11 @@ pub enum Associativity {
 pub struct CheckSettings {
     /// Typical inputs of the conflict function: 3 to 12 values, as different as possible.
     pub values: Vec<Vec<u8>>,
-    /// Number of random schedules to play.
+    /// Number of random schedules to play. Default: 200.
     pub schedules: u64,
-    /// Seed of the first schedule.
+    /// Seed of the first schedule. Default: 1.
     pub first_seed: u64,
-    /// Number of random steps in each schedule.
+    /// Number of random steps in each schedule. Default: 300.
     pub steps: usize,
     /// Treatment of a function for which `resolve(resolve(a, b), c)` differs from `resolve(a,
     /// resolve(b, c))`.
@@ -74,9 +78,9 @@ impl Default for CheckSettings {
 pub struct CheckedResolver {
     /// Number of schedules that were played.
     pub schedules: u64,
-    /// Number of schedules in which the function's outcome was written at least once.
+    /// Number of schedules in which a result of the function was written at least once.
     pub resolved: u64,
-    /// Number of outcomes that were written.
+    /// Number of results of the function that were written, in all schedules together.
     pub outcomes: u64,
     /// Properties of the function that are allowed but may surprise its author.
     pub warnings: Vec<String>,
@@ -92,11 +96,11 @@ pub enum Law {
     /// The result does not depend on which value was written later. A function that uses the time
     /// breaks this law, which is allowed and reported in [`CheckedResolver::warnings`].
     Commutative,
-    /// An outcome that is resolved again, with itself or with its inputs, stops changing.
+    /// A result that is resolved again, with itself or with its inputs, stops changing.
     Idempotent,
     /// The result for three values does not depend on which two are resolved first.
     Associative,
-    /// An outcome that is repeatedly resolved with the same values stops growing.
+    /// A result that is repeatedly resolved with the same values stops growing.
     Bounded,
     /// In the simulator all nodes end with equal tables, and only values that the function
     /// discarded are missing.
@@ -134,7 +138,7 @@ impl fmt::Display for LawBroken {
 impl std::error::Error for LawBroken {}
 
 /// Tests a conflict function: first each law on the given values, then random schedules in which
-/// the network splits, nodes crash, clocks differ and the leader changes.
+/// the network partitions, nodes crash, clocks differ and the leader changes.
 ///
 /// # Errors
 ///
@@ -172,7 +176,7 @@ pub fn check_resolver(
             Some(Resolution::Value(value)) => Decision::Value(value),
             Some(Resolution::Delete) => Decision::Delete,
             Some(Resolution::KeepBoth) => Decision::KeepBoth,
-            // A node treats a panic like a conflict that only people can decide.
+            // A real node leaves the conflict unresolved after a panic, for an operator to decide.
             None => Decision::Unresolved("the resolver panicked".to_string()),
         }
     });

@@ -1,4 +1,5 @@
-//! The state of a simulated database's clients, and of its oracle.
+//! The state of the Redis clients of a simulated database, and the history of their writes that the
+//! checks in `database/` use.
 
 use crate::model::{Applied, Command, Content, History, StreamHistory};
 use crate::stream_clients::StreamClients;
@@ -16,7 +17,8 @@ pub(crate) enum SendMode {
     Exec,
     /// As calls of a Lua script, which runs without the table's lock.
     Script,
-    /// As a Rust program's transaction, which runs on the client's node. The leader validates it.
+    /// As the transaction of a Rust application. It runs on the client's node, and the leader
+    /// validates its reads and commits its writes.
     Proposal,
 }
 
@@ -26,7 +28,7 @@ pub(crate) struct ClientBatch {
     pub(crate) form: SendMode,
     pub(crate) commands: Vec<Command>,
     pub(crate) watch: Option<Watch>,
-    /// The time at which a proposal ran, and its answer.
+    /// For a proposal: the time at which it ran on the client's node, and its encoded replies.
     pub(crate) proposed: Option<(u64, Vec<u8>)>,
 }
 
@@ -36,7 +38,7 @@ pub(crate) struct Watch {
     pub(crate) key: String,
     /// The content that the client's node showed when the watch began.
     pub(crate) shown: Visible,
-    /// That node's knowledge of each transaction.
+    /// For each earlier transaction, how much of it the client's node had applied at that moment.
     pub(crate) knew: Vec<Applied>,
 }
 
@@ -47,12 +49,12 @@ pub(crate) struct Visible {
     pub(crate) content: Content,
 }
 
-/// A client's write of a lifetime.
+/// A client's write of a collection's TTL record, for example by `EXPIRE` or `PERSIST`.
 pub(crate) struct TtlUpdate {
-    /// The process that made it.
+    /// The process that made the write.
     pub(crate) process: usize,
     pub(crate) dot: Dot,
-    /// The members that this process showed afterwards.
+    /// The elements that the process showed afterwards. The new TTL keeps these alive.
     pub(crate) members: Vec<Dot>,
 }
 
@@ -61,25 +63,25 @@ pub(crate) struct TtlUpdate {
 pub(crate) struct Clients {
     pub(crate) workload: Workload,
     pub(crate) history: History,
-    /// The source of the commands, and their history, if the keys are streams.
+    /// The generator of commands, and their history, if the keys are streams.
     pub(crate) of_streams: StreamClients,
     pub(crate) stream_history: StreamHistory,
     /// The writes of each transaction of the history.
     pub(crate) writes: Vec<Vec<Dot>>,
-    /// The transaction of each of these writes.
+    /// For each dot in `writes`, the number of its transaction.
     pub(crate) by_dot: BTreeMap<Dot, usize>,
     pub(crate) renewals: Vec<TtlUpdate>,
-    /// For each key, the writes of the transactions that have folded its sums.
+    /// For each key, the writes of the transactions that have compacted its counter shards.
     pub(crate) folds: BTreeMap<String, Vec<Dot>>,
     /// For each key, the dots that one node has reclaimed and another may have kept alive.
     pub(crate) contested: BTreeMap<String, Vec<Dot>>,
-    /// The content before the return of a node that no client wrote to.
+    /// The content just before an idle node returned, if the schedule had such an absence.
     pub(crate) without_idle_node: Option<Content>,
     /// True during the checks at the end.
     pub(crate) has_settled: bool,
-    /// The latest time that any process has had.
+    /// The latest cluster time that any process has used, in milliseconds.
     pub(crate) latest: u64,
-    /// For each process, the length of the history when it last got a part of a sync.
+    /// For each process, the length of the history when the process last received a sync message.
     pub(crate) synced_at: BTreeMap<usize, usize>,
     /// For each process, the number of its store's changes at the last check.
     pub(crate) checked_at: BTreeMap<usize, u64>,

@@ -72,7 +72,8 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut parsed = Arguments {
         seeds: 2000,
-        // Only new seeds find new faults. 48 bits are enough for runs that never overlap.
+        // Start at a random seed, because only new seeds find new bugs. With 48 bits, two runs
+        // practically never overlap.
         first: RandomState::new().hash_one(()) >> 16,
         every: 1,
         one: None,

@@ -1,4 +1,11 @@
-//! Parameters of a schedule: its size, its tables, and the faults that may occur in it.
+//! The parameters of a schedule: its size, its tables, and the faults that may occur in it.
+//!
+//! A schedule with every fault at once would rarely get far enough to test anything. So each seed
+//! switches on a random subset (*swarm testing*). For example, one seed has three nodes, crashes
+//! and a bag, and the next has five nodes, wrong clocks and no crashes.
+//!
+//! Known seeds serve as regression tests, so the order of the random draws must not change. A
+//! parameter that is added later is drawn from `rng.clone()`, which does not advance the generator.
 
 use crate::policies::RESOLVERS;
 use crate::rng::Rng;
@@ -7,7 +14,8 @@ use tombolo_core::{
     Policy, Settings, TableConfig, Versioned,
 };
 
-/// Milliseconds that stand for the second of the rules 4 and 16.
+/// The sync interval in milliseconds, which is one second in production. See rule "Syncs" and
+/// rule "Catching up".
 pub(crate) const SYNC_INTERVAL: u64 = 250;
 
 /// All eviction policies.
@@ -27,11 +35,11 @@ const EVICTIONS: [Evict; 8] = [
 pub struct Config {
     /// Number of nodes.
     pub nodes: usize,
-    /// Number of sites, in which the nodes stand by turns.
+    /// Number of sites. Node `n` is in site `n % sites`.
     pub sites: usize,
     /// Number of different keys. There are few, so that writes conflict often.
     pub keys: usize,
-    /// The declaration of each table.
+    /// The configuration of each table.
     pub tables: Vec<TableConfig>,
     /// Values to write. If empty, values are generated.
     pub values: Vec<Vec<u8>>,
@@ -41,27 +49,27 @@ pub struct Config {
     pub crashes: bool,
     /// Enables records that expire.
     pub expiry: bool,
-    /// Makes nodes forget unreachable members after a short time. An older write may then win over
-    /// a delete that its writer never saw, so fewer invariants are checked.
+    /// Makes nodes forget unreachable nodes after a short time. An older write may then win over a
+    /// delete that its writer never saw, so fewer invariants are checked.
     pub forgetting: bool,
     /// Enables alterations of tables while clients write.
     pub altering: bool,
     /// Enables alterations between ordered and zonal.
     pub rescoping: bool,
-    /// Enables atomic operations.
+    /// Enables atomic operations, which are forwarded to the leader.
     pub serial: bool,
     /// Allows two processes with the same node name at the same time.
     pub twins: bool,
     /// Makes links break for a few milliseconds, again and again.
     pub short_losses: bool,
-    /// Milliseconds without an answer after which a node begins a cluster.
+    /// Milliseconds without a response from any peer after which a node bootstraps a cluster.
     pub bootstrap_timeout: u64,
-    /// Number of new nodes that must be linked before they begin a cluster, if any.
+    /// Number of new nodes that must be linked before they bootstrap a cluster, as with `--expect`.
     pub expect: Option<usize>,
     /// Puts a proxy between the sites, which accepts the connections of a starting node even while
     /// the network behind the proxy is cut.
     pub proxied: bool,
-    /// Probability, in percent, that a dialled process does not answer.
+    /// Probability, in percent, that a dialled process accepts the connection but never responds.
     pub mute: usize,
     /// The node that receives everything late, if any.
     pub slow: Option<usize>,
@@ -69,11 +77,12 @@ pub struct Config {
     pub flapping: usize,
     /// Largest difference between two clocks, in milliseconds.
     pub max_drift: u64,
-    /// Size of each table's conflict ledger, in bytes.
+    /// Size of each table's conflict log, in bytes.
     pub conflict_log_bytes: usize,
-    /// Memory of the leftovers that may wait for an absent member, in bytes.
+    /// Budget for the garbage that a node keeps for a node that is down, in bytes.
     pub waiting_bytes: usize,
-    /// Largest difference that a table applies in one step, in bytes.
+    /// Largest sync that a table applies atomically, in bytes. During a larger one, the table is
+    /// catching up.
     pub one_step_bytes: usize,
     /// Number of entries up to which a sync changes a key in one step. The keys of a schedule have
     /// few entries, so only a low limit lets some of them arrive in pieces.
@@ -88,11 +97,12 @@ pub struct Config {
     pub flipped_bits: bool,
     /// Lets ops and messages overtake the pieces of syncs, as they do on a congested link.
     pub separate_pieces: bool,
-    /// Enables programs that declare a table differently from others.
+    /// Lets an application create a table with another configuration than the other nodes have.
     pub disagree: bool,
     /// Enables drops of tables.
     pub dropping: bool,
-    /// Makes syncs walk the shipping store, which takes one step for a small table.
+    /// Makes syncs scan the production store, which takes one step for a small table. Otherwise
+    /// they scan the reference store, which takes many steps.
     pub shipped_walks: bool,
     /// Makes the only table a database, whose clients send the commands of Redis.
     pub database: bool,
@@ -100,11 +110,12 @@ pub struct Config {
     pub streams: bool,
     /// Makes the clients of the only table write with leases.
     pub leases: bool,
-    /// Keeps the cluster whole: messages are delayed and clocks differ, but nothing breaks.
+    /// Disables faults: messages are delayed and clocks differ, but nothing breaks.
     pub calm: bool,
-    /// Enables shortages of the nodes' memory.
+    /// Enables memory pressure on the nodes.
     pub short_of_memory: bool,
-    /// The limit that syncs must keep to until everything is healed, in bytes of records (rule 19).
+    /// The memory limit that syncs must respect until the end phase, in bytes of records
+    /// (rule "Memory for a sync").
     pub sync_limit: Option<u64>,
 }
 
@@ -135,7 +146,7 @@ impl Config {
             slow: rng.chance(15).then_some(1),
             flapping: [8, 20, 45][rng.below(3)],
             max_drift: [10, 40, 40, 300][rng.below(4)],
-            // 1,000 bytes hold a few entries, so that the ledger overflows.
+            // 1,000 bytes hold a few entries, so that the conflict log overflows.
             conflict_log_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
             waiting_bytes: Limits::default().waiting_bytes,
             restarts_all_at_end: crowd || rng.chance(60),
@@ -146,7 +157,7 @@ impl Config {
             // Drawn from a copy of the generator, so that the other parameters of a seed stay the
             // same.
             dropping: rng.clone().chance(12),
-            // No record, a few records, or all.
+            // These limits allow no record, a few records, or all records in one step.
             one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
             small_key_entries: [0, 3, 128, 128, 128][rng.clone().below(1_000) % 5],
             shipped_walks: rng.chance(8),
@@ -158,7 +169,8 @@ impl Config {
             short_of_memory: false,
             sync_limit: Some(rng.clone().below(6_000) as u64).filter(|bytes| *bytes < 1_200),
         };
-        // A tombstone that goes early has the effect of a member that is forgotten.
+        // Dropping a tombstone early has the same effect as forgetting a node. So only schedules
+        // that forget nodes, and have the weaker checks anyway, get a small budget.
         Config {
             waiting_bytes: if config.forgetting { 128 } else { config.waiting_bytes },
             ..config
@@ -182,7 +194,8 @@ impl Config {
             nodes: [2, 2, 3, 3, 3, 4][rng.below(6)],
             keys: [1, 2, 2, 3, 3, 5][rng.below(6)],
             tables: vec![declaration],
-            // The cluster forms before the first step, so fewer steps write more.
+            // The cluster forms before the first step, so fewer steps are needed for as many
+            // writes.
             steps: steps * 2 / 3,
             expiry: rng.chance(60),
             altering: false,
@@ -194,9 +207,9 @@ impl Config {
             database: true,
             calm,
             short_of_memory,
-            // Only a walk over the shipping store sends pages.
+            // Only a scan of the production store sends pages.
             shipped_walks: faults.shipped_walks || rng.clone().below(1_000).is_multiple_of(4),
-            // A cache is usually full.
+            // A cache is usually full, so give it a low limit.
             sync_limit: cache_limit.or(faults.sync_limit),
             waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),
             ..faults
@@ -210,10 +223,10 @@ impl Config {
         Config {
             keys: 2,
             tables,
-            // Some steps are whole episodes.
+            // Some steps play an episode of many events, so fewer steps are enough.
             steps: if config.calm { config.steps } else { config.steps * 2 / 3 },
             one_step_bytes: if config.calm || rng.chance(25) { config.one_step_bytes } else { 0 },
-            // Most rules for streams concern those that arrive in pieces.
+            // Most rules for streams matter only if a sync brings a stream in pieces.
             small_key_entries: if rng.clone().chance(50) { 0 } else { config.small_key_entries },
             streams: true,
             short_of_memory: false,
@@ -242,7 +255,8 @@ impl Config {
             twins: false,
             disagree: false,
             dropping: false,
-            // A node frees a lease this long after its term, which must fit into a partition.
+            // A node frees a lease `max_drift` after its term has ended. That must be short enough
+            // to happen during a partition.
             max_drift: [10, 40][rng.below(2)],
             waiting_bytes: Limits::default().waiting_bytes,
             one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
@@ -336,7 +350,7 @@ impl Config {
         }
     }
 
-    /// Tests if leftovers may go before they are stable, because few of them may wait.
+    /// Tests if the garbage budget is so small that nodes may free garbage before it is stable.
     pub fn frees_early(&self) -> bool {
         self.waiting_bytes < Limits::default().waiting_bytes
     }
@@ -383,8 +397,8 @@ impl Config {
     pub fn limits(&self) -> Limits {
         Limits {
             max_drift: self.max_drift,
-            // The limit is 10,000 in production (rule 13). It is low here, so that a short schedule
-            // reaches it.
+            // The limit on pending removals is 10,000 in production (rule "Slow peers"). It is low
+            // here, so that a short schedule reaches it.
             removed_ahead: 6,
             chunk_bytes: 1,
             conflict_log_bytes: self.conflict_log_bytes,
@@ -393,7 +407,7 @@ impl Config {
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
             waiting_bytes: self.waiting_bytes,
-            // Some partitions are shorter, and some are longer.
+            // Some partitions of a schedule are shorter than this wait, and some are longer.
             forgotten_wait: 300,
             reclaimed_rounds: 30,
             one_step_bytes: self.one_step_bytes,
@@ -402,7 +416,7 @@ impl Config {
     }
 }
 
-/// Draws a valid declaration. Last-writer-wins is the most frequent policy, as in practice.
+/// Draws a valid config. Last-writer-wins is the most frequent policy, as in practice.
 fn some_table_config(rng: &mut Rng) -> TableConfig {
     let kind = match rng.below(10) {
         0..6 => Kind::Set,
@@ -426,7 +440,8 @@ fn some_table_config(rng: &mut Rng) -> TableConfig {
     if kind == Kind::Bag && matches!(declaration.policy, Policy::Resolve(_)) {
         declaration.policy = Policy::Newest;
     }
-    // Not all draws are valid: hiding and last-writer-wins exclude each other (rule 10).
+    // Not all draws are valid: hiding and last-writer-wins exclude each other
+    // (rule "Hidden owners").
     if declaration.check().is_err() {
         declaration.owner_down = OwnerDown::Keep;
     }

@@ -1,4 +1,7 @@
-//! Coverage: situations that random schedules must sometimes reach, or they would test too little.
+//! Coverage: situations that random schedules must sometimes reach.
+//!
+//! An invariant about conflicts passes trivially if no schedule has a conflict. So the simulator
+//! counts interesting situations, and a long run fails if one of them never occurred.
 
 use crate::listed::listed;
 
@@ -29,15 +32,15 @@ listed! {
     Bag,
     /// A table with `owner_down=hide` was written.
     Hide,
-    /// The outcome of a conflict replaced its siblings.
+    /// The resolution of a conflict replaced its siblings.
     ConflictResolved,
     /// A conflict needed a decision by an operator.
     ConflictUnresolved,
-    /// A value that another island had written alone was replaced.
+    /// A write of the side that lost a merge was overridden.
     SideOverridden,
     /// A client changed only the expiry of a value.
     TtlUpdated,
-    /// A renewal was deleted, because its value was deleted concurrently.
+    /// A TTL update was deleted, because its value was deleted concurrently.
     TtlUpdateDeleted,
     /// An op of another site was passed on.
     RemoteOpRelayed,
@@ -45,11 +48,11 @@ listed! {
     ZonalToggled,
     /// A table was altered.
     TableAltered,
-    /// Two islands altered a table in different ways.
+    /// Two sides altered a table in different ways.
     AlteredOnBothSides,
-    /// The merge of two islands was held.
+    /// The merge of two sides was blocked.
     MergeBlocked,
-    /// Two islands merged after their merge had been held.
+    /// Two sides merged after their merge had been blocked.
     MergeUnblocked,
     /// An operator approved a merge.
     MergeApproved,
@@ -59,15 +62,15 @@ listed! {
     WrongClock,
     /// A node was refused because its time was wrong.
     TimeRefused,
-    /// A table was filled from several peers at once.
+    /// The initial sync of a table used several peers at once.
     ParallelInitialSync,
-    /// A link was lost while the peer was filling a table.
+    /// A link was lost during the initial sync of a table.
     InitialSyncCut,
     /// A record was hidden because its owner was down.
     RecordHidden,
     /// A record was removed because a newer process replaced its owner.
     RemovedWithOwner,
-    /// A merge was recorded in a ledger.
+    /// A merge was recorded in a conflict log.
     ConflictLogged,
     /// More than eight nodes ran at once.
     LargeCluster,
@@ -87,7 +90,7 @@ listed! {
     Batch,
     /// An op waited for a write that it follows.
     OpWaits,
-    /// A table stopped catching up without writes that no running process had.
+    /// A table stopped catching up, because no running process had the missing writes.
     WritesLost,
     /// An op arrived at a paused table.
     OpAtPausedTable,
@@ -104,9 +107,9 @@ listed! {
     AllStopped,
     /// All processes ended at once, and no client wrote until the cluster had settled again.
     Blackout,
-    /// A program declared a table differently from the existing declaration on its node.
+    /// An application tried to create a table that its node had with another configuration.
     ConfigMismatch,
-    /// A declaration lost against another that was made independently.
+    /// A table configuration lost against another that was created concurrently.
     ConfigOverruled,
     /// A table was dropped.
     TableDropped,
@@ -120,9 +123,9 @@ listed! {
     ForkedCounterIncreased,
     /// A collection outgrew its page.
     LargeCollection,
-    /// A collection was deleted by a clear marker.
+    /// A collection was deleted by a range tombstone.
     RangeTombstoneWritten,
-    /// A direct transaction committed writes.
+    /// A direct transaction, which edits the store in place, committed writes.
     DirectCommit,
     /// A direct transaction committed writes to several keys.
     DirectCommitOfSeveralKeys,
@@ -136,7 +139,7 @@ listed! {
     DirectRestart,
     /// A Lua script was executed.
     Script,
-    /// A leader made the writes of a program's transaction.
+    /// A leader committed the transaction of a Rust application.
     Proposal,
     /// `EXEC` ran, because its watched key was unchanged.
     WatchPassed,
@@ -146,25 +149,25 @@ listed! {
     Evicted,
     /// A write was refused for lack of memory.
     MemoryFull,
-    /// The upkeep of collections wrote something.
+    /// Garbage collection wrote an op.
     GarbageCollected,
-    /// The upkeep reclaimed a record of an expired collection.
+    /// Garbage collection reclaimed a record of an expired collection.
     Reclaimed,
-    /// A node took back a record that it had reclaimed.
+    /// A node got back a record that it had reclaimed.
     ReclaimedRestored,
     /// A node without clients was away while the keys expired.
     IdleAbsence,
-    /// A table was held apart, because the merged one would not fit.
+    /// A merge was blocked, because the merged table would not fit into memory.
     MergeBlockedByMemory,
-    /// A node evicted keys to make room for a sync.
+    /// A node evicted keys to free memory for a sync.
     EvictionForSync,
-    /// The upkeep folded the sums of ended processes.
+    /// Garbage collection compacted the counter shards of ended processes.
     ShardsCompacted,
-    /// The upkeep dropped members, because their key had another type.
+    /// Garbage collection deleted elements, because their type had lost a conflict.
     TypeLost,
     /// A node that was catching up wrote to a stream.
     StreamWithHoles,
-    /// A writer folded the runs of a stream that had no entries left.
+    /// A writer compacted those runs of a stream that had no entries left.
     RunsCompacted,
     /// At the end, a group delivered an entry below one that it had delivered before.
     DeliveredLate,

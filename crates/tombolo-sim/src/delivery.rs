@@ -1,4 +1,11 @@
-//! Delivery of frames, steps of sync responses, and queues that overflow.
+//! Delivers frames, and drives the steps of syncs, ticks and garbage collection.
+//!
+//! Production code does these things in loops on several threads. Here each is a function that does
+//! one small step, so that the schedule can put a write or a fault between any two. For example,
+//! node A sends one key of a sync response, a client deletes that key, and A then sends the next
+//! key.
+//!
+//! Frames are really encoded and decoded, so the wire format is tested too.
 
 use crate::coverage::Situation;
 use crate::driver::table_to_hold;
@@ -47,7 +54,7 @@ impl World {
             match delivered {
                 Delivered::Op(table) if !acks.contains(&table) => acks.push(table),
                 Delivered::Op(_) => {}
-                // Only consecutive ops are taken in together, as by a read task in production.
+                // Only consecutive ops are applied together, as by a read task in production.
                 Delivered::Message => break,
             }
         }
@@ -58,7 +65,8 @@ impl World {
         }
     }
 
-    /// Tells `process` that `peer` has fallen silent or is heard again, if that is news.
+    /// Tells `process` that `peer` has become unresponsive, or responds again. Does nothing if the
+    /// state is unchanged.
     pub(crate) fn set_silent(&mut self, process: usize, peer: usize, is_silent: bool) {
         let Some(link) = self.network.link_mut(process, peer) else { return };
         let side = link.side(process);
@@ -142,7 +150,7 @@ impl World {
         }
     }
 
-    /// Passes a transaction on to the nodes that follow its receiver.
+    /// Relays a transaction to the `children` of its receiver in the leader's tree.
     fn pass_on(
         &mut self,
         channel: Channel,
@@ -189,13 +197,14 @@ impl World {
             truth.early.extend(ops.iter().map(|op| (from, op.entry.dot)));
             self.note_applied(channel.to);
         }
-        // After a gap, the node asks the peer for a sync (rule 3).
+        // After a gap, the node requests a sync from the peer (rule "Applying ops").
         if arrival == Arrival::Gap {
             self.event(channel.to, Event::Gap { from, table });
         }
     }
 
-    /// Records the ops that wait no longer. They were applied, or dropped with their link.
+    /// Updates the oracle for ops that had arrived early and no longer wait. Each was either
+    /// applied, or dropped with its link.
     pub(crate) fn note_applied(&mut self, process: usize) {
         let Process { node, truth, .. } = &mut self.procs[process];
         let mut waits = false;
@@ -231,8 +240,9 @@ impl World {
         self.dirty.insert(process);
     }
 
-    /// Sends a timer tick to a node. A client's write may run between two steps of the node's work,
-    /// because in production the node releases the table's lock between steps.
+    /// Sends a timer tick to a node. `between` is a client's write, with the number of the node's
+    /// steps after which it runs. This simulates another thread that gets the table's lock during
+    /// the tick.
     pub fn tick(&mut self, process: usize, between: Option<(usize, PlannedWrite)>) {
         self.local(process);
         let steady = self.steady();
@@ -244,7 +254,7 @@ impl World {
         if let Some((steps, wanted)) = between {
             self.procs[process].node.tables().plan(steps, wanted);
         }
-        // A forgotten member is detected by a drop in the number of awaited members.
+        // A forgotten node is detected by a drop in the number of awaited nodes.
         let awaited = self.procs[process].node.members().awaited().len();
         let wall = self.wall(process);
         let effects = self.procs[process].node.handle(steady, Event::Tick { wall });
@@ -274,7 +284,8 @@ impl World {
         worked
     }
 
-    /// Runs the upkeep of every table: a number of steps, or all steps of a round.
+    /// Runs up to `steps` steps of garbage collection on each table. `usize::MAX` finishes the
+    /// work.
     pub fn upkeep(&mut self, process: usize, steps: usize) {
         let now = self.steady();
         let time = self.local(process);
@@ -334,13 +345,15 @@ impl World {
         let attached = self.procs[process].fan_out.iter().filter(|(_, at)| *at == peer);
         let tables: Vec<TableId> = attached.map(|(table, _)| *table).collect();
         for table in tables.iter().copied() {
-            // `Attach` announces where the ops resume, so that the peer notices the gap (rule 13).
+            // `Attach` announces where the ops resume, so that the peer notices the gap
+            // (rule "Slow peers").
             let seq = self.procs[process].look(table, |t| t.resume()).unwrap_or(0);
             self.send(process, to, &Message::Attach { table, seq });
             self.acknowledge(process, table, to);
         }
         for table in tables {
-            // Writers stop waiting for a merging peer whose queue has overflowed (rule 12).
+            // Writers stop waiting for a merging peer whose queue has overflowed
+            // (rule "Requests to the leader").
             let me = &mut self.procs[process];
             if me.node.is_merging_with(table, to)
                 && let Some(truth) = me.truth.get_mut(&table)

@@ -1,4 +1,5 @@
-//! Disks of the nodes, which outlive their processes.
+//! The simulated disks. They belong to nodes, and so outlive processes. `snapshots.rs` writes and
+//! reads them.
 
 use crate::backups::Backup;
 use crate::blackout::Blackout;
@@ -23,7 +24,7 @@ pub struct Recording {
     pub(crate) snapshot: Snapshot,
     /// The messages that are not written yet.
     pub(crate) rest: tombolo_store::Recording,
-    /// The table when the snapshot began.
+    /// The state of the table when the snapshot started. The finished snapshot must equal it.
     pub(crate) moment: TableState,
 }
 

@@ -1,5 +1,9 @@
-//! The work that a driver does for its node: it starts and ends processes, and carries out the
-//! [`Effect`]s of a node in the same order as in production.
+//! Does for a simulated node what the runtime does for a real one.
+//!
+//! The core is a state machine without I/O: it takes an event, and returns [`Effect`]s such as
+//! "send this message" or "dial this address". This module starts and ends processes, and carries
+//! out their effects in the same order as in production. It also checks the notices of a node when
+//! they occur, for example that a node bootstraps a cluster only if it may.
 //!
 //! A random number decides everything that depends on chance in production: the arrival of a frame,
 //! or the thread that gets a lock first.
@@ -79,7 +83,7 @@ impl World {
         process
     }
 
-    /// Crashes a process, without a goodbye. Its peers notice later.
+    /// Crashes a process, without a goodbye message. Its peers notice later.
     pub fn crash(&mut self, process: usize) {
         let slot = self.procs[process].slot;
         self.trace.say(self.now, &[slot], || "ends".to_string());
@@ -104,7 +108,8 @@ impl World {
         self.carry_out(process, effects);
     }
 
-    /// Ends a process after its goodbye, as if its wait for the peers had run out.
+    /// Shuts a process down cleanly. It ends right after its goodbye message, as if its wait for
+    /// the peers had timed out.
     pub fn leave(&mut self, process: usize) {
         self.say_goodbye(process);
         for peer in self.network.peers(process) {
@@ -125,14 +130,14 @@ impl World {
         self.carry_out(process, effects);
     }
 
-    /// Declares a table on a process as the configuration says.
+    /// Creates the table `number` on a process, with the configuration from `Config::tables`.
     pub fn create(&mut self, process: usize, number: usize) {
         let declaration = self.config.tables[number].clone();
         self.declare(process, number, declaration);
     }
 
-    /// Declares a table on a process. The process refuses if it has another declaration of the
-    /// table.
+    /// Creates a table on a process. The process refuses if it has the table with another
+    /// configuration.
     pub fn declare(&mut self, process: usize, number: usize, declaration: TableConfig) {
         self.local(process);
         let now = self.steady();
@@ -230,7 +235,7 @@ impl World {
         let opens_in_site = is_late && self.is_zonal(process, table);
         self.procs[process].writable.insert(table);
         self.procs[process].opened.insert(table);
-        // A new zonal table is filled only by its own site (rule 21).
+        // A new zonal table gets its initial sync only from its own site (rule "Sites").
         let feeds = |peer: usize| !(opens_in_site && self.are_far(process, peer));
         let alone = self.procs[process]
             .look(table, |t| !t.contacts().any(|(peer, _)| feeds(self.by_incarnation[&peer])));
@@ -284,9 +289,9 @@ impl World {
                 }
             }
             Notice::Superseded { .. } => self.procs[process].superseded = true,
-            // Differing fingerprints are rare, but allowed. The cause is a value of a process that
-            // was not known when a newer tombstone was dropped, or a dot whose origin ended before
-            // any node had all earlier dots.
+            // Differing fingerprints are rare, but allowed. There are two causes. A node may have
+            // dropped a tombstone before it knew a process with an older value. Or a write follows
+            // a gap that was lost with its origin.
             Notice::Differs { .. } => self.counts.differing += 1,
             Notice::Clock { wrong: true, .. } => self.cover(Situation::WrongClock),
             Notice::Apart { .. } => self.cover(Situation::MergeBlocked),
@@ -305,7 +310,8 @@ impl World {
         self.detach(process, table, peer);
     }
 
-    /// Follows a node that has parted from a rival, or was told to (rule 8).
+    /// Detaches `peer` in the simulator too, if the node has detached it to block a merge
+    /// (rule "Siblings").
     pub(crate) fn parted(&mut self, process: usize, table: TableId, peer: usize) {
         let other = self.procs[peer].incarnation;
         if self.procs[process].look(table, |t| t.is_attached(other)) == Some(false) {
@@ -323,7 +329,7 @@ impl World {
         }
     }
 
-    /// Records the declarations of the tables that a process has created.
+    /// Records the configs of the tables that a process has created.
     fn note_tables(&mut self, process: usize) {
         let tables = self.procs[process].node.tables();
         for (id, declaration, epochs) in tables.take_made() {
@@ -336,7 +342,7 @@ impl World {
     }
 }
 
-/// The table that the receiver of `message` must hold apart from the sender.
+/// Returns the table whose merge with the sender the receiver of `message` must block, if any.
 pub(crate) fn table_to_hold(message: &Message) -> Option<TableId> {
     message.table().filter(|_| matches!(message, Message::Apart { must_hold: true, .. }))
 }

@@ -1,4 +1,7 @@
-//! Drops of tables (rule 14), and tables that are created again.
+//! Drops tables and creates them again (rule "Dropped tables").
+//!
+//! A table that is created again has a new generation, and so a new id. The oracle treats it as an
+//! unrelated table.
 
 use crate::coverage::Situation;
 use crate::world::World;

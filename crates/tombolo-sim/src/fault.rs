@@ -1,4 +1,6 @@
-//! Faults that the simulator causes, and how often each occurred.
+//! The faults that the simulator injects, and how often each occurred.
+//!
+//! A fault that never occurs is not tested, so a long run fails if one of these counts is zero.
 
 use crate::listed::listed;
 
@@ -19,19 +21,19 @@ listed! {
     Heal,
     /// One end of a link found the link broken while the other end still used it.
     HalfOpen,
-    /// A lane was blocked for a while.
+    /// One lane of a link was blocked for a while.
     Delay,
-    /// Writers stopped waiting for a linked peer, because it was silent.
+    /// Writers stopped waiting for a linked peer, because it was unresponsive.
     UnresponsivePeer,
     /// A message overtook an older one that used another lane or link to the same node.
     Reorder,
-    /// A process ended without a goodbye.
+    /// A process crashed, without a goodbye message.
     Crash,
-    /// A node said goodbye and ended.
+    /// A node shut down cleanly.
     Leave,
     /// A node was restarted as a new process with empty memory.
     Restart,
-    /// The queue of a slow peer was dropped.
+    /// The op queue for a slow peer overflowed, and was dropped.
     QueueOverflow,
     /// A link was replaced while it was up.
     LinkReplaced,
@@ -47,7 +49,7 @@ listed! {
     WrongSuspicion,
     /// A client's write ran between two locked steps of one tick.
     WriteDuringTick,
-    /// A member was down for longer than `forget_after`, and was forgotten.
+    /// A node was down for longer than `forget_after`, and was forgotten.
     NodeForgotten,
     /// A clock jumped by more than `max_drift`.
     WrongClock,
@@ -61,7 +63,7 @@ listed! {
     Pause,
     /// A bit of a packet was flipped in transit.
     FlippedBit,
-    /// A dialled process accepted the connection, but never answered.
+    /// A dialled process accepted the connection, but never responded.
     HandshakeHangs,
 }
 

@@ -1,5 +1,8 @@
-//! Rule 12 under cuts: connected nodes get one leader, an asker reads its writes, and no island
-//! repeats what another has executed.
+//! Checks leadership while some links are cut.
+//!
+//! For example, the link between A and C is cut, but both reach B. The three must still agree on
+//! one leader (rule "Choosing a leader"). And a node must have applied a forwarded write before it
+//! replies to its client, so that the client can read its own write.
 
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
@@ -87,8 +90,8 @@ impl World {
         Err(Violation { invariant: Invariant::OwnWrites, slots, text })
     }
 
-    /// Checks that the latest request of a process is answered as done, or else as uncertain if
-    /// `is_done` is false.
+    /// For scripts: checks that the latest request of a process has got the reply `Done`, or
+    /// `Uncertain` if `is_done` is false.
     pub(crate) fn check_last_reply(&self, process: usize, is_done: bool) -> Checked {
         let mut asked = self.requests.values().filter(|asked| asked.process == process);
         let reply = asked.next_back().and_then(|asked| asked.reply.as_ref());

@@ -1,16 +1,41 @@
-//! A simulator that drives Tombolo's shipping core through random faults. A seed determines
-//! everything.
+//! A deterministic simulator that drives Tombolo's production core through random faults.
 //!
-//! A [`World`] consists of processes (each a `tombolo_core::Node`), links that carry encoded
-//! frames, clocks that differ, and an [`Oracle`] that records all writes. [`run_seed`] draws a
-//! schedule from a seed and plays it. After every step it checks each [`invariant`] on the changed
-//! processes. At the end it repairs all faults, lets the cluster settle, and checks the invariants
-//! that hold only then. The same seed plays the same schedule on every machine.
+//! Replication bugs need a rare order of events. For example, node A deletes a key while a sync
+//! carries the old value from node B to node C, and then A crashes. Tests over real sockets hardly
+//! ever meet such an order, and cannot repeat it. Here one thread plays all nodes, and a seed
+//! decides every choice, so the same seed plays the same events on every machine.
 //!
-//! Threads, sockets, real time and the inner workings of the core are outside the simulation.
+//! **To test a conflict function of your own, you need only [`check_resolver`].** The rest is for
+//! Tombolo's own tests. Schedules with Redis clients panic without the feature `redis`.
 //!
-//! Programs need only [`check_resolver`]. Other schedules may have clients of Redis, and panic
-//! without the feature `redis`.
+//! # Terms
+//!
+//! - A *schedule* is one run: a configuration and a sequence of random steps, both drawn from a
+//!   seed. A *step* is one event, such as a write, the delivery of a frame, or a crash.
+//! - A *node* has a name, a clock and a disk. The code calls its number a `slot`. A *process* is
+//!   one incarnation of a node, and a restart gives the node a new process. Process numbers are
+//!   indexes into [`World::procs`].
+//! - A *round* is ten simulated milliseconds in which every node gets a tick and all frames that
+//!   are not blocked arrive.
+//! - `seen` is a replica's version vector. An *entry* is one stored version of a record, identified
+//!   by its dot. The dot is *live* on a replica while the replica stores that entry.
+//! - To *reclaim* an expired record is to free it locally, without deleting it for other nodes.
+//!
+//! # How a schedule runs
+//!
+//! The [`World`] contains the processes (each a `tombolo_core::Node`), links that carry encoded
+//! frames, clocks that differ, and an [`Oracle`] that records all writes. [`run_seed`] does this:
+//!
+//! 1. It draws a [`Config`], and starts the nodes.
+//! 2. It plays random steps (`schedule.rs`). After each, it checks every [`invariant`] on the
+//!    processes that the step has changed.
+//! 3. In the *end phase* (`settle.rs`), it repairs all faults, waits for convergence, and checks
+//!    the invariants that hold only then.
+//!
+//! [`play`] runs a hand-written scenario instead of random steps, with the same checks.
+//!
+//! Threads, sockets and real time are not simulated. The crate `tombolo-nodesim` covers those, by
+//! running entire nodes.
 
 mod atomic;
 mod backups;

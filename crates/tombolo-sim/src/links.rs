@@ -1,4 +1,8 @@
-//! Links: dials, handshakes, network cuts, and the detection of broken links.
+//! Opens and closes links: dials, handshakes, network cuts, and the detection of broken links.
+//!
+//! A cut does not close a link. As with TCP, the frames wait, and each end notices the failure in a
+//! separate step. For example, node A closes its end while node B still sends on the link. A dial
+//! is also completed in a later step than the one in which the node requested it.
 
 use crate::coverage::Situation;
 use crate::fault::Fault;
@@ -13,7 +17,7 @@ impl World {
             return;
         }
         let mine = self.procs[dialer].slot;
-        // Scripts dial an address beyond the last node, where nothing ever answers.
+        // Scripts dial an address beyond the last node, where nothing ever responds.
         let cut = slot < self.config.nodes && self.is_cut(mine, slot);
         let answered = self.current.get(slot).copied().flatten().filter(|_| !cut);
         let met = match answered {
@@ -83,10 +87,10 @@ impl World {
         accepts(a, b) && accepts(b, a) && self.time_apart(a, b).is_none()
     }
 
-    /// Returns the offset of the time of `b` from that of `a`, if the offset is too large for a
-    /// link.
+    /// Returns the milliseconds by which the cluster time of `b` is ahead of that of `a`, if the
+    /// difference is too large for a link.
     fn time_apart(&self, a: usize, b: usize) -> Option<i64> {
-        // Both times are offsets from the same steady clock, so they can be subtracted.
+        // Both times are offsets from the same monotonic clock, so they can be subtracted.
         let time = |process: usize| self.procs[process].node.clock().ahead();
         let ahead = time(b) - time(a);
         (ahead.unsigned_abs() > self.config.max_drift).then_some(ahead)
@@ -139,7 +143,7 @@ impl World {
         self.network.establish(a, b);
         let slots = [self.procs[a].slot, self.procs[b].slot];
         self.trace.say(self.now, &slots, || "are linked".to_string());
-        // Read both member lists before either end learns of the link, as in the handshake.
+        // Read both membership lists before either end learns of the link, as in the handshake.
         let told_b = self.procs[a].node.members().to_tell();
         let told_a = self.procs[b].node.members().to_tell();
         let mut sides = [(a, b, told_a), (b, a, told_b)];
@@ -185,7 +189,7 @@ impl World {
         self.event(process, Event::Unlinked { peer, closed });
     }
 
-    /// Counts a first filling that the loss of a peer interrupted.
+    /// Counts the initial syncs that the loss of the link to `peer` interrupts, for coverage.
     fn note_fill_cut(&mut self, process: usize, peer: usize) {
         let to = self.procs[peer].incarnation;
         let me = &mut self.procs[process];
@@ -195,7 +199,7 @@ impl World {
             let me = &self.procs[process];
             let asks = me.look(fill.0, |t| t.asking(to).is_some()) == Some(true);
             let synced = me.truth.get(&fill.0).is_some_and(|truth| truth.synced);
-            // Only a filling that was still in progress counts as interrupted.
+            // Only an initial sync that was still in progress counts as interrupted.
             if asks && !synced {
                 self.cover(Situation::InitialSyncCut);
             }

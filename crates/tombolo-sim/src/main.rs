@@ -1,4 +1,4 @@
-//! The simulator as a program of its own, which the mutation tests build.
+//! The simulator as a binary of its own, which `cargo xtask mutants` builds with deliberate bugs.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! Rare random events: crashes, wrong clocks, full queues, commands of operators.
+//! The rarer random steps: crashes, restarts, wrong clocks, full queues, and commands of operators.
+//! `schedule.rs` chooses the frequent steps.
 
 use crate::coverage::Situation;
 use crate::fault::Fault;
@@ -6,7 +7,7 @@ use crate::network::{Channel, LANES};
 use crate::world::World;
 use tombolo_core::Event;
 
-/// Length of a delay from which its receiver takes the sender for silent.
+/// Shortest delay, in milliseconds, at which the receiver considers the sender unresponsive.
 const UNRESPONSIVE_AFTER: u64 = 45;
 
 impl World {
@@ -56,7 +57,7 @@ impl World {
         }
     }
 
-    /// Alters a random table, or decides about a merge that is held.
+    /// Plays a random operator: alters a table, forgets a node, or decides a blocked merge.
     fn some_operator(&mut self, process: usize) {
         if self.config.altering && self.rng.chance(70) {
             return self.some_alter(process);
@@ -108,8 +109,8 @@ impl World {
         }
     }
 
-    /// Cuts a process off from all others, and lets both sides notice at once. So each side soon
-    /// has a leader, which single cuts seldom bring about.
+    /// Cuts a process off from all others, and lets both sides notice at once. Each side then soon
+    /// has its own leader, which single random cuts seldom cause.
     pub(crate) fn isolate(&mut self, process: usize) {
         let cut = if self.rng.chance(50) { World::reject } else { World::cut };
         for peer in self.network.peers(process) {
@@ -143,7 +144,8 @@ impl World {
                     &[self.procs[peer].slot, self.procs[process].slot],
                 );
                 self.set_silent(peer, process, true);
-                // In half of these cases the sender takes the delay for a pause of its own.
+                // In half of these cases, the sender believes that its own process was suspended
+                // for that time.
                 if until.is_multiple_of(2) {
                     self.event(process, Event::Woken { paused: until - self.now });
                 }
@@ -176,7 +178,8 @@ impl World {
         }
     }
 
-    /// Crashes a process, and starts its node again at once unless a twin runs there.
+    /// Crashes a process, and restarts its node at once. Does nothing if a newer process of that
+    /// node is running.
     pub(crate) fn replace(&mut self, process: usize) {
         let slot = self.procs[process].slot;
         if self.current[slot] == Some(process) {

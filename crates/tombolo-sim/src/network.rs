@@ -1,5 +1,9 @@
-//! Links between processes, which are first-in first-out lanes of encoded frames, and cuts of the
-//! network.
+//! The simulated network: links between processes, and cuts between nodes.
+//!
+//! A real link has several connections, and gives some frames priority over others. The simulator
+//! models this by *lanes*: each direction of a link has four first-in first-out queues of encoded
+//! frames. The schedule chooses which queue delivers next. For example, node A may receive B's
+//! version vector before an op that B had sent earlier.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -12,11 +16,12 @@ use tombolo_core::{Message, SyncBody};
 /// each other. The control lane has its own connection, unordered relative to the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lane {
-    /// The lane for declarations, attachments, acknowledgements and syncs, which are never dropped.
+    /// The lane for table configs, attachments, acknowledgements and sync requests, which are never
+    /// dropped.
     Messages = 0,
     /// The lane for ops, which are dropped when the queue overflows.
     Ops = 1,
-    /// The lane for member lists and reports.
+    /// The lane for membership lists, version vector gossip, sync offers and clock readings.
     Control = 2,
     /// The lane for the chunks and the end of a sync response. Unless a schedule has
     /// `Config::separate_pieces`, they keep their place among the messages instead.
@@ -74,7 +79,7 @@ pub struct Link {
     pub queues: [[Queue; 4]; 2],
     /// For each direction: true from an overflow of the op queue until the queue has drained.
     pub suspended: [bool; 2],
-    /// For each end: true while its writers do not wait for the other end, which is silent.
+    /// For each end: true while its writers do not wait for the other end, which is unresponsive.
     pub skips: [bool; 2],
 }
 
@@ -114,7 +119,7 @@ pub struct Network {
     links: BTreeMap<(usize, usize), Link>,
     /// The directed pairs of nodes (from, to) between which the network is cut.
     pub cut: BTreeSet<(usize, usize)>,
-    /// The pairs of nodes whose latest cut answers with resets. Other cuts are silent.
+    /// The pairs of nodes whose latest cut resets connections. Other cuts drop packets silently.
     pub rejects: BTreeSet<(usize, usize)>,
     generations: u64,
     orders: u64,

@@ -1,4 +1,9 @@
 //! The oracle: the simulator's own record of all writes, which the core never reads.
+//!
+//! A replica forgets a write once it is replaced, so the replica alone cannot show whether a
+//! missing value was deleted or lost. The oracle forgets nothing. A [`WriteLog`] has every [`Op`]
+//! of one table, with the dots that each op replaced. A [`ReplicaLog`] has the ops that one process
+//! has applied. The invariants compare each replica with these two.
 
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,13 +18,13 @@ use tombolo_data::{Aspect, Subject};
 pub enum Cause {
     /// A client requested the write.
     Client,
-    /// The policy resolved a conflict, and its outcome replaces the siblings.
+    /// The policy resolved a conflict, and its resolution replaces the siblings.
     Resolution,
-    /// The winning island's value overrides writes that only another island made.
+    /// The value of the side that has won a merge overrides a write of the losing side.
     Override,
-    /// A renewal is deleted, because its value was deleted concurrently.
+    /// A TTL update is deleted, because its value was deleted concurrently.
     Overtaken,
-    /// The upkeep of collections frees what readers do not see any more.
+    /// Garbage collection frees records that readers do not see any more.
     GarbageCollection,
 }
 
@@ -28,15 +33,16 @@ pub enum Cause {
 pub struct Op {
     /// The unique id of the write.
     pub dot: Dot,
-    /// The stamp of the write, which orders concurrent writes.
+    /// The timestamp of the write, which orders concurrent writes.
     pub stamp: Stamp,
-    /// Properties of the write: epoch, owner, original, and the outcome flag.
+    /// Metadata of the write: its config version, its owner, the original write of a TTL update,
+    /// and whether it is a resolution.
     pub mark: Mark,
-    /// The epoch that the writer was in. A renewal may have an earlier one in its mark.
+    /// The config version that the writer had. A TTL update may have an earlier one in `mark`.
     pub written_in: u8,
     /// The reason for the write.
     pub cause: Cause,
-    /// The process that the record belongs to (rule 10).
+    /// The process that the record belongs to (rule "Hidden owners").
     pub owner: Incarnation,
     /// The key.
     pub key: Box<[u8]>,
@@ -46,15 +52,15 @@ pub struct Op {
     pub expires: Option<Millis>,
     /// The dots that the writer saw under the key, and replaced.
     pub replaces: Vec<Dot>,
-    /// The events of the key that the writer had taken in, without those that were merely hidden
+    /// The versions of the key that the writer had applied, without those that were merely hidden
     /// there.
     pub knew: Vec<Dot>,
-    /// True if the writer had begun alone and not met another process yet. Such a write may be
-    /// older than a delete that the cluster has forgotten already (rule 1).
+    /// True if the writer had bootstrapped alone and not met another process yet. Such a write may
+    /// be older than a delete whose tombstone the cluster has dropped already.
     pub alone: bool,
     /// The running processes that some node did not wait for when it dropped this tombstone as
     /// stable: the node had not met them, or knew them to be superseded. Their older writes may win
-    /// over the delete (rule 7).
+    /// over the delete (rule "Last writer wins").
     pub unmet: BTreeSet<Incarnation>,
     /// False if the next write of the origin belongs to the same transaction.
     pub ends_transaction: bool,
@@ -65,12 +71,13 @@ pub struct Op {
 }
 
 impl Op {
-    /// Tests if the op reclaims what it replaces (rule 18).
+    /// Tests if the op reclaims the dots in `replaces`: it frees expired records, which a
+    /// concurrent TTL update may still bring back (rule "Expired collections").
     pub fn is_reclaim(&self) -> bool {
         self.value.is_none() && self.expires.is_some()
     }
 
-    /// Returns the rank, which orders the events of a key (rule 7).
+    /// Returns the rank, which orders the versions of a key (rule "Last writer wins").
     pub fn rank(&self) -> Rank {
         let own = Original { stamp: self.stamp, origin: self.dot.origin };
         Rank(self.mark.epoch, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
@@ -101,23 +108,26 @@ pub struct WriteLog {
     index: HashMap<Dot, usize>,
     by_key: BTreeMap<Box<[u8]>, Vec<usize>>,
     replaced_by: BTreeMap<Dot, Vec<Dot>>,
-    /// The ops that have reclaimed each dot. That does not replace it.
+    /// The ops that have reclaimed each dot. A reclaimed dot may return, and so does not count as
+    /// replaced.
     reclaimed_by: BTreeMap<Dot, Vec<Dot>>,
     origins: BTreeSet<Incarnation>,
-    /// Each clear marker, with the last write of each origin that its writer had of the key.
+    /// The dot of each range tombstone, with the writes of its key that its writer had applied, as
+    /// a version vector.
     clears: Vec<(Dot, VersionVector)>,
-    /// All declarations that any process ever had, by epoch.
+    /// All configs that any process ever had, by config version.
     declared: BTreeMap<u8, Vec<TableConfig>>,
-    /// The writes that some process went on without, after it had shown parts of them (rule 16).
+    /// The writes that some process has stopped waiting for, because no running process had them.
+    /// That process may show parts of their transactions (rule "Catching up").
     pub lost: VersionVector,
     /// The keys and transactions that a sync may bring in pieces.
     pub exemptions: Exemptions,
 }
 
 impl WriteLog {
-    /// Records the declaration that a process uses.
+    /// Records the config that a process uses.
     pub fn declared(&mut self, declaration: &TableConfig, epochs: &Epochs) {
-        // Keep every declaration: two islands may alter a table differently within one epoch.
+        // Keep every config: two sides may alter a table differently within one config version.
         let known = self.declared.entry(epochs.current()).or_default();
         if !known.contains(declaration) {
             known.push(declaration.clone());
@@ -129,26 +139,27 @@ impl WriteLog {
         self.declared.values().flatten().any(TableConfig::is_zonal)
     }
 
-    /// Tests if any process has had the table as a zonal one in the epoch of `op`.
+    /// Tests if any process has had the table as a zonal one in the config version of `op`.
     pub fn is_zonal(&self, op: &Op) -> bool {
         self.declared.get(&op.written_in).into_iter().flatten().any(TableConfig::is_zonal)
     }
 
-    /// Tests if a newer event may remove an older one that its writer had not seen: according to
-    /// some process, the last writer won in at least one epoch from `older` to `newer`.
+    /// Tests if a newer version may remove a concurrent older one. That is so if some process had
+    /// the policy last-writer-wins in a config version from `older` to `newer`.
     pub fn may_beat(&self, older: u8, newer: u8) -> bool {
         // Clamp the end, because a range that ends before it begins would panic.
         let mut known = self.declared.range(older..=newer.max(older)).flat_map(|(_, all)| all);
         known.any(|declaration| declaration.policy.is_last_writer_wins())
     }
 
-    /// Tests if a newer event must remove an older one, according to all processes.
+    /// Tests if a newer version must remove a concurrent older one. That is so if all processes had
+    /// the policy last-writer-wins in some config version from `older` to `newer`.
     pub fn must_beat(&self, older: u8, newer: u8) -> bool {
         let is_lww = |all: &Vec<TableConfig>| all.iter().all(|d| d.policy.is_last_writer_wins());
         self.declared.range(older..=newer.max(older)).any(|(_, all)| is_lww(all))
     }
 
-    /// Tests if the table has had the policy last-writer-wins in all its epochs.
+    /// Tests if the table has had the policy last-writer-wins in all its config versions.
     pub fn is_always_lww(&self) -> bool {
         let mut all = self.declared.values().flatten();
         all.all(|declaration| declaration.policy.is_last_writer_wins())
@@ -181,24 +192,26 @@ impl WriteLog {
             ends.entry(*dot).or_default().push(op.dot);
         }
         let same_key = self.by_key.entry(op.key.clone()).or_default();
-        // Keep the ops of a key sorted by rank, because every check asks for a key's newest events.
+        // Keep the ops of a key sorted by rank, because every check asks for a key's newest
+        // versions.
         let place = same_key.partition_point(|other| self.ops[*other].rank() < op.rank());
         same_key.insert(place, at);
         self.ops.push(op);
     }
 
-    /// Records that the op `marker` deletes a collection as a whole (rule 15). `has` tells the
-    /// writes that its writer had taken in.
+    /// Records that the op `marker` is a range tombstone, which deletes an entire collection. `has`
+    /// tests if its writer had applied a write.
     pub fn cleared(&mut self, marker: Dot, has: impl Fn(Dot) -> bool) {
         let key = Subject::of(&self.ops[self.index[&marker]].key).key;
         let of_key = self.ops.iter().filter(|op| Subject::of(&op.key).key == key && has(op.dot));
-        // A renewal shows its value, whether or not the write of the value has arrived.
+        // A TTL update contains its value. So a writer that has the update has seen the value, even
+        // if the original write has not arrived.
         let saw = of_key.flat_map(|op| [op.dot, self.value_of(op)]);
         let saw = saw.map(|dot| (dot.origin, dot.seq)).collect();
         self.clears.push((marker, saw));
     }
 
-    /// Tests if `op` is a clear marker, or a member whose value was written before one.
+    /// Tests if `op` is a range tombstone, or an element that a range tombstone covers.
     pub fn is_cleared(&self, op: &Op) -> bool {
         let Subject { key, aspect } = Subject::of(&op.key);
         self.clears.iter().any(|(marker, saw)| {
@@ -208,7 +221,8 @@ impl WriteLog {
         })
     }
 
-    /// Returns the write that made the value of `op`, which may be a renewal.
+    /// Returns the dot of the write that created the value of `op`. For a TTL update, that is the
+    /// original write.
     fn value_of(&self, op: &Op) -> Dot {
         let Some(Original { stamp, origin }) = op.mark.original else { return op.dot };
         let mut all = self.newest_first(&op.key);
@@ -264,7 +278,7 @@ impl WriteLog {
         self.by_key.keys().map(AsRef::as_ref)
     }
 
-    /// Returns the ops of a key in descending rank (rule 7).
+    /// Returns the ops of a key in descending rank (rule "Last writer wins").
     pub fn newest_first(&self, key: &[u8]) -> impl Iterator<Item = &Op> {
         let ops = self.by_key.get(key).map_or(&[][..], Vec::as_slice);
         ops.iter().rev().map(|at| &self.ops[*at])
@@ -288,13 +302,14 @@ pub struct ReplicaLog {
     pub live: BTreeMap<Dot, bool>,
     /// The dots that were live once and have been removed.
     pub gone: BTreeSet<Dot>,
-    /// The process's own writes that not all links have acknowledged: sequence number, and the
-    /// links as peer and link number.
+    /// The process's own writes that not all peers have acknowledged. Each has its sequence number,
+    /// and the awaited links as pairs of peer and link number.
     pub waiting: Vec<(u64, Vec<(usize, u64)>)>,
     /// For each peer, the sequence number up to which the peer was verified to have this process's
     /// writes.
     pub held_up_to: BTreeMap<Incarnation, u64>,
-    /// The time since which each op of a peer, or its complete response, has waited (rule 16).
+    /// The time since which each op of a peer has waited for earlier writes. The dot `None` stands
+    /// for a complete sync response that waits (rule "Catching up").
     pub waits_since: BTreeMap<(Incarnation, Option<Dot>), u64>,
     /// True from the moment that such a wait reaches its limit, until the table has caught up.
     pub has_waited_out: bool,
@@ -302,7 +317,7 @@ pub struct ReplicaLog {
     pub synced: bool,
     /// True after a complete sync with a peer whose copy was open.
     pub synced_open: bool,
-    /// True if the table was opened while no peer carried it.
+    /// True if the table was opened while no linked peer had it.
     pub opened_alone: bool,
 }
 

@@ -1,4 +1,8 @@
-//! Simulated policies, called the way a driver calls them (rule 8).
+//! The conflict policies of simulated tables (rule "Siblings").
+//!
+//! The core finds stable siblings, but leaves the decision to its caller. This module is a simple
+//! stand-in for the policies of the production runtime. For example, a value's first byte plays the
+//! role of the version field of `last_version`.
 
 use std::rc::Rc;
 use tombolo_core::{Entry, Policy};
@@ -13,7 +17,7 @@ pub enum Decision {
     Value(Vec<u8>),
     /// The key is deleted.
     Delete,
-    /// The siblings stay, without an alarm.
+    /// The siblings stay, and the conflict does not count as unresolved.
     KeepBoth,
     /// An operator has to decide, for the reason given.
     Unresolved(String),
@@ -31,8 +35,8 @@ pub const PIECE: usize = 9;
 /// Number of pieces that a merged value keeps, so that it does not grow without bound.
 const PIECES: usize = 6;
 
-/// Returns the decision of `policy` about siblings, the newest last. `own` replaces the named
-/// functions.
+/// Returns the decision of `policy` about `siblings`, which are sorted with the newest last. `own`
+/// is a user's function, which replaces the built-in ones in `RESOLVERS`.
 pub fn judge(
     policy: &Policy,
     key: &[u8],
@@ -67,7 +71,7 @@ pub fn shown<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a [u8]> {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
     match policy {
-        // Siblings are sorted by time (rule 8), the newest last.
+        // Siblings are sorted by time (rule "Siblings"), the newest last.
         Policy::LastWriterWins
         | Policy::Newest
         | Policy::MergeOnly

@@ -1,4 +1,5 @@
-//! A process: a node of the shipping core, with its tables and its clock.
+//! A simulated process: one incarnation of a node, with the production core and the simulator's
+//! notes about it.
 
 use crate::oracle::{Op, ReplicaLog};
 use crate::requests::{ReceivedRequest, UnansweredRequest};
@@ -27,13 +28,14 @@ pub struct Process {
     pub id: NodeId,
     /// Short form of the node id.
     pub incarnation: Incarnation,
-    /// The node machine of the production core.
+    /// The state machine of the production core.
     pub node: Node<SimTables>,
     /// True while the process runs. The memory of an ended process stays readable for the checks.
     pub alive: bool,
     /// The cluster time at which the process ended, or 0.
     pub(crate) ended: Millis,
-    /// Its time at its first upkeep since any process has ended.
+    /// The cluster time of this process's first garbage collection since any process last ended.
+    /// From then on it can notice the absence.
     pub(crate) looked: Option<Millis>,
     /// The tables that are open for writes.
     pub writable: BTreeSet<TableId>,
@@ -51,29 +53,33 @@ pub struct Process {
     pub discovered: bool,
     /// The outcome of the last dial to each node.
     pub met: BTreeMap<usize, Met>,
-    /// True once the process has joined a cluster or begun one.
+    /// True once the process has joined or bootstrapped a cluster.
     pub joined: bool,
     /// Linked peers that had joined when the link came up, with the tables that they had open.
     pub joined_peers: BTreeMap<usize, BTreeSet<TableId>>,
     /// True once the process has learned that a newer process has its name.
     pub superseded: bool,
-    /// True if one of the process's tables may be held apart from a peer.
+    /// True if the process has ever had a table whose configuration can block a merge.
     pub may_hold: bool,
-    /// The tables that are held apart from a peer for lack of memory, with that peer's number.
+    /// The tables whose merge with a peer is blocked for lack of memory, with that peer's process
+    /// number.
     pub(crate) short: BTreeSet<(TableId, usize)>,
     /// The bytes of memory that were in use when the last frame arrived.
     pub(crate) used_before_frame: u64,
-    /// The bytes by which the resets of all evictions for syncs have raised the memory.
+    /// The bytes that evictions for syncs have added in total, by replacing counter shards with
+    /// resets.
     pub(crate) added_by_evictions: u64,
     /// The dropped tables that the process once had.
     pub dropped: BTreeSet<TableId>,
     /// The paused tables, with their contents at the beginning of the pause.
     pub paused: BTreeMap<TableId, PausedState>,
-    /// The peers that were asked to fill a part of a table, as process numbers.
+    /// The tables whose initial sync is split among several peers, with the process number of each
+    /// such peer.
     pub fills: BTreeSet<(TableId, usize)>,
     /// Requests that the process has yet to execute, in the order of their arrival.
     pub(crate) to_serve: Vec<ReceivedRequest>,
-    /// Executed requests that this leader has not answered.
+    /// Requests that this leader has executed, and whose replies wait for the peers'
+    /// acknowledgements.
     pub serving: Vec<UnansweredRequest>,
 }
 
@@ -96,7 +102,7 @@ impl Process {
             || self.truth.get(&table).is_some_and(|truth| truth.applied.contains(&dot))
     }
 
-    /// Tests if an event is live on this process.
+    /// Tests if a version is live on this process.
     pub fn holds(&self, table: TableId, op: &Op) -> bool {
         let mut live = false;
         self.look(table, |t| {

@@ -1,4 +1,5 @@
-//! Records of the requests for atomic operations.
+//! The simulator's records of requests to the leader, in each stage: received, running, executed
+//! and replied to.
 
 use crate::clients::ClientBatch;
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ impl ReceivedRequest {
     }
 }
 
-/// A request that its leader has executed and not answered.
+/// A request that the leader has executed, and has not replied to yet.
 #[derive(Clone, Debug)]
 pub struct UnansweredRequest {
     pub(crate) table: TableId,
@@ -53,7 +54,7 @@ pub struct RequestState {
     pub(crate) operation: Option<AtomicOp>,
     /// The commands, if the request is that of a database's client.
     pub(crate) work: Option<ClientBatch>,
-    /// The answer of each execution, by its last write.
+    /// The reply payload of each execution, by the dot of its last write.
     pub(crate) answers: BTreeMap<Dot, Arc<[u8]>>,
     /// The writes that executed the request, each with the process that made it.
     pub carried: Vec<(Dot, usize)>,

@@ -1,4 +1,7 @@
-//! Runs of whole schedules.
+//! Runs one schedule from its seed to its result.
+//!
+//! The seed's remainders choose the kind of schedule, so that `--every` can select one kind. For
+//! example, the seeds 0, 4, 8 and so on all have a Redis database.
 
 use crate::config::Config;
 use crate::rng::Rng;

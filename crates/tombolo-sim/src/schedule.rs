@@ -1,4 +1,8 @@
-//! The random part of a schedule: chooses each next step.
+//! The random part of a schedule: starts the nodes, and chooses each next step.
+//!
+//! [`World::step`] has the weights. About a fifth of the steps are writes, and over a third deliver
+//! frames. Most others advance a sync, a tick or a dial, and about one in twenty injects a fault.
+//! [`World::settle_step`] follows each step, and checks the invariants.
 
 use crate::config::{Config, some_alteration};
 use crate::fault::Fault;
@@ -23,7 +27,8 @@ impl World {
             return self.play_leases();
         }
         self.random_steps(self.config.steps)?;
-        // The state of a table that is altered or dropped depends on more than its snapshots.
+        // Only plain tables get a blackout: after an alteration or a drop, the state depends on
+        // more than the snapshots.
         let Config { snapshots, altering, disagree, dropping, .. } = self.config;
         let is_plain = !(altering || disagree || dropping || self.config.rescoping);
         let Config { calm, expiry, streams, short_of_memory, .. } = self.config;
@@ -44,7 +49,8 @@ impl World {
         })
     }
 
-    /// Ends a step: stops the processes that have to stop, and checks the invariants.
+    /// Ends a step: executes waiting requests, stops superseded processes, and checks the
+    /// invariants.
     pub fn settle_step(&mut self) -> Checked {
         self.counts.steps += 1;
         for process in self.alive() {
@@ -103,7 +109,8 @@ impl World {
 
     /// Starts a node. It creates some of the tables, and learns of the others from its peers.
     pub fn bring_up(&mut self, slot: usize) {
-        // The first step of the new process overwrites the drops on its disk.
+        // Read the list of dropped tables first, because the first step of the new process
+        // overwrites it on disk.
         let dropped = self.disks.dropped.get(&slot).cloned().unwrap_or_default();
         let process = self.start(slot);
         if self.config.snapshots {
@@ -119,16 +126,16 @@ impl World {
         } else {
             self.fault(Fault::LateDiscovery, &[slot]);
             if self.rng.chance(50) {
-                // Simulate partial discovery: one back-end has returned an address, and another has
-                // not answered yet.
+                // Simulate partial discovery: one back end has returned an address, and another has
+                // not replied yet.
                 let addresses = vec![format!("n{}:1", self.rng.below(self.config.nodes))];
                 self.event(process, Event::Discovered { addresses, complete: false });
             }
         }
     }
 
-    /// Declares a table as a program does. Sometimes the program's declaration differs from that of
-    /// the other nodes.
+    /// Creates a table as an application does. Sometimes its configuration differs from that of the
+    /// other nodes.
     fn some_declare(&mut self, process: usize, number: usize) {
         let mut declaration = self.config.tables[number].clone();
         if self.config.disagree && self.rng.chance(30) {
@@ -203,7 +210,8 @@ impl World {
         let declared = &self.config.tables[number];
         let bag = declared.kind == Kind::Bag;
         let per = declared.policy.per().is_some();
-        // The key of a bag also contains the object, or the object's second key.
+        // In a bag, the stored key also contains the value, or the field of the value that `per`
+        // names.
         let object = b'0' + self.rng.below(3) as u8;
         let key: Box<[u8]> = if bag { [letter, object].into() } else { [letter].into() };
         let value = if bag && !per { vec![object] } else { self.some_value() };

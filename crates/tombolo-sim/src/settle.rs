@@ -1,5 +1,10 @@
-//! The end phase of a schedule: all faults are repaired, and the cluster must settle in bounded
+//! The end phase of a schedule: all faults are repaired, and the cluster must converge in bounded
 //! time.
+//!
+//! The simulator heals the network, resumes paused tables, corrects the clocks, and in most
+//! schedules restarts the nodes that are down. It then plays rounds until nothing changes any more,
+//! and checks the final invariants. If the cluster does not settle within `ROUNDS`, those checks
+//! fail, and so report the liveness bug.
 
 use crate::coverage::Situation;
 use crate::invariant::{check, check_end, is_settled};
@@ -13,11 +18,11 @@ use tombolo_core::Policy;
 /// times the sum of the longest pauses between dials, reports and syncs.
 const ROUNDS: usize = 1_200;
 
-/// Number of rounds after which an operator decides about merges that are held.
+/// Number of rounds after which an operator decides the blocked merges.
 const OPERATOR_ROUNDS: usize = 100;
 
-/// Largest number of frames in a round. A walk over the concurrent store has 256 steps, each of
-/// which may send a frame, and a dozen nodes sync with each other.
+/// Largest number of frames in a round. A scan of the production store has 256 steps, each of which
+/// may send a frame, and a dozen nodes sync with each other.
 const FRAMES: usize = 100_000;
 
 impl World {

@@ -1,5 +1,8 @@
-//! Rule 21: no write of a zonal table waits for another site, each crosses once, and each site is
-//! one Redis.
+//! Checks zonal tables (rule "Sites"). Suppose that a client writes in the site `eu`:
+//!
+//! - `NoSiteWaits`: the writer waits for no node of the site `us`.
+//! - `WriteCrossesOnce`: without faults, the op is sent to only one node of `us`.
+//! - `SiteIsOneRedis`: without faults, no node of `us` has the op before the leader of `us`.
 
 use crate::coverage::Situation;
 use crate::violation::{Checked, Invariant, Violation};
@@ -18,7 +21,8 @@ impl World {
         self.procs[process].node.tables().declared(table).is_some_and(|it| it.is_zonal())
     }
 
-    /// Tests if `other` has another leader of a table than `process`, by the declaration there.
+    /// Tests if `other` follows another leader than `process`, because they are in different sites
+    /// and the table is zonal on `process`.
     pub(crate) fn are_apart(&self, process: usize, other: usize, table: TableId) -> bool {
         self.are_far(process, other) && self.is_zonal(process, table)
     }
@@ -35,8 +39,8 @@ impl World {
         }
     }
 
-    /// Checks an op that `process` has sent to the `receivers`, and whose writer waits for the
-    /// peers of some `links`.
+    /// Checks an op that `process` has sent to the `receivers`. `links` has the peers whose
+    /// acknowledgement the writer waits for.
     pub(crate) fn check_crossing(
         &self,
         process: usize,

@@ -1,4 +1,8 @@
-//! Snapshots that nodes write to disk, and processes that start from them.
+//! Writes snapshots to the simulated disks, and starts processes from them.
+//!
+//! A snapshot is written in many steps while clients keep writing. It must still equal the table at
+//! the moment at which it started (`SnapshotIsOneMoment`). A restarted node usually loads its
+//! newest snapshot, but sometimes an older one, an unfinished one, or none.
 
 use crate::coverage::Situation;
 use crate::disk::{Recording, Snapshot, TableState};
@@ -80,9 +84,9 @@ impl World {
         }
     }
 
-    /// Fills a new process from the disk of its node: usually with the last snapshot of each table,
-    /// at times with an older one, with none (a damaged disk), or with the beginning of an
-    /// incomplete one.
+    /// Loads the tables of a new process from the disk of its node. Usually that is the last
+    /// snapshot of each table. With `damaged_disks` it may be an older one, the beginning of an
+    /// incomplete one, or none.
     pub(crate) fn start_from_disk(&mut self, process: usize, dropped: Vec<Dropped>) {
         let slot = self.procs[process].slot;
         // Restore the drops first, so that no dropped table is loaded.
@@ -137,7 +141,7 @@ impl World {
                 break;
             }
         }
-        // After an incomplete replay the entries stay, but `seen` does not advance (rule 4e).
+        // After an incomplete replay the entries stay, but `seen` does not advance (rule "Syncs").
         self.procs[process].look(id, |t| t.drop_replay());
         // No reader has seen the steps of the replay.
         self.procs[process].look(id, |t| t.store_mut().take_steps());

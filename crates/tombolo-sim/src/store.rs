@@ -1,4 +1,10 @@
-//! The store of a simulated table: the shipping store, beside the core's reference store.
+//! The store of a simulated table, which tests the production store against a simple one.
+//!
+//! The production store packs collections into pages, edits them in place, and undoes edits with a
+//! journal. The reference store is an ordered map. Every change goes to both, and the cursors and
+//! rollbacks of the production store are compared with the reference store at once.
+//!
+//! The store also records which changes became visible together, for `invariant/small_keys.rs`.
 
 use crate::coverage::Situation;
 use std::borrow::{Borrow, BorrowMut};
@@ -12,13 +18,14 @@ use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
-/// A store that writes to both the shipping store and the reference store.
+/// A store that writes to both the production store and the reference store.
 ///
-/// The core and the data types read the shipping store, and the invariants the reference store.
+/// The core and the data types read the production store, and the invariants the reference store.
 pub struct SimStore {
     pub(crate) shipped: ConcurrentStore,
     reference: BTreeStore,
-    /// False if the core walks the reference store, which takes several steps even for a few keys.
+    /// True if syncs scan the production store. Otherwise they scan the reference store, which
+    /// takes several steps even for a few keys.
     walks_shipped: bool,
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
@@ -35,7 +42,8 @@ pub(crate) struct Exchange {
     pub(crate) added: Option<Dot>,
 }
 
-/// The changes since the last check, in the steps in which readers have got to see them.
+/// The changes since the last check, grouped into the steps in which they became visible to
+/// readers.
 #[derive(Default)]
 struct Steps {
     shown: Vec<Vec<Exchange>>,
@@ -120,8 +128,9 @@ impl OpenKeys for SimStore {
     }
 }
 
-/// A cursor of the shipping store, whose every answer is compared with the reference store. The
-/// shipping store finds a record by its role and name, and the reference store by its encoded key.
+/// A cursor of the production store, whose results are all compared with the reference store. The
+/// production store finds a record by its role and name, and the reference store by its encoded
+/// key.
 struct CheckedCursor<'s, C> {
     shipped: C,
     reference: &'s mut BTreeStore,
@@ -139,7 +148,8 @@ fn sorted_entries(store: &impl Store, record: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// Removes a `version` that the shipping store has passed from the `expected` ones.
+/// Removes a `version` that the production store has returned from the `expected` ones. Panics if
+/// it was not expected.
 fn cross_off(expected: &mut Vec<Entry>, version: &EntryRef<'_>) {
     let at = expected.iter().position(|it| it.as_ref() == *version);
     expected.swap_remove(at.expect("the store passes each entry that it had once"));

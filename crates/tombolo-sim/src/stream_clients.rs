@@ -1,4 +1,4 @@
-//! The commands of the clients of streams.
+//! Generates random commands on streams.
 
 use crate::model::{Command, Id, Stream, Streams};
 use crate::rng::Rng;
@@ -31,7 +31,7 @@ enum Kind {
 }
 
 /// Each kind of command, with its weight, and the percentage of the schedules that have it. Most
-/// kinds end the promises for some entries, so that a schedule with all would check little.
+/// kinds exempt some entries from the checks, so a schedule with all kinds would check little.
 const KINDS: [(Kind, usize, usize); 12] = [
     (Kind::Add, 35, 100),
     (Kind::AddWithId, 10, 30),
@@ -130,7 +130,7 @@ fn some_id(rng: &mut Rng, stream: &Stream, now: u64) -> Id {
     rng.pick(&ids).filter(|_| rng.chance(70)).unwrap_or(ahead)
 }
 
-/// Draws the place at which a group begins.
+/// Draws the position at which a group starts.
 fn some_place(rng: &mut Rng, id: Id) -> String {
     match rng.below(10) {
         0..5 => "0".to_string(),

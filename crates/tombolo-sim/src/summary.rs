@@ -1,11 +1,12 @@
-//! The summary of a table, which tells if its records must be checked again.
+//! A cheap summary of a table. The invariants scan all records, so they are skipped while the
+//! summary is unchanged.
 
 use crate::tables::SimTables;
 use std::collections::BTreeSet;
 use tombolo_core::{Incarnation, Node, TableId, VersionVector};
 
-/// Everything about a table by which an invariant on its records can begin to fail. Most steps
-/// change none of it.
+/// Everything about a table whose change could break an invariant on its records. Most steps change
+/// none of it.
 ///
 /// The passing of time and the writes of other processes are left out: they only add reasons for a
 /// record to be gone.

@@ -1,5 +1,8 @@
-//! Work on tables that a driver does for its node: conflicts, islands, alterations. Also the
-//! commands of operators.
+//! Carries out the core's effects on entire tables, and plays the commands of operators.
+//!
+//! The effects resolve conflicts, override the writes of a side that has lost a merge, and apply a
+//! new table configuration. The operators alter and pause tables, forget nodes, and decide blocked
+//! merges.
 
 use crate::config::some_alteration;
 use crate::coverage::Situation;
@@ -19,7 +22,7 @@ use tombolo_core::{
 const KEYS: usize = 64;
 
 impl World {
-    /// Applies the table's policy to its stable conflicts. Only the leader writes outcomes.
+    /// Applies the table's policy to its stable conflicts. Only the leader writes resolutions.
     pub(crate) fn judge(&mut self, process: usize, table: TableId, leads: bool) {
         let now = self.local(process);
         let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
@@ -38,7 +41,7 @@ impl World {
                     self.resolve(process, table, &resolvable, |t| t.keeping(&sibling));
                 }
                 Decision::Value(value) if leads => {
-                    // The outcome expires with the last of its siblings, or never.
+                    // The resolution expires with the last of its siblings, or never.
                     let expiries = resolvable.siblings.iter().map(|entry| entry.expires);
                     let expires = expiries.reduce(|one, two| Some(one?.max(two?))).flatten();
                     let resolved = Resolved::Value { value: &value, expires };
@@ -47,7 +50,8 @@ impl World {
                 Decision::Delete if leads => {
                     self.resolve(process, table, &resolvable, |_| Resolved::Delete);
                 }
-                // Every node raises the alarm itself, leader or not (rule 8).
+                // Every node marks the conflict as unresolved, whether it leads or not
+                // (rule "Siblings").
                 Decision::Unresolved(cause) => {
                     let raised =
                         self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
@@ -76,7 +80,8 @@ impl World {
         }
     }
 
-    /// Replaces writes that another island made alone with this island's values.
+    /// Replaces the writes that only the losing side of a merge has made with the values of this
+    /// side.
     pub(crate) fn override_writes(
         &mut self,
         process: usize,
@@ -91,11 +96,11 @@ impl World {
         }
     }
 
-    /// Applies an altered declaration to a table of `process`.
+    /// Applies an altered config to a table of `process`.
     pub(crate) fn adopt(&mut self, process: usize, effect: &Effect) {
         let Effect::Adopt { table, declaration, epochs } = effect else { return };
         let tables = self.procs[process].node.tables();
-        // A new declaration for the same epoch means that two islands altered the table
+        // A different configuration with the same version means that two sides altered the table
         // concurrently.
         let same_epoch = tables.epoch(*table) == Some(epochs.current());
         tables.adopt(*table, declaration, epochs);
@@ -106,18 +111,18 @@ impl World {
         self.procs[process].may_hold |= declaration.holds();
     }
 
-    /// Alters a table through one process. Returns true if the declaration changed.
+    /// Alters a table through one process. Returns true if the config changed.
     pub fn alter(&mut self, process: usize, name: &str, declaration: TableConfig) -> bool {
         let now = self.steady();
         let altered = self.procs[process].node.alter(now, name, declaration);
         let Ok(effects) = altered else { return false };
-        // No effects means that the table already had this declaration.
+        // No effects means that the table already had this config.
         let done = !effects.is_empty();
         self.carry_out(process, effects);
         done
     }
 
-    /// Makes an operator forget a member. Returns false if the node refuses.
+    /// Makes an operator forget a node. Returns false if the node refuses.
     pub fn forget(&mut self, process: usize, slot: usize) -> bool {
         let effects = self.procs[process].node.forget(&format!("n{slot}"));
         let forgotten = effects.is_ok();
@@ -138,7 +143,8 @@ impl World {
         }
     }
 
-    /// Approves a held merge, or chooses the side of `process`. Returns true if a merge was held.
+    /// Approves a blocked merge, or with `choose` lets the side of `process` win. Returns false if
+    /// the node refuses, for example because no merge is blocked.
     pub fn decide(&mut self, process: usize, name: &str, choose: bool) -> bool {
         let now = self.steady();
         let node = &mut self.procs[process].node;

@@ -1,4 +1,11 @@
-//! The tables of a process, each with everything that the library keeps under a table's lock.
+//! The tables of a simulated process.
+//!
+//! In production each table has a lock, and the core reaches it through a trait. [`SimTables`]
+//! implements that trait with one thread. To simulate other threads, a client's write can be
+//! *planned* to run between two accesses of the core, where it could get the lock in production.
+//!
+//! Writes go through the production writer. Their ops collect in an outbox, and `writing.rs` sends
+//! them.
 
 use crate::leases::TableReading;
 use crate::oracle::Cause;
@@ -13,10 +20,10 @@ use tombolo_core::{
 use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
 use tombolo_store::Reader;
 
-/// A table of the shipping core.
+/// A table of the production core.
 pub type SimTable = Table<SimStore>;
 
-/// The shipping writer of a table.
+/// The production writer of a table.
 pub(crate) type SimWriter<'w> = Writer<'w, 'w, SimStore>;
 
 /// A completed local write, with all fields of its op.
@@ -37,8 +44,8 @@ pub(crate) struct RecordedWrite {
 }
 
 impl RecordedWrite {
-    /// Returns the process that must own the record: the one that asked for the write. An
-    /// outcome or an island's value repeats an earlier value, and the core chooses its owner.
+    /// Returns the process that must own the record: the one whose client requested the write. A
+    /// resolution or an override repeats an earlier value, and the core chooses its owner.
     pub(crate) fn owner(&self) -> Incarnation {
         // A grant or a term belongs to its lease, whoever writes it.
         let keeper = self.mark.owner.filter(|owner| LeaseId::of_keeper(*owner).is_some());
@@ -111,8 +118,8 @@ pub struct PlannedWrite {
 }
 
 impl PlannedWrite {
-    /// Makes the write, unless the table refuses it. A real client would then wait, or ask the
-    /// leader.
+    /// Makes the write, unless the table refuses it. A real node would then wait, or forward the
+    /// write to the leader.
     pub(crate) fn put(&self, writer: &mut SimWriter<'_>) {
         let strings = [(&*self.key, self.value.as_deref())].into_iter();
         let _ = writer.put(strings, self.expires).expect("the write is small");
@@ -137,15 +144,15 @@ pub struct SimTables {
     made: RefCell<Vec<TableId>>,
     /// The cluster time that the node currently uses.
     wall: Cell<Millis>,
-    /// The shortage of the process's memory.
+    /// The memory pressure on the process.
     pub(crate) pressure: Cell<Pressure>,
-    /// The limit that syncs must keep to.
+    /// The memory limit that syncs must respect, in bytes.
     pub(crate) limit: Cell<Option<u64>>,
     /// Writes of client threads that take a table's lock between two steps of the node, each with
     /// the number of steps to wait.
     planned: RefCell<VecDeque<(usize, PlannedWrite)>>,
     done: RefCell<Vec<SentPacket>>,
-    /// The table just before the last of those writes, if it had leases. A write may make room by
+    /// The table just before the last of those writes, if it had leases. A write may free memory by
     /// freeing a lease that an earlier step of the same tick has stored.
     pub(crate) before_planned: Cell<Option<TableReading>>,
 }
@@ -221,12 +228,12 @@ impl SimTables {
         self.wall.set(wall);
     }
 
-    /// Returns the declaration of a table.
+    /// Returns the config of a table.
     pub fn declared(&self, id: TableId) -> Option<TableConfig> {
         self.declared.borrow().get(&id).map(|(declaration, _)| declaration.clone())
     }
 
-    /// Returns the tables that were created since the last call, with their declarations.
+    /// Returns the tables that were created since the last call, with their configs.
     pub fn take_made(&self) -> Vec<(TableId, TableConfig, Epochs)> {
         let declared = self.declared.borrow();
         let made = self.made.take().into_iter();
@@ -239,7 +246,7 @@ impl SimTables {
         declared.get(&id).is_some_and(|(now, _)| now.owner_down == OwnerDown::Hide)
     }
 
-    /// Returns the number of alterations of a table that this process knows of.
+    /// Returns the config version of a table on this process.
     pub fn epoch(&self, id: TableId) -> Option<u8> {
         self.declared.borrow().get(&id).map(|(_, epochs)| epochs.current())
     }

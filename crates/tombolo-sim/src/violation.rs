@@ -4,8 +4,8 @@
 //! `docs/internals/reliability.md` explains the invariants.
 //!
 //! A check that can never fail proves nothing. So each invariant needs a mutant in
-//! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask`
-//! reads the list below, and fails if an invariant has no mutant.
+//! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask` reads
+//! the list below, and fails if an invariant has no mutant.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! A watcher: a program that follows a table through its change feed.
+//! The state of a simulated watcher: an application that keeps a copy of a table by following its
+//! change feed.
 
 use std::collections::BTreeMap;
 use tombolo_core::{Cursor, Incarnation, TableId};

@@ -1,5 +1,8 @@
-//! The steps of watchers, which scan the table whenever they must start over. Watchers have their
-//! own random generator, so that a schedule is the same without them.
+//! Plays the watchers.
+//!
+//! A watcher notes its position in the change feed, scans the table, and then follows the feed. It
+//! starts over if its node has restarted, or if the feed has dropped changes that it had not read.
+//! Watchers have their own random generator, so that a schedule is the same without them.
 
 use crate::coverage::Situation;
 use crate::invariant::{check_watcher, shown_by};
@@ -138,7 +141,7 @@ impl Watcher {
                 keys.insert(key.into());
             });
         });
-        // The walk visits every entry of a key. The watcher keeps only the value that readers see.
+        // The scan visits every entry of a key. The watcher keeps only the value that readers see.
         for key in keys.into_iter().filter(|key| self.wanted.has(key)) {
             if let Some(value) = shown_by(world, process, self.table, &key) {
                 self.map.insert(key, value);

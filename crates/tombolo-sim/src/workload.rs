@@ -1,7 +1,8 @@
-//! The commands of the simulated clients.
+//! Generates the Redis commands of the simulated clients.
 //!
 //! Every value is written only once, and increments are different powers of two. So the value that
-//! a node shows tells which writes it consists of.
+//! a node shows tells which writes it consists of. For example, a counter with the value 10 has
+//! received the increments 2 and 8, and lacks the increment 4.
 
 use crate::model::{Command, Type};
 use crate::rng::Rng;
@@ -13,7 +14,7 @@ const AMOUNTS: u64 = 30;
 /// Length of a long value. Three of them are more than a small collection may have.
 const LONG: usize = 700;
 
-/// Number of members that a large write adds.
+/// Number of elements that a large write adds.
 const MANY: usize = 24;
 
 /// The source of a schedule's commands.
@@ -21,10 +22,11 @@ const MANY: usize = 24;
 pub(crate) struct Workload {
     /// Each key with the type that most of its commands have.
     keys: Vec<(String, Type)>,
-    /// Probability, in percent, that a command takes a key of any type.
+    /// Probability, in percent, that a command ignores the usual type of its key. This causes
+    /// `WRONGTYPE` errors and type conflicts.
     strays: usize,
     has_expiry: bool,
-    /// True if some values are long, and some writes have many members.
+    /// True if some values are long, and some writes have many elements.
     has_bulk: bool,
     /// Probability, in percent, that a command is an increment, beside the usual share of those.
     counting: usize,
@@ -62,15 +64,16 @@ impl Workload {
         self.keys[rng.below(self.keys.len())].0.clone()
     }
 
-    /// Returns the key that a stored record belongs to. It is the first that the record's key
-    /// names.
+    /// Returns the key that a stored record belongs to, by searching the record's encoded key for
+    /// the name of a key.
     pub(crate) fn key_in(&self, record: &[u8]) -> String {
         let key = |bytes: &[u8]| self.keys().find(|key| key.as_bytes() == bytes);
         record.windows(2).find_map(key).expect("a record of one of the keys").to_string()
     }
 
-    /// Draws a command of a client whose time is `now`. If the transaction `is_validated` instead
-    /// of running under the lock, the command does not depend on the list of all keys.
+    /// Draws a command of a client whose time is `now`. `is_validated` is true for a transaction
+    /// that runs without the lock. It gets no command such as `DBSIZE`, because no commit validates
+    /// the list of all keys.
     pub(crate) fn command(&mut self, rng: &mut Rng, now: u64, is_validated: bool) -> Command {
         let (key, mut of) = self.keys[rng.below(self.keys.len())].clone();
         let alike: Vec<usize> = (0..self.keys.len()).filter(|at| self.keys[*at].1 == of).collect();
@@ -185,7 +188,7 @@ impl Workload {
         }
     }
 
-    /// Draws the names of a write's members: mostly few, which may repeat.
+    /// Draws the names of a write's elements: mostly few, which may repeat.
     fn names(&self, rng: &mut Rng) -> Vec<String> {
         if self.has_bulk && rng.chance(8) {
             return (0..MANY).map(|number| format!("m{number:090}")).collect();

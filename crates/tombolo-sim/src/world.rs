@@ -1,4 +1,10 @@
-//! The world of a schedule: processes, clocks and links.
+//! The complete state of a schedule: processes, clocks, network, disks, clients and the oracle.
+//!
+//! Most other modules add methods to [`World`], one module for each topic.
+//!
+//! There are four kinds of time. `now` is the true time. `steady` is the same as a monotonic clock.
+//! `wall` is the clock of one machine, which may be wrong. `local` is the cluster time that a node
+//! works out from the clocks of all nodes, and by which its records expire.
 
 use crate::clients::Clients;
 use crate::config::Config;
@@ -20,7 +26,8 @@ use crate::workload::Workload;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Incarnation, Millis, TableId};
 
-/// Time at which every clock starts. It leaves room for clocks that are behind.
+/// Time at which every clock starts, in milliseconds. It is large, so that a clock that is behind
+/// stays positive.
 const START: u64 = 1_000_000;
 
 /// Statistics of one or more schedules.
@@ -38,7 +45,7 @@ pub struct Counts {
     pub syncs: u64,
     /// Number of tombstones and expired records that were dropped as stable before the end phase.
     pub dropped: u64,
-    /// Number of times that two replicas had seen the same events and still differed.
+    /// Number of times that two replicas had seen the same versions and still differed.
     pub differing: u64,
     /// Number of faults of each kind.
     pub faults: FaultCounts,
@@ -82,7 +89,7 @@ pub struct World {
     pub now: u64,
     /// All processes that ever ran.
     pub procs: Vec<Process>,
-    /// The running process of each node.
+    /// For each node, the number of its latest running process. `None` while the node is down.
     pub current: Vec<Option<usize>>,
     /// The clock of each node.
     pub clocks: Vec<WallClock>,
@@ -104,7 +111,7 @@ pub struct World {
     pub by_incarnation: BTreeMap<Incarnation, usize>,
     /// True from the beginning of the end phase.
     pub ending: bool,
-    /// The user's conflict function, which replaces those that tables declare by name.
+    /// The user's conflict function, which replaces those that the table configurations name.
     pub resolver: Option<ConflictFn>,
     /// All requests for atomic operations.
     pub requests: Requests,
@@ -202,7 +209,7 @@ impl World {
         node.tables().set_wall(time);
         self.clients.latest = self.clients.latest.max(time.0);
         let right = self.steady().plus(self.config.max_drift / 2);
-        // A node's time may be wrong if the node knows no other member, or if all clocks are wrong.
+        // A node's time may be wrong if the node knows no other node, or if all clocks are wrong.
         let free =
             node.members().awaited().is_empty() || self.clocks.iter().all(|clock| clock.wrong != 0);
         // Otherwise the node follows correct clocks, and is never further ahead than `right`.

@@ -1,5 +1,8 @@
-//! Writes. Each goes through the shipping [`tombolo_data::Writer`], and this module sends and
-//! records its ops.
+//! Makes local writes, sends their ops, and records them in the oracle.
+//!
+//! Every write goes through the production [`tombolo_data::Writer`], whether a client, a conflict
+//! policy or garbage collection makes it. So `with_writer` is the one place at which the oracle
+//! learns of new ops.
 
 use crate::coverage::Situation;
 use crate::invariant::{check_write, is_hidden};
@@ -17,8 +20,9 @@ use tombolo_data::{Aspect, Order, Subject};
 const WRITES: usize = 4;
 
 impl World {
-    /// Calls `work` with the writer of a table, as a thread that has the table's lock. Returns its
-    /// result, and the dots of each packet that it sent. `asker` must own the new values.
+    /// Calls `work` with the writer of a table, as a thread that has the table's lock. Returns the
+    /// result of `work`, and the dots of each packet that was sent. `asker` is the expected owner
+    /// of the new values, if that is not the writer itself.
     pub(crate) fn with_writer<R>(
         &mut self,
         process: usize,
@@ -72,7 +76,7 @@ impl World {
                 };
                 done.expect("the write is small");
             }
-            // A real client would wait for a paused table, or ask the leader.
+            // A real node would wait for a paused table, or forward the write to the leader.
             let _ = writer.commit(transaction.finish(), Order::Table);
         })
     }
@@ -103,7 +107,8 @@ impl World {
         wrote
     }
 
-    /// Deletes `key` as a clean-up of `process` does. Returns true if something was written.
+    /// Deletes `key` as a node's own clean-up does, which must not undo concurrent writes. Returns
+    /// true if something was written.
     pub(crate) fn retract(&mut self, process: usize, table: TableId, key: &[u8]) -> bool {
         self.as_client(process, table, None, |writer| {
             let mut transaction = writer.begin();
@@ -113,7 +118,8 @@ impl World {
         })
     }
 
-    /// Deletes the overtaken renewals in all open tables of `process` (rule 9).
+    /// In all open tables of `process`, deletes the TTL updates whose values a client has deleted
+    /// concurrently (rule "Expiry and clocks").
     pub(crate) fn delete_overtaken(&mut self, process: usize) {
         for table in self.procs[process].writable.clone() {
             let tables = self.procs[process].node.tables();
@@ -233,7 +239,7 @@ impl World {
         }
     }
 
-    /// Returns the events of a key that a process has taken in, without those that are merely
+    /// Returns the versions of a key that a process has applied, without those that are merely
     /// hidden there.
     fn knew(&self, process: usize, table: TableId, key: &[u8], own: Dot) -> Vec<Dot> {
         let Some(log) = self.oracle.logs.get(&table) else { return Vec::new() };

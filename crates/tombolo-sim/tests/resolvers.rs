@@ -92,7 +92,8 @@ fn one_that_takes_the_mean_is_not_associative() {
 
 #[test]
 fn one_that_keeps_a_mark_for_each_conflict_grows_without_bound() {
-    // The value that it met last, and a mark for each time that this was a new one.
+    // This function returns the value that it met last, plus one mark for each time that this value
+    // was new.
     let marks = |_: &[u8], siblings: &[Sibling<'_>]| {
         let text = |sibling: &Sibling<'_>| String::from_utf8_lossy(sibling.value).into_owned();
         let met = |sibling: &Sibling<'_>| text(sibling).split('|').next().unwrap_or("").to_string();

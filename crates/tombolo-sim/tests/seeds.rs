@@ -20,7 +20,8 @@ fn a_seed_plays_the_same_schedule_twice() {
     assert_eq!(played(1), played(2));
 }
 
-/// Each of these needs a rare case of the rules that an oracle once lacked.
+/// Each of these seeds reaches a rare case that the rules allow, and that an oracle once reported
+/// as a violation.
 #[test]
 fn the_oracles_allow_what_the_rules_do() {
     let rare = [
@@ -68,19 +69,19 @@ fn the_oracles_allow_what_the_rules_do() {
     }
 }
 
-/// A sync brings a renewed lifetime after the members that it hides, and nobody reads the key.
+/// A sync brings an updated TTL record after the elements that it hides, and nobody reads the key.
 #[test]
 fn the_garbage_collection_finds_the_elements_of_an_earlier_collection() {
     passes(102_744_985_883_048);
 }
 
-/// One peer has dropped a clear marker, while another still sends its members.
+/// One peer has dropped a range tombstone, while another still sends its elements.
 #[test]
 fn a_sync_keeps_a_range_tombstone_until_seen_covers_its_elements() {
     passes(332_807_801_440_936);
 }
 
-/// A full node gets new members first, and then a smaller value that makes up for them.
+/// A full node gets new elements first, and then a smaller value that makes up for them.
 #[test]
 fn a_sync_needs_memory_for_its_peak() {
     passes(211_013_831_130_146);
@@ -98,79 +99,83 @@ fn an_expired_element_from_a_broken_sync_stays_hidden() {
     passes(1_964);
 }
 
-/// Two nodes begin alone, each while its clock is wrong, and refuse each other's time.
+/// Two nodes bootstrap alone, each while its clock is wrong, and refuse each other's time.
 #[test]
 fn two_lone_nodes_link_once_their_clocks_are_corrected() {
     passes(17_641_571_172_395);
 }
 
-/// A sync of the island has broken off, and a new node has adopted the writes that it reflects.
+/// A sync from the other side has broken off, and a new node has adopted the writes that it had
+/// brought.
 #[test]
 fn a_side_with_a_part_of_the_other_one_still_yields() {
     passes(7_700_000_249);
 }
 
-/// The source of a new node crashes, and the other island has only its earlier writes.
+/// The source of a new node crashes, and the other side has only its earlier writes.
 #[test]
 fn a_new_node_whose_source_has_ended_does_not_wait_for_a_blocked_peer() {
     passes(110_677_691_741_595);
 }
 
-/// A follower is a rival for a moment, just when the leader syncs for its lease.
+/// The merge with a follower is blocked for a moment, just when the leader syncs with it for its
+/// leader lease.
 #[test]
 fn the_sync_of_a_rival_is_repeated_later() {
     passes(7_700_046_650);
 }
 
-/// A hold for memory begins and ends while older ops are still queued on the link.
+/// A merge is blocked for lack of memory, and unblocked again, while older ops are still queued on
+/// the link.
 #[test]
 fn an_op_that_an_attachment_has_overtaken_counts_as_seen() {
     passes(80_250_308_077_168);
 }
 
-/// The peer trims a stream between two surveys of a node that is far above its limit.
+/// The peer trims a stream between two size estimates of a node that is far above its limit.
 #[test]
 fn a_merge_stays_checked_while_pruning_makes_progress() {
     passes(190_443_044_426_146);
 }
 
-/// A third peer brings a lifetime, after the survey has measured its successor.
+/// A third peer brings a TTL record, after the size estimate has measured its successor.
 #[test]
 fn pruning_keeps_a_record_that_arrives_during_the_size_estimate() {
     passes(110_677_691_745_208);
 }
 
-/// One site shortens an expiry within its millisecond, while another adds a member.
+/// One site shortens an expiry within its millisecond, while another adds an element.
 #[test]
 fn a_repeated_ttl_record_does_not_undo_its_successor() {
     passes(155_446_587_985_208);
 }
 
-/// A tree turns into a page during a survey, and the next join would make it a tree again.
+/// A tree turns into a page during a size estimate, and the next merge would make it a tree again.
 #[test]
 fn a_merge_stays_checked_if_memory_was_freed_during_its_size_estimate() {
     passes(155_446_587_992_204);
 }
 
-/// An expiry hides a sum and its reset, while another site extends that sum.
+/// An expiry hides a counter shard and its reset, while another site extends that counter shard.
 #[test]
 fn a_hidden_reset_stays_until_it_is_stable() {
     passes(204_089_527_252_460);
 }
 
-/// A member gets an expiry in an altered table, beside a write of the earlier epoch.
+/// An element gets an expiry in an altered table, beside a write of the earlier config version.
 #[test]
 fn a_ttl_update_stays_in_the_config_version_of_its_value() {
     passes(204_089_527_253_456);
 }
 
-/// A field gets an expiry while its newer sibling is cleared, but not freed yet.
+/// A field gets an expiry while its newer sibling is covered by a range tombstone, but not freed
+/// yet.
 #[test]
 fn a_ttl_update_does_not_copy_a_cleared_value() {
     passes(78_815_008_690_296);
 }
 
-/// The sum of an ended process has a reset beside it, and waits to be folded.
+/// The counter shard of an ended process has a reset beside it, and waits to be compacted.
 #[test]
 fn a_freeze_includes_the_reset_beside_its_counter_shard() {
     passes(173_105_453_244_352);
@@ -182,43 +187,44 @@ fn a_claim_keeps_a_delivery_that_has_overtaken_its_entry() {
     passes(290_742_790_350_706);
 }
 
-/// A node that is catching up creates a group, and a third island's group of that name wins.
+/// A node that is catching up creates a group, and a third side's group of that name wins.
 #[test]
 fn a_new_group_keeps_a_delivery_that_has_overtaken_its_group() {
     passes(12_453_476_619_490);
 }
 
-/// The asker has a lifetime without members. The leader has members, and is past the deadline.
+/// The requester has a TTL record without elements. The leader has elements, and is past the
+/// deadline.
 #[test]
 fn a_proposal_revives_no_expired_elements() {
     passes(45_732_806_592_178);
 }
 
-/// A proposal replaces a member. Its deadline lies between the leader's clock and its stamps.
+/// A proposal replaces an element. Its deadline lies between the leader's clock and its timestamps.
 #[test]
 fn a_late_commit_leaves_no_value_that_it_replaced() {
     passes(24_998_693_949_368);
 }
 
-/// A proposal is computed while all members are linked, and committed in a split.
+/// A proposal is computed while all nodes are linked, and committed during a partition.
 #[test]
 fn a_proposal_compacts_no_run() {
     passes(158_338_516_450_338);
 }
 
-/// A field is set beside an expired sum, which was written after the alteration.
+/// A field is set beside an expired counter shard, which was written after the alteration.
 #[test]
 fn a_transaction_reads_its_own_writes_in_an_altered_table() {
     passes(80_250_308_079_552);
 }
 
-/// A full node evicts counts for a sync, and all their sums are of other processes.
+/// A full node evicts counters for a sync, and all their shards belong to other processes.
 #[test]
 fn the_resets_of_an_eviction_are_not_charged_to_the_chunk() {
     passes(60_002_386_872_280);
 }
 
-/// The last key that a full node evicts for a sync is deleted by a clear marker.
+/// The last key that a full node evicts for a sync is deleted by a range tombstone.
 #[test]
 fn an_eviction_frees_as_much_as_its_range_tombstone_takes() {
     passes(114_502_157_384_904);
@@ -230,19 +236,20 @@ fn garbage_that_never_becomes_stable_holds_up_no_others() {
     passes(62_916_036_948_114);
 }
 
-/// A full node needs the room of a dead clear marker for a lifetime that arrives before it goes.
+/// A full node needs the memory of an obsolete range tombstone for a TTL record that arrives before
+/// the tombstone is freed.
 #[test]
 fn a_sync_may_take_the_memory_that_its_end_frees() {
     passes(14_508_358_000_944);
 }
 
-/// Without its dead lifetime a collection would be a page again, but not with its new member.
+/// Without its dead TTL record a collection would be a page again, but not with its new element.
 #[test]
 fn a_size_estimate_does_not_count_the_ttl_record_of_a_growing_collection_as_freed() {
     passes(1_316_525_668_172);
 }
 
-/// The peer has reclaimed the members of a stream that this side has renewed.
+/// The peer has reclaimed the elements of a stream whose TTL this side has extended.
 #[test]
 fn a_size_estimate_does_not_count_elements_that_are_alive_here_as_freed() {
     passes(23_021_890_066_882);
@@ -254,7 +261,7 @@ fn each_claim_decides_whether_a_missing_entry_may_arrive() {
     passes(1_316_525_678_642);
 }
 
-/// One site sets a field, while another writes the field's sum again without its expiry.
+/// One site sets a field, while another writes the field's counter shard again without its expiry.
 #[test]
 fn a_reset_ends_the_increments_that_a_concurrent_ttl_update_repeats() {
     passes(1_316_525_733_944);
@@ -272,7 +279,8 @@ fn the_faults_of_zonal_tables_stay_fixed() {
     }
 }
 
-/// A member is reclaimed ahead of a response's walk, and replaced behind it.
+/// An element is reclaimed before the scan of a sync response reaches it, and replaced after the
+/// scan has passed.
 #[test]
 fn a_response_names_an_element_that_was_reclaimed_only_for_a_while() {
     passes(15_209_223_201_128);
@@ -284,13 +292,14 @@ fn a_node_that_confirms_no_writes_may_know_a_new_lease() {
     passes(2_822);
 }
 
-/// One site deletes the count of a second, whose increments have not reached the third.
+/// One site deletes a counter of a second site, whose increments have not reached the third.
 #[test]
 fn a_reset_stays_until_every_node_has_the_increments_that_it_cancels() {
     passes(65_904_650_761_456);
 }
 
-/// A node renews a peer's value just before a partition, and then comes under memory pressure.
+/// A node extends the TTL of a peer's value just before a partition, and then comes under memory
+/// pressure.
 #[test]
 fn a_hidden_value_that_its_owner_lacks_is_not_reclaimed() {
     passes(7_046_406);
@@ -320,7 +329,8 @@ fn a_new_table_does_not_skip_a_peer_whose_copy_is_older_than_the_link() {
     passes(9_205_193);
 }
 
-/// A node holds a table apart from a peer, and has cleared records to free when an op arrives.
+/// A node blocks its merge with a peer. When an op of that peer arrives, the node has records to
+/// free that a range tombstone covers.
 #[test]
 fn an_ignored_op_frees_no_cleared_records() {
     passes(11_014_724);
@@ -340,7 +350,7 @@ fn a_returning_follower_waits_for_the_ops_of_a_site_that_is_gone() {
 }
 
 /// A direct transaction enlarges a small hash with a hidden field, and has to run again. The table
-/// has room for the write, but not for a large collection.
+/// has memory for the write, but not for a large collection.
 #[test]
 fn a_rollback_leaves_no_memory_that_refuses_the_second_run() {
     passes(13_006_228);

@@ -10,7 +10,7 @@ type Function<'a> = &'a dyn Fn(&[u8], &[TestSibling]) -> Option<Resolution>;
 /// all keys.
 const KEY: &[u8] = b"key";
 
-/// Number of rounds after which an outcome that is resolved again must stop changing.
+/// Number of rounds after which a resolution that is resolved again must stop changing.
 const TIMES: usize = 8;
 
 /// Largest number of warnings that are kept.
@@ -26,7 +26,7 @@ pub(super) fn check(
         .map(|(stamp, value)| TestSibling { value: value.clone(), stamp, outcome: false })
         .collect();
     for a in &values {
-        // Each value has a stamp of its own. So different stamps mean different values.
+        // Each value has a unique timestamp, so this skips the pair of a value with itself.
         for b in values.iter().filter(|b| b.stamp != a.stamp) {
             pair(function, a, b, checked)?;
         }
@@ -59,7 +59,7 @@ fn pair(
         let text = format!("{} gave {verdict:?}, then {again:?}", shown(&both));
         return Err(broken(Law::Deterministic, text));
     }
-    // Try the same values with their stamps swapped.
+    // Try the same values with their timestamps swapped.
     let exchanged =
         [TestSibling { stamp: b.stamp, ..a.clone() }, TestSibling { stamp: a.stamp, ..b.clone() }];
     let turned = ask(function, &exchanged)?;
@@ -67,13 +67,13 @@ fn pair(
         let text = format!("{} gave {verdict:?}, in the other order {turned:?}", shown(&both));
         warn(checked, Law::Commutative, text);
     }
-    // A delete, or keeping both siblings, leaves no outcome that could be resolved again.
+    // A delete, or keeping both siblings, leaves no resolution that could be resolved again.
     let Resolution::Value(value) = verdict else { return Ok(()) };
     for with in [a, b] {
         settles(function, value.clone(), a.stamp.max(b.stamp) + 1, with)?;
     }
     let outcome = TestSibling { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
-    // Two leaders may resolve one conflict, and their outcomes meet later.
+    // Two leaders may resolve one conflict, and their resolutions meet later.
     let twice = [outcome.clone(), TestSibling { stamp: outcome.stamp + 1, ..outcome.clone() }];
     let verdict = ask(function, &twice)?;
     if matches!(&verdict, Resolution::Value(value) if *value != outcome.value) {
@@ -83,7 +83,7 @@ fn pair(
     Ok(())
 }
 
-/// Tests that an outcome stops changing when it is repeatedly resolved with one of its inputs.
+/// Tests that a resolution stops changing when it is repeatedly resolved with one of its inputs.
 fn settles(
     function: Function<'_>,
     value: Vec<u8>,
@@ -93,7 +93,7 @@ fn settles(
     let mut outcome = TestSibling { value, stamp, outcome: true };
     for _ in 0..TIMES {
         match ask(function, &[with.clone(), outcome.clone()])? {
-            // Each outcome is a new write, which meets the same value again.
+            // Each resolution is a new write, which meets the same value again.
             Resolution::Value(value) if value != outcome.value => {
                 outcome = TestSibling { value, stamp: outcome.stamp + 1, outcome: true };
             }
@@ -135,7 +135,8 @@ fn triple(
     Ok(())
 }
 
-/// Resolves two values. The outcome gets the time of the later one.
+/// Resolves two values, and gives the result the later of their timestamps. Returns `None` if the
+/// function deletes the key or keeps both.
 fn combined(
     function: Function<'_>,
     a: &TestSibling,
@@ -146,7 +147,7 @@ fn combined(
     Ok(Some(TestSibling { value, stamp: a.stamp.max(b.stamp), outcome: true }))
 }
 
-/// Tests that an outcome stops growing when it is repeatedly resolved with all values.
+/// Tests that a resolution stops growing when it is repeatedly resolved with all values.
 fn bounded(function: Function<'_>, values: &[TestSibling]) -> Result<(), LawBroken> {
     let Some(first) = values.first() else { return Ok(()) };
     let mut outcome = first.clone();

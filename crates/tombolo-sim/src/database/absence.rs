@@ -1,4 +1,10 @@
-//! Long absences. That of a node without clients must change nothing, however long it lasts.
+//! Long absences of one node from a database.
+//!
+//! A node that no client writes to must change nothing, however long it is away. For example, node
+//! C is cut off while the key `k0` has a short TTL. A client of node A then sends `PERSIST k0`. C
+//! sees the key expire and frees it, but must not delete it on A when it returns.
+//!
+//! This module also plays a heal while the nodes are at their memory limit.
 
 use crate::clients::{ClientBatch, SendMode};
 use crate::coverage::Situation;
@@ -11,8 +17,8 @@ use crate::world::World;
 const BUSY_ROUNDS: usize = 30;
 
 impl World {
-    /// Gives the keys of a whole cluster an expiry, and cuts off or stops one node for longer than
-    /// that. Notes what the others hold before its return.
+    /// Gives all keys of a healthy cluster a short TTL, and cuts off or stops one node for longer
+    /// than that. Records what the other nodes show before the node returns.
     pub(crate) fn idle_absence(&mut self) -> Checked {
         self.cover(Situation::IdleAbsence);
         self.rounds(20)?;
@@ -43,7 +49,7 @@ impl World {
             self.settle_step()?;
             self.round()?;
         }
-        // Every near deadline passes, and every node frees what has expired.
+        // Wait until all short TTLs have passed, and every node has freed the expired keys.
         self.rounds(30 + self.config.max_drift as usize / 2)?;
         let time = self.local(busy[0]).0;
         self.clients.without_idle_node = Some(self.shown_at(busy[0], time).content);
@@ -53,7 +59,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets clients write on both sides of a split, and heals it while the memory has its limit.
+    /// Lets clients write on both sides of a partition, and heals it while the memory limit
+    /// applies.
     pub(crate) fn heal_at_the_limit(&mut self) -> Checked {
         let Some(away) = self.rng.pick(&self.alive()) else { return Ok(()) };
         self.isolate(away);
@@ -70,7 +77,8 @@ impl World {
         Ok(())
     }
 
-    /// Cuts a process off, and may stop it. Its node can start again, and is then alone.
+    /// Takes a process away: cuts it off, or stops it after a snapshot. If its node restarts, the
+    /// new process is still cut off.
     pub(crate) fn send_away(&mut self, idle: usize) {
         let slot = self.procs[idle].slot;
         if self.rng.chance(50) {
@@ -89,7 +97,7 @@ impl World {
         (0..self.config.nodes).filter(|other| *other != slot).for_each(|it| self.reject(slot, it));
     }
 
-    /// Makes every process forget the members that it knows to be down.
+    /// Makes every process forget the nodes that it knows to be down.
     pub(crate) fn forget_all_absent(&mut self) {
         for process in self.alive() {
             (0..self.config.nodes).for_each(|slot| _ = self.forget(process, slot));
@@ -109,8 +117,8 @@ impl World {
         (0..count).try_for_each(|_| self.round())
     }
 
-    /// Checks that the cluster, which shows `shown` at `time`, holds what it would hold without the
-    /// node that was away.
+    /// Checks that the return of the idle node has changed nothing. `shown` is what `process` shows
+    /// at `time`, after the return.
     pub(super) fn check_idle_absence(&self, process: usize, shown: &Content, time: u64) -> Checked {
         let expected = self.clients.without_idle_node.as_ref().map(|content| content.at(time));
         let Some(expected) = expected.filter(|expected| expected != shown) else { return Ok(()) };

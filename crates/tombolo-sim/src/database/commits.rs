@@ -1,7 +1,15 @@
-//! The check of each transaction against the sequential model, and its entry in the history.
+//! Checks each transaction against a sequential model of Redis, and adds it to the history.
 //!
-//! The model starts from the content that the executing node showed. So the check holds under all
-//! faults: the replies and the new content must be those of one Redis with that content.
+//! For example, node A shows `k0` as the list `[a]`, and executes `RPUSH k0 b`. The model starts
+//! with that content and runs the same command. The node must reply 2, as the model does, and must
+//! then show `[a, b]`.
+//!
+//! The model always starts from what the executing node showed, however stale that was. So this
+//! check holds under all faults. Whether the node was right to show that content is checked
+//! separately, by `model/history.rs`.
+//!
+//! A commit may also evict keys, be refused for lack of memory, or be aborted by `WATCH`. Each of
+//! these has its own check here.
 
 use super::streams::StreamsBefore;
 use crate::clients::{ClientBatch, SendMode, Visible, Watch};
@@ -15,26 +23,26 @@ use tombolo_core::{Consistency, Dot, Evict, Millis};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Pressure, Records, Subject};
 
-/// The state of a node before it commits.
+/// The state of a node just before it commits a transaction.
 pub(crate) struct StateBefore {
     shown: Visible,
     streams: StreamsBefore,
     knew: Vec<Applied>,
-    /// The dots of the members that are shown, by key.
+    /// The dots of the elements that are shown, by key.
     pub(super) members: BTreeMap<String, Vec<Dot>>,
     /// See [`World::unrestored`].
     pub(super) unrestored: BTreeSet<String>,
-    /// The keys of the records that make what is shown, without lifetimes.
+    /// The keys of the records that make up the visible content, except TTL records.
     needed: BTreeSet<Vec<u8>>,
     /// The time of the commit. A long transaction has an earlier one.
     now: u64,
     /// Memory of the table's records, in bytes.
     bytes: usize,
-    /// The shortage of memory on the executing node, or on the client's node if that is worse.
+    /// The memory pressure on the executing node, or on the client's node if that is higher.
     pub(crate) pressure: Pressure,
 }
 
-/// The way in which an attempt to execute a client's commands has ended.
+/// How an attempt to execute a client's commands has ended.
 #[derive(Clone, Copy)]
 pub(crate) enum AttemptResult<'a> {
     Executed {
@@ -93,7 +101,9 @@ impl World {
         time
     }
 
-    /// Checks and records an attempt to execute `work`, which has sent `packets`.
+    /// Checks and records an attempt to execute `work`. `packets` has the dots of each commit that
+    /// the attempt made: first those that freed memory, and last the transaction itself, if it
+    /// wrote.
     pub(crate) fn check_attempt(
         &mut self,
         process: usize,
@@ -119,12 +129,12 @@ impl World {
         let (freed, evictions): (Vec<_>, Vec<_>) =
             packets.into_iter().partition(|dots| self.frees_only(&before, &model, dots));
         let [mut freed, mut evictions] = [freed, evictions].map(|packets| packets.concat());
-        // One step may free the leftovers of a key that was just evicted, and older ones.
+        // One commit may both evict a key and free garbage, of that key or of others.
         freed.extend(evictions.iter().filter(|dot| self.frees_only(&before, &model, &[**dot])));
         self.note_freed(&freed);
         self.note_freed_early(process, &freed);
         self.note_reclaimed_ttl_records(process, &freed);
-        // The lifetime of a key that is shown may only go together with that key.
+        // The TTL record of a visible key may be removed only by an eviction of that key.
         let is_of_shown = |dot: &Dot| {
             let record = &self.op(*dot).key;
             Subject::of(record).aspect == Aspect::Lifetime
@@ -164,7 +174,8 @@ impl World {
     ) -> Checked {
         let found = work.replies(answer);
         let keys = self.keys_of(work);
-        // A key may hold more than the model knows: members of a type that has lost.
+        // After a type conflict, a key may contain hidden elements of the type that has lost. The
+        // model does not know those.
         let may_have_hidden = keys.iter().any(|key| self.clients.history.may_hide(key));
         if found != expected && !may_have_hidden {
             let ClientBatch { commands, .. } = work;
@@ -172,7 +183,7 @@ impl World {
                 format!("{commands:?} on {:?} gave {found:?}, not {expected:?}", before.shown);
             return Err(self.broken(process, Invariant::RedisReplies, text));
         }
-        // The model cannot tell what such commands have done.
+        // The model cannot tell what such commands have done, so stop checking their keys.
         if found != expected || may_have_hidden && work.commands.len() > 1 {
             keys.iter().for_each(|key| self.clients.history.give_up(key));
         }
@@ -202,7 +213,7 @@ impl World {
         let written = self.keys_written(dots);
         for (at, (key, effect)) in model.effects.iter().enumerate() {
             let item = expected.keys.get(key);
-            // An earlier string returns when the later one expires.
+            // With concurrent values, an older sibling becomes visible when the newer one expires.
             let may_return = after > time && !self.clients.history.is_serial(key);
             if found.keys.get(key) != item && !may_return && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} left {key} {:?}, not {item:?}", found.keys.get(key));
@@ -210,7 +221,8 @@ impl World {
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
             let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
-            // An element may come and go beside an equal one, and the model cannot tell them apart.
+            // A list element may be pushed and popped again beside an equal element. The model
+            // cannot tell the two apart.
             let is_taken = |name: &String| {
                 let removal = (key.clone(), Effect::Remove(Type::List, name.clone()));
                 model.effects[at + 1..].contains(&removal)
@@ -227,7 +239,8 @@ impl World {
         }
         self.record_commit(time, before, model, dots);
         self.note_ttl_updates(process, time, dots);
-        // Read at the next deadline too: the schedule may never reach it with this content.
+        // Also read at the next expiry time, because the content may change before the schedule
+        // gets there.
         let items = written.iter().filter_map(|key| expected.keys.get(key));
         items.flat_map(Item::deadlines).min().map_or(Ok(()), |at| self.check_shown(process, at))
     }
@@ -235,9 +248,10 @@ impl World {
     fn record_commit(&mut self, time: u64, before: &StateBefore, model: &Content, dots: &[Dot]) {
         let number = self.clients.writes.len();
         let mut knew = before.knew.clone();
-        // The node's own evictions may have come since.
+        // The node may have evicted keys since `before` was read. It has applied those commits.
         knew.resize(number, Applied::Fully);
-        // A sum holds the earlier increments of its writer, whether they have arrived or not.
+        // A counter shard includes the earlier increments of its writer, whether their ops have
+        // arrived or not.
         let replaced = self.commits_replaced_by(dots);
         for earlier in &replaced {
             knew[*earlier] = knew[*earlier].max(Applied::Partly);
@@ -257,13 +271,14 @@ impl World {
         self.clients.writes.push(dots.to_vec());
     }
 
-    /// Records that writes which no client has asked for have freed records.
+    /// Records that the writes `dots`, which no client has requested, have freed records.
     pub(crate) fn note_freed(&mut self, dots: &[Dot]) {
         let commits = self.commits_replaced_by(dots);
         self.clients.history.freed(&commits);
     }
 
-    /// Records that the writes `dots` have deleted renewals whose values a client had deleted.
+    /// Records that the writes `dots` have deleted TTL updates, because a client had concurrently
+    /// deleted the updated values.
     pub(crate) fn note_overtaken(&mut self, dots: &[Dot]) {
         let commits = self.commits_replaced_by(dots);
         self.keys_written(dots)
@@ -271,7 +286,8 @@ impl World {
             .for_each(|key| self.clients.history.overtaken(key, &commits));
     }
 
-    /// Records that the writes `dots` have not waited for stability.
+    /// Records that the writes `dots` have freed garbage without waiting for stability. The merge
+    /// rules promise less for such keys.
     pub(super) fn note_freed_early(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
         let deletes: Vec<Dot> =
@@ -291,7 +307,7 @@ impl World {
         self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
     }
 
-    /// Records the lifetimes that the writes `dots` have reclaimed to make room.
+    /// Records the TTL records that the writes `dots` have reclaimed to free memory.
     fn note_reclaimed_ttl_records(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
         let ends_lifetime =
@@ -303,24 +319,26 @@ impl World {
         }
     }
 
-    /// Tests if the writes `dots`, which made room, replace no record that readers see. `after` is
-    /// the content with the transaction's writes.
+    /// Tests if the writes `dots`, which were made to free memory, remove only garbage and nothing
+    /// that readers see. `after` is the model's content after the transaction.
     fn frees_only(&self, before: &StateBefore, after: &Content, dots: &[Dot]) -> bool {
-        // A key may have expired while a long transaction ran, unless that has renewed it.
+        // A key may have expired while a long transaction ran, unless the transaction has extended
+        // its TTL.
         let has_expired = |record: &[u8]| {
             let key = self.clients.workload.key_in(record);
             let mut items =
                 [&before.shown.content, after].into_iter().flat_map(|it| it.keys.get(&key));
             items.all(|item| item.at(before.now).is_none())
         };
-        // A clear marker is a new record, but removes members all the same.
+        // A range tombstone is a new record, but removes elements all the same.
         let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::Cleared;
         let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
         keys.all(|key| (!before.needed.contains(key) || has_expired(key)) && !clears(key))
     }
 
-    /// Checks that the ledger has each member that the upkeep has deleted by the writes `dots`,
-    /// unless the member may have expired. Its type has lost then.
+    /// Checks that the conflict log lists each element that garbage collection has deleted by the
+    /// writes `dots`. Unless such an element has expired, it was deleted because its type lost a
+    /// conflict.
     pub(super) fn check_losers(&self, process: usize, dots: &[Dot]) -> Checked {
         let is_noted = |op: &Op| {
             let noted = self.procs[process].look(self.database(), |t| {
@@ -361,9 +379,9 @@ impl World {
         dots.iter().map(|dot| self.clients.workload.key_in(&self.op(*dot).key)).collect()
     }
 
-    /// Tests if the memory may be too short for `work`.
+    /// Tests if memory may be too scarce for `work`, so that an eviction or a refusal is justified.
     fn is_short(&self, work: &ClientBatch, before: &StateBefore, model: &Content) -> bool {
-        // Far more than the key of a record takes, or a sum.
+        // A generous upper bound for the bytes of a record's key, or of a counter shard.
         const RECORD: usize = 200;
         let size = |effect: &Effect| match effect {
             Effect::Put(_, member) | Effect::Renew(_, member) => {
@@ -379,7 +397,8 @@ impl World {
             || limit.is_some_and(|limit| may_have_hidden || before.bytes + 2 * bytes > limit)
     }
 
-    /// Checks that only whole keys were evicted, only eligible ones, and only for lack of memory.
+    /// Checks that only entire keys were evicted, only keys that the eviction policy allows, and
+    /// only for lack of memory.
     fn check_evictions(
         &mut self,
         process: usize,
@@ -412,7 +431,8 @@ impl World {
             let text = format!("{key} was evicted {problem}: {item:?}");
             return Err(self.broken(process, Invariant::Evictions, text));
         }
-        // An eviction may delete a sum instead of resetting it, so that it can return.
+        // An eviction may delete a counter shard instead of resetting it. The shard may then come
+        // back.
         self.note_freed(dots);
         self.end_evicted_ttl_updates(dots);
         self.record_commit(now, before, &evicted, dots);
@@ -447,7 +467,7 @@ impl World {
         Err(self.broken(process, Invariant::OnlyGrowthIsRefused, text))
     }
 
-    /// Checks that `EXEC` has run if and only if the watched key was left alone.
+    /// Checks that `EXEC` has run if and only if the watched key has not changed.
     fn check_watch(
         &mut self,
         process: usize,
@@ -460,7 +480,8 @@ impl World {
         let history = &self.clients.history;
         let old = shown.content.keys.get(key);
         let new = before.shown.content.keys.get(key);
-        // The expiry of a field is a change only once the field is removed.
+        // An expired hash field counts as a change only once the field is removed, so skip such
+        // hashes.
         let has_deadlines = |item: &Item| item.members.iter().any(|it| it.expires.is_some());
         let differs = old.map(|it| &it.members) != new.map(|it| &it.members)
             && ![old, new].into_iter().flatten().any(has_deadlines);

@@ -1,4 +1,10 @@
-//! The checks of folding: the sums of ended processes become one, and no number changes.
+//! Checks the compaction of counter shards.
+//!
+//! Each process that increments a counter has its own shard, so restarts would add shards for ever.
+//! Garbage collection therefore first *freezes* the shards of ended processes, and later compacts
+//! them into one. For example, the shards 1 and 2 of two ended processes become one shard with the
+//! value 3. The counter's value must not change, and in the end it may have at most one shard of
+//! ended processes.
 
 use crate::coverage::Situation;
 use crate::oracle::{Cause, Op};
@@ -10,8 +16,11 @@ use tombolo_data::encoding::Sum;
 use tombolo_data::{Aspect, Subject};
 
 impl World {
-    /// Notes the folds among the writes `dots` of the upkeep of `process`. The merge rules hold for
-    /// a folded number, unless stability was wrong about its sums (`docs/reference/data-types.md`).
+    /// Records a compaction, if the garbage collection of `process` has made one by the writes
+    /// `dots`.
+    ///
+    /// The merge rules still hold for a compacted counter, unless a compacted shard could still
+    /// grow (`docs/reference/data-types.md`). In that case the checks of the key end.
     pub(super) fn note_compactions(&mut self, process: usize, dots: &[Dot]) {
         let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_fold(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));
@@ -34,8 +43,8 @@ impl World {
         self.cover(Situation::ShardsCompacted);
     }
 
-    /// Returns the keys of which `process` may show a part of a fold, because it is catching up
-    /// (rule 16). A sync brings the new total before it removes the sums that went into it.
+    /// Returns the keys of which `process` may show a partial compaction, because it is catching up
+    /// (rule "Catching up"). A sync brings the new total before it removes the old shards.
     pub(super) fn half_compacted(&self, process: usize) -> BTreeSet<String> {
         let table = self.database();
         let me = &self.procs[process];
@@ -48,8 +57,9 @@ impl World {
         keys.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Tests if the sum `record` may have a later version that no report can tell `process` of: its
-    /// writer runs beside its successor, or no running process has that version without a gap.
+    /// Tests if the counter shard `record` may have a later version that `process` cannot learn of
+    /// by gossip. Either the shard's writer still runs, beside a newer process of its node, or no
+    /// running process has that version without a gap.
     fn may_grow(&self, process: usize, record: &[u8]) -> bool {
         let table = self.database();
         let is_hidden = |op: &Op| {
@@ -61,7 +71,7 @@ impl World {
         self.runs(record) || self.oracle.logs[&table].newest_first(record).any(is_hidden)
     }
 
-    /// Tests if the writer of the sum `record` runs.
+    /// Tests if the process that owns the counter shard `record` is running.
     fn runs(&self, record: &[u8]) -> bool {
         let writer = Sum::writer(record);
         let is_it = |process: &usize| {
@@ -70,8 +80,8 @@ impl World {
         self.alive().iter().any(is_it)
     }
 
-    /// Lets time pass until the sums of `process` are sealed. Then all nodes report that, while no
-    /// upkeep runs.
+    /// Lets time pass until all counter shards on `process` are frozen. Then lets all nodes
+    /// exchange their version vectors, without running garbage collection.
     pub(crate) fn wait_for_frozen_shards(&mut self, process: usize) -> Checked {
         let is_sealed = |world: &World| {
             let mut all = true;
@@ -92,8 +102,8 @@ impl World {
         self.drain()
     }
 
-    /// Checks that no number has two sums of ended processes. Those of a field must have the same
-    /// expiry to be folded.
+    /// Checks that no counter has two shards of ended processes. The shards of a hash field are
+    /// exempt if their expiries differ, because they cannot be compacted then.
     pub(super) fn check_compacted(&self, process: usize) -> Checked {
         let mut sums: BTreeMap<String, Vec<_>> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {

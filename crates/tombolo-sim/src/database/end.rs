@@ -1,4 +1,11 @@
-//! The checks of the database after everything has healed and settled.
+//! The checks of a database in the end phase, when all faults are repaired.
+//!
+//! All nodes must show the same content, and the merge rules must allow that content. No garbage
+//! may be left: every stored record must be a part of something that readers see.
+//!
+//! Garbage may stay if the writes that it depends on cannot become stable. For example, while node
+//! C is down, node A keeps the TTL record of an expired set, because C may still have elements that
+//! the record has to hide.
 
 use crate::model::{Item, Type};
 use crate::store::SimStore;
@@ -9,12 +16,12 @@ use tombolo_core::{Consistency, Dot, Store, Sweep};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
-/// Lower bound of the memory that the upkeep counts for a leftover, in bytes.
+/// Lower bound of the memory that garbage collection counts for one garbage record, in bytes.
 const MIN_GARBAGE_BYTES: usize = 400;
 
 impl World {
-    /// Checks that all nodes show the same, that the merge rules allow it, and that nothing else is
-    /// left.
+    /// Checks that all nodes show the same content, that the merge rules allow this content, and
+    /// that no garbage is left.
     pub(crate) fn check_database_at_end(&mut self) -> Checked {
         self.clients.has_settled = true;
         let time = self.clients.latest;
@@ -44,8 +51,9 @@ impl World {
         self.check_garbage()
     }
 
-    /// Tests if every write can become stable, which upkeep waits for. It cannot while a member is
-    /// down, or if it follows one that was lost with its process.
+    /// Tests if every write can become stable, so that garbage collection must free all garbage.
+    /// That is not so while a node is down, or if a write follows a gap that was lost with its
+    /// process.
     fn is_gc_due(&self) -> bool {
         let alive = self.alive();
         let mut is_covered = true;
@@ -56,9 +64,9 @@ impl World {
         is_covered && alive.len() == self.config.nodes
     }
 
-    /// Tests if a leftover of `process` under `key` may wait beyond the budget. No more of those
-    /// can come: the key has a reset of another process's sum, or is older than the end of a
-    /// process.
+    /// Tests if `process` may keep garbage of `key` beyond its budget. This is allowed for garbage
+    /// whose amount cannot grow: the reset of another process's counter shard, or a TTL record that
+    /// was written before the absence of a node was noticed.
     fn may_await(&self, process: usize, store: &SimStore, key: &[u8]) -> bool {
         let me = self.procs[process].incarnation.0;
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
@@ -83,8 +91,8 @@ impl World {
         waits
     }
 
-    /// Returns the members and sums of `process` that wait although every node is up: they have a
-    /// value, and a write that follows one that was lost with its process.
+    /// Returns the elements and counter shards on `process` that can never become stable, although
+    /// every node is up. One of their versions follows a write that was lost with its process.
     fn stranded(&self, process: usize) -> Vec<Vec<u8>> {
         let mut records = Vec::new();
         self.procs[process].look(self.database(), |t| {
@@ -105,10 +113,11 @@ impl World {
         records
     }
 
-    /// Checks that every record is a part of what readers see. While writes cannot become stable,
-    /// the others must fit the memory for leftovers.
+    /// Checks that every record is a part of what readers see. While some writes cannot become
+    /// stable, other records may stay, but must fit the garbage budget.
     pub(crate) fn check_garbage(&self) -> Checked {
-        // The last processes may all have been superseded, by twins that have crashed since.
+        // No process may be left: the last ones may have been superseded by newer processes of the
+        // same names, which have crashed since.
         let Some(process) = self.alive().first().copied() else { return Ok(()) };
         // The only process that is left may never have heard of the database.
         if self.procs[process].look(self.database(), |_| ()).is_none() {
@@ -118,7 +127,8 @@ impl World {
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
         let streams = self.streams_at(process, time).keys;
-        // A lone node that knows no member's clock leaves expired values in place (rule 9).
+        // A lone node that knows the clock of no other node leaves expired values in place
+        // (rule "Expiry and clocks").
         let is_alone = self.alive().len() == 1 && !is_due;
         let may_sweep = self.procs[process].node.may_sweep(self.steady());
         let me = self.procs[process].incarnation;
@@ -131,14 +141,16 @@ impl World {
                 let key = String::from_utf8_lossy(subject.key).into_owned();
                 let item = shown.keys.get(&key);
                 let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
-                // A stranded record keeps its lifetime, but no other record of its key.
+                // A record that never becomes stable excuses itself and the TTL record of its key,
+                // but no other record of that key.
                 let is_stranded = stranded.iter().any(|it| match subject.aspect {
                     Aspect::Lifetime => Subject::of(it).key == subject.key,
                     _ => it == record,
                 });
                 let may_stay =
                     !is_due && (lives_on || is_stranded || self.clients.history.may_hide(&key));
-                // The rest of its members may have been lost with their process (rule 15).
+                // A range tombstone stays until the elements that it covers have arrived. They may
+                // have been lost with their process (rule "Range tombstones").
                 let awaits_members = subject.aspect == Aspect::Cleared
                     && !t.origins().covers_all(&t.store().reach_of(record));
                 let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
@@ -162,7 +174,7 @@ impl World {
                 left.extend(is_left.then(|| format!("{subject:?} {:?}", entry.dot)));
             });
         });
-        // Each node lets the leftovers of its own writes wait.
+        // The budget applies to each node separately, for the garbage of its own writes.
         let may_wait = self.config.waiting_bytes / MIN_GARBAGE_BYTES * self.config.nodes;
         if left.len() <= if is_due { 0 } else { may_wait } {
             return if is_due { self.check_compacted(process) } else { Ok(()) };

@@ -1,4 +1,4 @@
-//! The shipping executor of Redis commands.
+//! Connects the simulator to the production executor of Redis commands, in `tombolo-redis`.
 
 use crate::model::{Command, Reply};
 use std::sync::LazyLock;
@@ -9,7 +9,7 @@ use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Host};
 
 static COMMANDS: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
 
-/// Returns the name under which a leader knows [`serve`].
+/// Returns the name under which [`serve`] is registered as a procedure on the leader.
 pub(super) fn procedure() -> &'static str {
     tombolo_redis::PROCEDURE
 }
@@ -27,7 +27,7 @@ pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Ve
     call.into_bytes()
 }
 
-/// Splits the answer of [`serve`] into replies, and parses each.
+/// Splits the output of [`serve`] into one reply for each command, and parses each.
 pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
     let Answer { replies, .. } = Answer::parse(answer).expect("no call fails as a whole");
     let reply = |ended: Ended<'_>| match ended {
@@ -37,7 +37,7 @@ pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
     replies.map(reply).collect()
 }
 
-/// Tests if the row of a command asks for the leader.
+/// Tests if the command table says that a command must run on the leader.
 pub(super) fn needs_leader(command: &Command) -> bool {
     let parsed: Parsed = command.iter().map(String::as_bytes).collect();
     let spec = COMMANDS.resolve(parsed.args()).ok().flatten().expect("a command of Redis");

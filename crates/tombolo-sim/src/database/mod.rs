@@ -1,4 +1,13 @@
-//! A numbered database, on which clients of all nodes run the shipping commands of Redis.
+//! Schedules with a Redis database: clients on all nodes send commands to the production executor.
+//!
+//! The invariants in `invariant/` know only records and dots. The checks here know what the
+//! commands mean, and compare the nodes with the independent Redis in `model/`.
+//!
+//! - `sending` and `stream_steps` play the clients, through `protocol` and `executor`.
+//! - `commits` checks each transaction when it commits, and adds it to the history.
+//! - `reading` checks the content of each node against that history, after every step.
+//! - `ttl_updates`, `compaction`, `absence` and `streams` check one feature each.
+//! - `end` checks convergence, and that no garbage is left.
 
 mod absence;
 mod commits;

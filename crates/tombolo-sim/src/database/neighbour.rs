@@ -1,4 +1,5 @@
-//! Another table on a node of the database, whose writes displace keys of the database.
+//! Simulates a second table on a node, whose writes under memory pressure evict keys of the
+//! database.
 
 use crate::store::SimStore;
 use crate::tables::SimWriter;
@@ -23,7 +24,8 @@ impl Outbox for NoPeers {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-/// Writes to a new table under the same shortage. Returns the keys of `database` that must go.
+/// Writes to a new table that is under the same memory pressure as `database`. Returns the keys of
+/// `database` that this write chooses for eviction.
 pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
     let declaration = TableConfig::last_writer_wins();
     let (store, reader) = SimStore::open(true);

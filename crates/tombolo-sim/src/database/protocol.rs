@@ -1,4 +1,4 @@
-//! The commands of clients as calls of the shipping executor, and its answers as replies.
+//! Encodes the commands of clients as calls of the executor, and decodes its output into replies.
 
 use super::executor::{self, needs_leader};
 use crate::clients::{ClientBatch, SendMode};
@@ -19,13 +19,13 @@ pub(super) fn call(commands: &[Command], is_exec: bool) -> Vec<u8> {
     executor::call(commands.iter().map(|command| encode(command)), is_exec)
 }
 
-/// Decodes the answer of [`executor::serve`].
+/// Decodes the output of [`executor::serve`].
 pub(super) fn replies(answer: &[u8]) -> Vec<Reply> {
     executor::replies(answer, Reply::parse)
 }
 
 impl ClientBatch {
-    /// Encodes the work as the argument of [`executor::serve`].
+    /// Encodes the batch as the argument of [`executor::serve`].
     pub(super) fn call(&self) -> Vec<u8> {
         if self.form != SendMode::Script {
             return call(&self.commands, self.form != SendMode::Pipeline);
@@ -34,7 +34,7 @@ impl ClientBatch {
         call(&[head.chain(self.commands.iter().map(|words| words.join(" "))).collect()], false)
     }
 
-    /// Returns the reply to each command, given the answer of [`executor::serve`].
+    /// Returns the reply to each command, given the output of [`executor::serve`].
     pub(super) fn replies(&self, answer: &[u8]) -> Vec<Reply> {
         let all = replies(self.proposed.as_ref().map_or(answer, |(_, answer)| answer));
         match &all[..] {
@@ -43,7 +43,8 @@ impl ClientBatch {
         }
     }
 
-    /// Returns the node that must execute the commands, according to their rows.
+    /// Returns whether the commands must run on the leader, or wherever the table's consistency
+    /// mode allows a write.
     pub(super) fn order(&self) -> Order {
         let is_local = self.form == SendMode::Pipeline && !self.commands.iter().any(needs_leader);
         if is_local { Order::Table } else { Order::Leader }

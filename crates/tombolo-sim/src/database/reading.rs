@@ -1,4 +1,7 @@
-//! Reads of the database: its content as clients get it, and the check of that content.
+//! Reads a database through Redis commands, as a client does, and checks what it shows.
+//!
+//! After each step that changes a node's store, the simulator reads every key there. It passes the
+//! content to the history, together with the transactions that the node has applied so far.
 
 use super::executor::serve;
 use super::protocol::{call, replies};
@@ -23,7 +26,7 @@ impl World {
         replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
     }
 
-    /// Reads the whole content at `time`.
+    /// Reads all keys on a process at `time`.
     pub(super) fn shown_at(&self, process: usize, time: u64) -> Visible {
         let mut shown = Visible { time, content: Content::default() };
         let read = |line: String| {
@@ -43,7 +46,7 @@ impl World {
         shown
     }
 
-    /// Returns a process's knowledge of each transaction.
+    /// Returns, for each transaction of the history, how much of it the process has applied.
     pub(super) fn knowledge(&self, process: usize) -> Vec<Applied> {
         let me = &self.procs[process];
         let seen = me.look(self.database(), |t| t.seen()).unwrap_or_default();
@@ -101,7 +104,8 @@ impl World {
     }
 }
 
-/// Reads the members of a key, and the length that it claims to have.
+/// Reads the elements of a key. Also returns the reply of the type's length command, such as
+/// `HLEN`.
 fn members(key: &str, of: Type, read: &dyn Fn(String) -> Reply) -> (Vec<Member>, Reply) {
     let pairs = |line: String| -> Vec<Member> {
         read(line).texts().chunks(2).map(|pair| Member::new(&pair[0], &pair[1])).collect()

@@ -1,4 +1,8 @@
-//! The steps of the database's clients, and the work that the library does for them.
+//! Plays the Redis clients of a database, and the background work that a real node does for them.
+//!
+//! A client sends a batch of commands in one of the ways of `SendMode`. As in production, a short
+//! batch runs on the client's own node if that node may write. Otherwise it goes to the leader. The
+//! background work is eviction and garbage collection.
 
 use super::commits::AttemptResult;
 use super::executor::{self, serve};
@@ -14,7 +18,7 @@ use tombolo_core::{Dot, Evict, Tables as _};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
 
-/// Largest number of steps that an upkeep may need before it has no more to do.
+/// Number of steps after which garbage collection counts as an endless loop.
 const MAX_GC_STEPS: usize = 10_000;
 
 impl World {
@@ -34,7 +38,7 @@ impl World {
             15 => SendMode::Script,
             16..20 => SendMode::Proposal,
             20 if self.config.short_of_memory => return self.some_pressure(process),
-            // Only sums of processes that have ended are folded.
+            // Restart a node, because only the counter shards of ended processes are compacted.
             21 if self.config.crashes
                 && self.clients.workload.counts()
                 && self.alive().len() > 1 =>
@@ -66,7 +70,8 @@ impl World {
         self.clients.watching.insert(process, (watched, watch));
     }
 
-    /// Executes a client's commands on its own node if that may write, or else asks the leader.
+    /// Executes a client's commands on the client's node if that node may write, or else forwards
+    /// them to the leader.
     pub(crate) fn send_work(&mut self, process: usize, mut work: ClientBatch) {
         let table = self.database();
         self.trace.say(self.now, &[self.procs[process].slot], || {
@@ -95,7 +100,8 @@ impl World {
         self.ask(process, table, &Call { pressure, ..call }, |asked| asked.work = Some(work));
     }
 
-    /// Returns the condition of a client's commands. `None` if a watched key has changed already.
+    /// Ends the client's `WATCH`, if any, and returns the reads that the commit must validate.
+    /// Returns `None` if a watched key has changed already.
     fn end_watch(&mut self, process: usize, work: &mut ClientBatch) -> Option<Reads> {
         let watching =
             (work.form == SendMode::Exec).then(|| self.clients.watching.remove(&process));
@@ -135,7 +141,9 @@ impl World {
         self.check_attempt(process, work, before, ending, packets);
     }
 
-    /// Runs commands as a program's transaction. `argument` has them, and gets the writes instead.
+    /// Runs commands as the transaction of a Rust application, and returns the call that proposes
+    /// its writes to the leader. `argument` has the encoded commands on entry, and is reused for
+    /// the call.
     fn propose<'a>(
         &mut self,
         process: usize,
@@ -155,7 +163,8 @@ impl World {
         Call::of_proposal(ran.expect("the process has the database").0, argument)
     }
 
-    /// Changes the shortage of a process's memory. A node that is short evicts for other tables.
+    /// Sets a random memory pressure on a process. Under pressure, the node evicts keys of the
+    /// database, either by itself or for a write to another table.
     fn some_pressure(&mut self, process: usize) {
         let levels = [Pressure::Short, Pressure::Full, Pressure::Over];
         let pressure = levels.get(self.rng.below(10)).copied().unwrap_or_default();
@@ -173,7 +182,7 @@ impl World {
     /// Carries out [`Effect::Evict`](tombolo_core::Effect::Evict).
     pub(crate) fn evict_for_sync(&mut self, process: usize, bytes: usize) {
         self.cover(Situation::EvictionForSync);
-        // The chunk may have removed records, so the memory need not be quite full any more.
+        // The chunk may have removed records, so also consider the memory in use before it arrived.
         let tables = self.procs[process].node.tables();
         let before = self.procs[process].used_before_frame;
         let is_full = tables.memory().is_some_and(|it| it.used.max(before) >= it.limit / 8 * 7);
@@ -207,9 +216,9 @@ impl World {
         self.check_attempt(process, &work, before, AttemptResult::Nothing, packets);
     }
 
-    /// Returns those writes of a process's upkeep that may not have waited for another node: for
-    /// lack of memory, for one of which it has never heard, or for one that has left with a write
-    /// of the key.
+    /// Returns those garbage collection writes among `dots` that may not have waited for every
+    /// node. That happens with a small garbage budget, if `process` has never heard of some node,
+    /// or if it no longer waits for a node whose write of the key it lacks.
     fn unawaited(&self, process: usize, mut dots: Vec<Dot>) -> Vec<Dot> {
         let me = &self.procs[process];
         let members = me.node.members();
@@ -234,14 +243,14 @@ impl World {
         dots
     }
 
-    /// Does up to `steps` steps of the database's upkeep, as the engine does.
+    /// Runs up to `steps` steps of the database's garbage collection, as a real node does.
     pub(crate) fn collect_database_garbage(&mut self, process: usize, steps: usize) {
         let table = self.database();
         if !self.procs[process].writable.contains(&table) {
             return;
         }
         let now = self.local(process);
-        // The upkeep of a paused table does not look at the members.
+        // The garbage collection of a paused table does not notice which nodes are down.
         if self.procs[process].look(table, |t| t.is_paused()) == Some(false) {
             self.procs[process].looked.get_or_insert(now);
         }

@@ -1,11 +1,15 @@
-//! The steps of a schedule with streams. Single faults seldom give two leaders, or a leader that
-//! lacks a part of a stream, so some steps play a whole episode.
+//! The steps of a schedule with streams.
+//!
+//! Streams are hardest with two leaders, or with a leader that has only a part of a stream. Single
+//! random faults seldom cause that. So some steps play an *episode* of many events, such as "cut a
+//! node off, and write on both sides".
 
 use crate::clients::{ClientBatch, SendMode};
 use crate::violation::Checked;
 use crate::world::World;
 
-/// Largest number of events that are played to bring a process amid a sync.
+/// Largest number of events that are played while waiting for a process to be in the middle of a
+/// sync.
 const EVENTS: usize = 150;
 
 impl World {
@@ -13,7 +17,8 @@ impl World {
     pub(crate) fn some_stream_step(&mut self, process: usize) {
         let played = match self.rng.below(40) {
             _ if self.config.calm => self.some_stream_work(process),
-            // A new leader begins a run, and folds the earlier ones.
+            // A *run* is a sequence of entries that one leader has added. A new leader starts a new
+            // run, and may compact earlier ones.
             0 if self.config.crashes && self.alive().len() > 1 => {
                 self.replace(process);
                 Ok(())
@@ -57,7 +62,7 @@ impl World {
         Ok(())
     }
 
-    /// Heals all cuts, and cuts off a process that has got a part of what it missed.
+    /// Heals all cuts, and then cuts off a process in the middle of its sync.
     fn break_off_sync(&mut self) -> Checked {
         self.network.cut.clear();
         for _ in 0..EVENTS {

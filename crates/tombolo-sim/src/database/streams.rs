@@ -1,4 +1,12 @@
-//! The checks of a database whose keys are streams.
+//! Checks a database whose keys are streams.
+//!
+//! Each transaction is compared with a sequential model, as in `commits.rs`. But a node may differ
+//! from a single Redis in some ways. For example, two sides of a partition must generate different
+//! ids in the same millisecond, so `XADD` may skip sequence numbers. `Leeway` lists the ways,
+//! and the model takes such choices from the node's reply.
+//!
+//! At the end, each consumer group is read until it is empty. It must deliver every entry that is
+//! neither pending nor acknowledged, also those that a merge has inserted behind its position.
 
 use super::commits::AttemptResult;
 use super::executor::serve;
@@ -6,7 +14,7 @@ use super::protocol::{call, replies};
 use crate::clients::ClientBatch;
 use crate::coverage::Situation;
 use crate::model::{
-    Command, Deviations, Event, Id, Reply, Stream, StreamCommit, StreamObserver, Streams, ids_read,
+    Command, Event, Id, Leeway, Reply, Stream, StreamCommit, StreamObserver, Streams, ids_read,
 };
 use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
@@ -18,7 +26,7 @@ use tombolo_data::{Rules, Start, StreamPart, Subject, Transaction};
 pub(crate) struct StreamsBefore {
     pub(super) shown: Streams,
     pub(super) time: u64,
-    /// True if the transaction has run in an earlier step.
+    /// True if the transaction ran in an earlier step, and only commits now.
     pub(super) has_run: bool,
 }
 
@@ -104,14 +112,8 @@ impl World {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
                 let in_ids = !self.config.calm || self.was_zonal();
-                let liberty = Deviations {
-                    in_ids,
-                    is_tagged,
-                    in_deliveries,
-                    in_claims,
-                    in_groups,
-                    has_holes,
-                };
+                let liberty =
+                    Leeway { in_ids, is_tagged, in_deliveries, in_claims, in_groups, has_holes };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
@@ -123,7 +125,8 @@ impl World {
         };
         let attempt = |holes: bool| {
             let with = |in_groups: bool| {
-                // A bit for each claim, because the reply of XCLAIM does not show its choice.
+                // The reply of `XCLAIM` does not show whether it has kept a missing entry. So try
+                // all combinations, with one bit for each claim.
                 let choices = 1 << work.commands.iter().filter(is_claim).count();
                 let exact = run(holes, 0, in_groups);
                 (1..choices).fold(exact, |ran, free| ran.or_else(|_| run(holes, free, in_groups)))

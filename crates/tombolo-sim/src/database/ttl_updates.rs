@@ -1,4 +1,12 @@
-//! Rule 18: a collection that one node kept alive survives its expiry on the others, whole.
+//! Checks that a collection survives its expiry if another node has extended its TTL.
+//!
+//! For example, the set `k0` is about to expire during a partition. Node A receives `PERSIST k0`.
+//! Node B sees the set expire, and *reclaims* its elements: it frees them locally, without deleting
+//! them for other nodes. After the heal, B must get back every element that A had
+//! (rule "Expired collections").
+//!
+//! An element is *contested* if one node has reclaimed it while another may have kept it alive.
+//! Until the merge, the history does not require a node to have the contested elements.
 
 use super::commits::StateBefore;
 use crate::clients::TtlUpdate;
@@ -13,14 +21,14 @@ use tombolo_data::encoding::{Lifetime, Sum};
 use tombolo_data::{Aspect, Records, Subject};
 
 impl World {
-    /// Returns the dots of the members that a process shows under a key.
+    /// Returns the dots of the elements that a process shows under a key.
     pub(super) fn members_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
         found.iter().flat_map(|found| found.entries()).map(|part| part.entry().dot).collect()
     }
 
-    /// Returns the versions of the lifetimes among the writes `dots`, by key.
+    /// Returns the versions of the TTL records among the writes `dots`, by key.
     pub(super) fn ttl_record_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
         let versions = dots.iter().filter_map(|dot| {
             let op = self.op(*dot);
@@ -29,7 +37,8 @@ impl World {
         versions.collect()
     }
 
-    /// Records the members that the lifetimes among the writes `dots` of a client keep alive.
+    /// Records the TTL records among a client's writes `dots`, each with the elements that it keeps
+    /// alive.
     pub(super) fn note_ttl_updates(&mut self, process: usize, time: u64, dots: &[Dot]) {
         for dot in dots.iter().copied() {
             if ttl_record_in(self.op(dot)).is_none() {
@@ -41,16 +50,16 @@ impl World {
         }
     }
 
-    /// Forgets the renewals whose TTL records the eviction `dots` has deleted. The evicting node
-    /// had these renewals. Only a concurrent one must bring the key back.
+    /// Forgets the TTL updates that the eviction `dots` has deleted. The evicting node had seen
+    /// these updates, and only a concurrent update has to bring the key back.
     pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
         let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
         let ended: BTreeSet<Dot> = replaced.copied().collect();
         self.clients.renewals.retain(|renewal| !ended.contains(&renewal.dot));
     }
 
-    /// Records the members that the writes `dots` of a process have reclaimed, while it lacked a
-    /// write of their key. That write may have kept them alive.
+    /// Marks elements as contested if `process` has reclaimed them by the writes `dots`, while it
+    /// lacked a write of their key. That write may have extended the TTL.
     pub(crate) fn note_reclaimed(&mut self, process: usize, dots: &[Dot]) {
         for dot in dots.iter().copied() {
             let Op { key, replaces, .. } = self.op(dot).clone();
@@ -65,8 +74,9 @@ impl World {
         }
     }
 
-    /// Records that a process executes commands on a key. It may still show members that another
-    /// has reclaimed, or may lack some that will come back.
+    /// Records that a process executes commands on a key. The process may still show elements that
+    /// another node has reclaimed, which are contested from now on. Or it may lack elements that
+    /// will come back, so that the key's history is no longer serial.
     pub(super) fn note_contest(&mut self, key: &str, before: &StateBefore) {
         let mut kept = before.members.get(key).cloned().unwrap_or_default();
         kept.retain(|dot| self.oracle.logs[&self.database()].was_reclaimed(*dot));
@@ -76,8 +86,9 @@ impl World {
         }
     }
 
-    /// Returns the keys of which a process lacks a member that another may have kept alive. At the
-    /// end that is no excuse, unless a process has ended with a copy.
+    /// Returns the keys of which `process` lacks a contested element. The checks of these keys are
+    /// weaker. After the end phase, a key is listed only if an ended process had the missing
+    /// element.
     pub(super) fn unrestored(&self, process: usize) -> BTreeSet<String> {
         let is_live = |it: &Process, dot| it.look(self.database(), |t| t.origins().is_live(dot));
         let me = &self.procs[process];
@@ -93,14 +104,15 @@ impl World {
     }
 
     fn contest(&mut self, key: &str, dots: Vec<Dot>) {
-        // One leader that has every write reclaims nothing that is alive.
+        // A single leader that has every write never reclaims an element that is still alive.
         if !dots.is_empty() && !self.is_one_redis() {
             self.clients.contested.entry(key.to_string()).or_default().extend(dots);
         }
     }
 
-    /// Checks at the end that `process` has the members of each collection whose latest lifetime
-    /// has not ended, as far as the writer of that lifetime had them and still runs.
+    /// Checks at the end that `process` has the elements that a TTL update has kept alive. This
+    /// applies to the latest TTL update of each collection, if its deadline has not passed and its
+    /// writer still runs.
     pub(super) fn check_kept_alive(&self, process: usize) -> Checked {
         let Some(log) = self.oracle.logs.get(&self.database()) else { return Ok(()) };
         for TtlUpdate { process: writer, dot, members } in &self.clients.renewals {
@@ -124,7 +136,8 @@ impl World {
         Ok(())
     }
 
-    /// Tests if a process has the write of a member, or if more than its key's expiry has ended it.
+    /// Tests if `process` still has the element that `member` wrote, or if something other than the
+    /// expiry of its key explains why not.
     fn has_survived(&self, process: usize, member: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
         let subject = Subject::of(&member.key);
@@ -145,8 +158,10 @@ impl World {
             || log.replacers(member.dot).iter().any(|by| ends_it(self.op(*by)))
     }
 
-    /// Tests if the new value of a member may have expired before the side that renewed the old one
-    /// had it. It waits for every member, unless its key is written anew or the memory is short.
+    /// Tests if a new `value` of an element may have been freed before it reached the side that
+    /// extended the TTL. Normally a node keeps an expired element until all nodes have it. The
+    /// exceptions are a key that was created again, memory pressure, and nodes that were forgotten
+    /// or have ended.
     fn may_be_lost(&self, value: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
         let key = Subject::of(&value.key).key;
@@ -158,8 +173,9 @@ impl World {
     }
 }
 
-/// Tests if `by` is a client's reset that has seen all increments in `sum`. It need not have seen
-/// the write `sum` itself, which may repeat the increments with another expiry.
+/// Tests if `by` is a client's reset of a counter shard, and has seen all increments in the shard
+/// version `sum`. The reset need not have seen `sum` itself, which may only repeat the increments
+/// with another expiry.
 fn resets(by: &Op, sum: &Op) -> bool {
     let subject = Subject::of(&sum.key);
     let version = |value| Sum::parse(value).map(Sum::version);
@@ -170,7 +186,7 @@ fn resets(by: &Op, sum: &Op) -> bool {
         && version(reset) >= version(sum)
 }
 
-/// Returns the lifetime that `op` writes, if it writes one.
+/// Returns the TTL record that `op` writes, if it writes one.
 fn ttl_record_in(op: &Op) -> Option<Lifetime> {
     let is_lifetime = Subject::of(&op.key).aspect == Aspect::Lifetime;
     op.value.as_deref().filter(|_| is_lifetime).and_then(Lifetime::parse)

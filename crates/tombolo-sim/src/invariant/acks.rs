@@ -1,9 +1,12 @@
-//! Rule 6: acknowledgements are truthful.
+//! Checks that acknowledgements are truthful.
 //!
-//! If [`Progress::has`](tombolo_core::Progress::has) says that a peer has an op of this process,
-//! the peer has applied it. Once every link has acknowledged a write, it has been applied by every
-//! peer that was linked at the time of the write, is still linked through the same link, and is not
-//! silent.
+//! A client gets OK once the peers have acknowledged its write, so a false acknowledgement would
+//! let a crash lose the write. There are two invariants:
+//!
+//! - `HonestAcks`: if node A counts one of its ops as acknowledged by node B, then B has applied
+//!   it.
+//! - `AckedByAll`: when A stops waiting for a write, every peer has applied it that was linked at
+//!   the time of the write, still has the same link, and is responsive.
 
 use super::{Checked, Violation};
 use crate::process::Process;
@@ -75,8 +78,8 @@ pub(super) fn remember(
     let done = truth.waiting.partition_point(|(seq, _)| *seq <= told.done_up_to);
     for (seq, links) in truth.waiting.drain(..done).collect::<Vec<_>>() {
         for (peer, link) in links {
-            // No writer waits for a peer whose link has broken since, that is silent now, or that
-            // has a leader of its own since an alteration.
+            // No writer waits for a peer whose link has broken since, that is unresponsive now, or
+            // that has its own leader because the table has become zonal.
             let still = world.network.up(process, peer) == Some(link)
                 && !world.are_apart(process, peer, table);
             let is_silent =

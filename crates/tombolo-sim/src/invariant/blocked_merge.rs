@@ -1,15 +1,19 @@
-//! Rule 8, `merge=manual`, `ignore` and `larger_side_wins`: while a table is held apart from a
-//! peer, neither the peer's ops nor its syncs change it.
+//! Checks `BlockedMergeIsolates`: while node A blocks the merge of a table with node B, neither the
+//! ops nor the syncs of B change the table on A.
 //!
-//! A peer is exempt if its island has lost the merge and already receives this side's ops: its
-//! later writes are no longer made in isolation.
+//! A merge is blocked by `merge=manual`, by the policies `ignore` and `larger_side_wins`
+//! (rule "Siblings"), or by lack of memory. The check compares the table before and after each
+//! frame from B.
+//!
+//! B is exempt if its side has lost the merge and already receives the ops of A. Its later writes
+//! are no longer made in isolation.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{TableConfig, TableId, VersionVector};
 
-/// A table that a process holds apart from a peer, with its contents.
+/// A table whose merge with a peer is blocked, with a summary of its content.
 #[derive(PartialEq)]
 pub(crate) struct BlockedTable {
     table: TableId,
@@ -18,11 +22,12 @@ pub(crate) struct BlockedTable {
     fingerprint: u64,
 }
 
-/// Records the tables that are held apart, before a message of the peer is applied.
+/// Returns the tables whose merge with `peer` is blocked. Call this before a frame of the peer is
+/// applied.
 pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<BlockedTable> {
     let me = &world.procs[process];
-    // Return early for speed: the code below copies `seen` for every frame, and few processes hold
-    // a table apart.
+    // Return early for speed: the code below copies `seen` for every frame, and few processes ever
+    // block a merge.
     if !me.may_hold && me.short.is_empty() {
         return Vec::new();
     }
@@ -44,7 +49,7 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<BlockedT
     apart
 }
 
-/// Checks that the tables which are still held apart have not changed.
+/// Checks that the tables whose merge is still blocked have not changed since `before`.
 pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[BlockedTable]) -> Checked {
     if apart.is_empty() {
         return Ok(());

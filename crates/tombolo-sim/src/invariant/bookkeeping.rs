@@ -1,9 +1,11 @@
-//! The counters that the core keeps beside its store agree with a walk over the store: `len`, the
-//! tombstones, the live dots, the checksums, the fingerprint and the index of leases.
+//! Checks `CountersMatchStore`: the core's cached numbers agree with a scan of the store.
 //!
-//! Also checked: a key has one event in a table that was always last-writer-wins (rule 7);
-//! `removed_ahead` holds no dot that `seen` covers; every entry is what its origin wrote, or the
-//! tombstone of an expired value.
+//! These are the numbers of keys and tombstones, the live dots, the checksums, the fingerprint and
+//! the index of leases. The same invariant covers three more facts:
+//!
+//! - A key has at most one version in a table that was always last-writer-wins.
+//! - No pending removal is covered by `seen`.
+//! - Every entry is what its origin wrote, or the tombstone of an expired value.
 
 use super::hide::has_hidden_owner;
 use super::{Checked, View};
@@ -55,7 +57,8 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         let what = "keys with a value, tombstones, keys with siblings";
         return Some(format!("{what}: {counted:?}, but {walked:?}"));
     }
-    // Only keys with siblings have alarms, and the list of alarms must match the counter.
+    // An alarm is an unresolved conflict. Only keys with siblings have one, and the list of alarms
+    // must match the counter.
     if table.alarms() > siblings || table.alarms() != table.unresolved(&[], usize::MAX).len() {
         return Some(format!("{} alarms, but {siblings} keys with siblings", table.alarms()));
     }
@@ -89,7 +92,7 @@ fn integrity(view: &View<'_>) -> Checked {
         let written = view.log.find(entry.dot).filter(|op| {
             let made = (op.stamp, op.mark, op.expires) == (entry.stamp, entry.mark, entry.expires);
             let same = made && op.key == *key;
-            // An expired value becomes a tombstone and keeps its dot (rule 9).
+            // An expired value becomes a tombstone and keeps its dot (rule "Expiry and clocks").
             let expired = entry.value.is_none() && op.expires.is_some();
             same && (op.value.as_deref() == entry.value.as_deref() || expired)
         });

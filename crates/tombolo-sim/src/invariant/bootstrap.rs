@@ -1,9 +1,15 @@
-//! Rule 1: a process begins a cluster only if no other can exist, and opens a table only once it
-//! has the cluster's content of it.
+//! Checks how processes start (rule "Joining a cluster").
 //!
-//! A process that begins a cluster beside a live one would serve empty tables, and grant locks that
-//! are held already. A process that restarts its site is no exception, because it continues the
-//! cluster that its snapshots are of.
+//! Suppose that node A restarts empty while B and C are running. If A bootstrapped a second
+//! cluster, or served a table before its initial sync, it would grant locks that clients of B
+//! already own. So there are two invariants:
+//!
+//! - `NoSecondCluster`: a process bootstraps a cluster only if it has no sign of an existing one.
+//! - `NoEmptyTable`: a process opens a table only after a sync with a peer that has it open, if
+//!   there is such a peer.
+//!
+//! A process may restart its site from snapshots while the other sites are unreachable. That is no
+//! second cluster, because it continues the cluster that wrote the snapshots.
 
 use super::{Checked, Violation};
 use crate::process::Process;
@@ -11,7 +17,7 @@ use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Met, TableId};
 
-/// Checks a process at the moment it begins a cluster.
+/// Checks a process at the moment it bootstraps a cluster.
 pub fn check_begin(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let violation = |text: String| {
@@ -29,8 +35,8 @@ pub fn check_begin(world: &World, process: usize) -> Checked {
         let here = world.network.peers(process).len() + 1;
         return if here < expected { violation(format!("of {here} nodes")) } else { Ok(()) };
     }
-    // A linked process has said if it has joined. An unlinked process that answers may be in a
-    // cluster.
+    // A linked process has said whether it has joined. A process that accepts connections but is
+    // not linked may belong to a cluster.
     match unlinked_node(world, process, &[Met::Process, Met::Refusal]) {
         Some(slot) => violation(format!("though a process answered at the address of n{slot}")),
         None => Ok(()),
@@ -54,7 +60,7 @@ pub fn check_site_restart(world: &World, process: usize) -> Checked {
     if !me.joined_peers.is_empty() {
         return violation("though it was linked with a node that had joined");
     }
-    // Until discovery has answered, the address of a forgotten member does not count.
+    // Until discovery has replied, the address of a forgotten node does not count.
     match unlinked_node(world, process, &[Met::Refusal]).filter(|_| me.discovered) {
         Some(slot) => violation(&format!("though n{slot} had refused the link")),
         None => Ok(()),
@@ -69,7 +75,8 @@ fn unlinked_node(world: &World, process: usize, outcomes: &[Met]) -> Option<usiz
     dialled.find(|(slot, met)| outcomes.contains(met) && !is_linked(**slot)).map(|(slot, _)| *slot)
 }
 
-/// Checks a process at the moment it opens a table. `feeds` tests for a peer that must fill it.
+/// Checks a process at the moment it opens a table. `feeds` tests if a peer is a possible source of
+/// the initial sync.
 pub fn check_open(me: &Process, table: TableId, feeds: impl Fn(usize) -> bool) -> Checked {
     let violation = |text: &str| {
         let text = format!("n{} opened {table:?} {text}", me.slot);
@@ -80,7 +87,7 @@ pub fn check_open(me: &Process, table: TableId, feeds: impl Fn(usize) -> bool) -
     }
     let synced = me.truth.get(&table).is_some_and(|truth| truth.synced_open);
     let fed = me.joined_peers.iter().any(|(peer, open)| feeds(*peer) && open.contains(&table));
-    // A table that is held apart from an island is not filled from that island.
+    // A table gets no initial sync from a side with which its merge is blocked.
     if fed && !synced && !me.may_hold {
         return violation("without what a linked peer's open copy has");
     }

@@ -1,13 +1,17 @@
-//! Hybrid logical clocks (Kulkarni et al. 2014): a write has a higher stamp than every event of its
-//! key that the writer has seen. Rule 7 depends on it: a write with a lower stamp than a delete
-//! which its writer has seen would be refused by every node that has the tombstone.
+//! Checks `CausalTimestamps`: a write has a higher HLC timestamp than every version of its key that
+//! the writer has seen (Kulkarni et al. 2014).
+//!
+//! The rule "Last writer wins" depends on this. Suppose that node A applies a delete of `x`, and
+//! then writes `x` with a lower timestamp. Every node that has the tombstone would discard the
+//! write.
 
 use super::{Checked, View};
 use crate::oracle::Op;
 use crate::violation::Invariant;
 
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
-    // Compare stamps, not ranks: a renewal's rank uses the stamp of its original.
+    // Compare timestamps, not ranks: a TTL update ranks by the timestamp of the value that it
+    // updates.
     let order = |op: &Op| (op.written_in, op.stamp, op.dot);
     for other in view.log.newest_first(&op.key) {
         if order(other) > order(op) && view.has(other.dot) {

@@ -1,8 +1,11 @@
-//! The conflict ledger is complete: each value that a merge or an outcome discarded, and that no
-//! client had overwritten knowingly, is in the ledger of the node that discarded it.
+//! Checks `ConflictLogComplete`: no value is discarded without a trace.
+//!
+//! For example, two sides write `x=1` and `x=2`, and the merge keeps 2. No client has knowingly
+//! overwritten 1, so the conflict log of some node must list it.
 //!
 //! Harmless losses are exempt: an equal value is kept, the value expired, or its owner was
-//! superseded in a table that hides. A ledger that overflowed reports the overflow itself.
+//! superseded in a table with `owner_down=hide`. A table is skipped if one of its logs has
+//! overflowed, because the log reports that itself.
 
 use super::{Checked, Violation};
 use crate::oracle::{Cause, Op, WriteLog};
@@ -30,8 +33,8 @@ pub(super) fn check(world: &World) -> Checked {
     Ok(())
 }
 
-/// Returns the values that the ledgers of all processes list as lost, ended processes included.
-/// Returns `None` if a ledger overflowed.
+/// Returns the values that the conflict logs of all processes list as lost, ended processes
+/// included. Returns `None` if a conflict log overflowed.
 fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
     let mut noted = BTreeSet::new();
     for process in &world.procs {
@@ -40,7 +43,7 @@ fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
             noted.extend(lost.map(|entry| entry.dot));
             t.ledger().dropped()
         });
-        // A ledger that evicted entries can no longer prove that it recorded every conflict.
+        // A conflict log that evicted entries can no longer prove that it recorded every conflict.
         if dropped.is_some_and(|dropped| dropped > 0) {
             return None;
         }
@@ -50,8 +53,8 @@ fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
 
 fn was_lost(world: &World, table: TableId, log: &WriteLog, op: &Op) -> bool {
     let replacers = || log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
-    // A client that replaced the value had seen it, so the value was not lost. The
-    // database has its own check of what its upkeep frees.
+    // A client that replaced the value had seen it, so the value was not lost. `check_losers`
+    // checks what the garbage collection of a database frees.
     if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::GarbageCollection)) {
         return false;
     }
@@ -63,7 +66,7 @@ fn was_lost(world: &World, table: TableId, log: &WriteLog, op: &Op) -> bool {
     if others.any(|other| other.value == op.value) {
         return false;
     }
-    // A value is lost only if every running process has taken it in, and none holds it.
+    // A value is lost only if every running process has applied it, and none still stores it.
     let alive = world.alive();
     let had = |process: &usize| world.procs[*process].has(table, op.dot);
     let live = |process: &usize| world.procs[*process].holds(table, op);

@@ -1,8 +1,8 @@
-//! Invariant C: convergence.
+//! Checks invariant C, `Convergence`.
 //!
-//! After a split has healed, all nodes have equal live values, equal `seen`, and so equal
-//! fingerprints. Tombstones are dropped at different times on different nodes, so only values are
-//! compared. Every node has every table, and every table is open and declared alike.
+//! After all partitions have healed, all nodes are linked, and have equal values, equal `seen` and
+//! equal fingerprints. Every node has every table, open and with the same configuration. Tombstones
+//! are not compared, because each node drops them at its own time.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;

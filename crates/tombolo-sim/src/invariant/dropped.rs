@@ -1,4 +1,5 @@
-//! Rule 14: a table that was dropped does not come back on any node.
+//! Checks `DroppedStaysDropped`: a dropped table does not come back on any node
+//! (rule "Dropped tables").
 //!
 //! A table that is created again has another id, so the other invariants would detect any record of
 //! the old table in it.

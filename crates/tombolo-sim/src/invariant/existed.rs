@@ -1,7 +1,11 @@
-//! After a blackout, the cluster returns to a state that existed: that of the newest snapshot.
+//! Checks `RestartedStateExisted`: after a blackout, the cluster returns to the state of its newest
+//! snapshot.
 //!
-//! Nodes that wrote side by side may have no newest snapshot. Then the cluster has the transactions
-//! of all snapshots, merged as after a split.
+//! For example, node A saved `x` and `y`, and node B, later, saved only `y`, because `x` had been
+//! deleted. The restarted cluster must have only `y`, whichever node starts first.
+//!
+//! If nodes wrote concurrently, no snapshot may include all others. The cluster must then have seen
+//! the writes of all snapshots, as after a partition.
 
 use super::{Checked, View, loss, transactions};
 use crate::blackout::Blackout;
@@ -45,7 +49,8 @@ fn check_view(
         return Err(view.violation(EXISTED, format!("{extra:?} is not in the newest snapshot")));
     }
     for op in newest.entries.iter().filter_map(|(_, entry)| view.log.find(entry.dot)) {
-        // The nodes themselves write after the restart: outcomes, and the upkeep of collections.
+        // The nodes themselves write after the restart, to resolve conflicts and to collect
+        // garbage.
         let is_replaced = loss::beaters(view, op)
             .any(|by| !is_old(by.dot.origin) || view.log.lost.covers(by.dot));
         if transactions::is_gone(world, view, op) && !is_replaced {

@@ -1,7 +1,7 @@
-//! Rule 1: a new process that has found a peer writes only after its first sync.
+//! Checks `NoWriteBeforeInitialSync`: a new process that has found a peer writes only after its
+//! initial sync (rule "Joining a cluster").
 //!
-//! A process that finds nobody begins a cluster alone. It stays a member when it meets others
-//! later.
+//! A process that opened the table without any peer is exempt, also after it has met other nodes.
 
 use super::{Checked, View};
 use crate::violation::Invariant;

@@ -1,9 +1,12 @@
-//! Rule 10: the records of an owner that is down are hidden, and are shown again when the owner is
-//! back. Once a newer incarnation of the owner is known, its records are removed for good.
+//! Checks tables with `owner_down=hide` (rule "Hidden owners").
 //!
-//! In a table declared `owner_down=hide`, a record is visible if and only if the node believes its
-//! owner to be up. So broken links alone never hide a record. `leases/checks.rs` checks the
-//! visibility of records that belong to a lease.
+//! For example, a client of node A adds a user to a chat room, so A owns that record.
+//!
+//! - `HiddenWhileDown`: node B shows the record if and only if B believes A to be up. A broken link
+//!   alone therefore hides nothing, as long as B still reaches A through other nodes.
+//! - `GoneWithOwner`: once B knows a newer process of A, the record is removed permanently.
+//!
+//! `leases/checks.rs` checks the visibility of records that belong to a lease.
 
 use super::{Checked, View};
 use crate::leases::lease_of;
@@ -31,7 +34,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
             let text = format!("{:?} of {key:?} does not belong to {owner:?}", entry.dot);
             return Err(view.violation(Invariant::HiddenWhileDown, text));
         }
-        // Only the member list decides which owners are up; a broken link alone does not.
+        // Only the membership list decides which owners are up; a broken link alone does not.
         let wanted = !hides || up.contains(&owner);
         if seen != Some(wanted) && lease_of(owner).is_none() {
             let how = if wanted { "up, and it is hidden" } else { "down, and it is seen" };
@@ -91,9 +94,9 @@ pub fn is_hidden(process: &Process, table: TableId, key: &[u8], dot: Dot) -> boo
     hidden
 }
 
-/// Returns true if a table that hides does not show the owner of `entry`. `up` has the processes
-/// that are up. A lease is hidden by the first garbage collection after its term, so only the table
-/// knows the moment.
+/// Returns true if a table with `owner_down=hide` hides `entry` because of its owner. `up` has the
+/// processes that are up. A lease is hidden by the first garbage collection after its term, so only
+/// the table knows the exact moment.
 pub(super) fn has_hidden_owner(
     table: &SimTable,
     up: &BTreeSet<Incarnation>,

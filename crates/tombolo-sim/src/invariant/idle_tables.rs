@@ -1,12 +1,16 @@
-//! Idle tables: a tick that skips them has the same effect as a tick that visits every table.
+//! Checks `IdleTablesNeedNoTick`.
+//!
+//! A node with many tables skips the idle ones in its ticks. That is correct only if they would
+//! have done nothing. So some ticks visit all tables, and must produce no effect for a table that
+//! was idle.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;
 use tombolo_core::{Effect, Notice, TableId};
 
-/// Checks the effects of a tick that looked at all tables, of which some were `resting` before.
+/// Checks the effects of a tick that has visited all tables. `resting` lists those that were idle.
 pub(crate) fn check_idle_tick(slot: usize, resting: &[TableId], effects: &[Effect]) -> Checked {
-    // Forgetting a member changes stability, which legitimately wakes all tables.
+    // Forgetting a node changes stability, which legitimately wakes all tables.
     if effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Forgotten { .. }))) {
         return Ok(());
     }

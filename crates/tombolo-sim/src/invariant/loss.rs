@@ -1,18 +1,22 @@
-//! Invariant B: no loss.
+//! Checks invariant B, `NoLoss`: a node that has applied a write still has its value, unless there
+//! is a good reason.
 //!
-//! If `seen` of a node covers a value that is not live there, the value expired, or was deleted, or
-//! the node has a write that replaced it. So each node can be the only survivor without a loss.
-//! Values that arrived beyond a gap count like covered ones.
+//! For example, `seen` on node B covers the write A.3 of `x`, but B does not store it. No sync will
+//! ever send A.3 to B again. So if B were the only survivor, the value would be lost. Writes that
+//! were applied beyond a gap count too, because they were acknowledged.
 //!
-//! A value is replaced by a write whose writer saw it; in a last-writer-wins epoch by every newer
-//! event of the key (rule 7); by an outcome or the choice of an island (rule 8); and in a table
-//! that hides by the newer process of its owner (rule 10). A clear marker deletes the members that
-//! were written before it (rule 15). A member that was reclaimed has expired;
-//! `database/renewals.rs` checks that it returns if it was kept alive (rule 18).
-//! `leases/checks.rs` does the same for an entry of a lease that some node has reclaimed.
+//! These are the good reasons:
 //!
-//! The write that replaced the value may itself be gone. Then one of its successors must be here,
-//! or the last of them was a delete, or was removed together with its owner.
+//! - The value has expired.
+//! - B has a write that replaced the value: one whose writer had seen it, a newer version under
+//!   rule "Last writer wins", or a resolution or an override under rule "Siblings".
+//! - The value was removed with its owner (rule "Hidden owners").
+//! - A range tombstone covers the value (rule "Range tombstones").
+//! - The value was reclaimed. `database/ttl_updates.rs` checks that it returns if its TTL was
+//!   extended, and `leases/checks.rs` does the same for the entries of a lease.
+//!
+//! The replacing write may itself be gone. Then B must have one of its successors, unless the last
+//! of them was a delete, or was removed with its owner.
 
 use super::{Checked, View};
 use crate::oracle::Op;
@@ -34,9 +38,9 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 
 /// Tests if this process knows a replacement of `op`, or if the replacement was deleted in turn.
 ///
-/// In tables that keep tombstones (rule 7), the process must know the delete itself. There are
-/// three exceptions, in which stability may have dropped the tombstone before: the last step of a
-/// sync, members that were forgotten, and snapshots, which outlive their process.
+/// In tables that keep tombstones (rule "Last writer wins"), the process must know the delete
+/// itself. There are three exceptions, in which stability may have dropped the tombstone before:
+/// the last step of a sync, nodes that were forgotten, and snapshots, which outlive their process.
 pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool {
     let deletes_count =
         !view.log.is_always_lww() || world.config.forgetting || is_finishing(world, view);
@@ -64,19 +68,21 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
     false
 }
 
-/// Tests if some node has reclaimed `dot`, and this process has that op or lists the dot.
+/// Tests if some node has reclaimed `dot`, and this process has applied that op or lists the dot as
+/// reclaimed.
 pub(super) fn is_reclaimed(view: &View<'_>, dot: Dot) -> bool {
     let is_listed = || view.process.look(view.table, |t| t.reclaimed().contains(dot)) == Some(true);
     view.log.reclaimers(dot).iter().any(|by| view.has(*by) || is_listed())
 }
 
-/// Returns the events that replace `op`: writes that saw it, and by rule 7 every newer event.
+/// Returns the versions that replace `op`: the writes that saw it, and under
+/// rule "Last writer wins" every newer version.
 pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = &'a Op> {
     let log = view.log;
     let replacers = log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
     let newer = log.newest_first(&op.key).take_while(|other| other.rank() > op.rank());
-    // A newer event that had not seen `op` replaces it only if the last writer won in some epoch
-    // between the two.
+    // A newer version that had not seen `op` replaces it only if the policy was last-writer-wins in
+    // some config version between the two.
     replacers.chain(newer.filter(|other| log.may_beat(op.mark.epoch, other.mark.epoch)))
 }
 

@@ -1,4 +1,7 @@
-//! Rule 1: every running node is a member for every other, and all nodes forget the same members.
+//! Checks the membership at the end (rule "Joining a cluster").
+//!
+//! All nodes know the same nodes, including every running one, and so have also forgotten the same
+//! ones. Each reports exactly the running nodes as up, and its writers wait for all of them again.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;
@@ -39,7 +42,8 @@ pub(super) fn check(world: &World) -> Checked {
     Ok(())
 }
 
-/// Returns the members that a node knows and that have not said goodbye, itself included.
+/// Returns the nodes in the membership of a process that have not left, including the process
+/// itself.
 fn known(world: &World, process: usize) -> BTreeSet<NodeId> {
     let members = world.procs[process].node.members();
     let others = members.others().filter(|known| !known.member.left);

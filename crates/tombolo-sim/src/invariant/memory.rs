@@ -1,5 +1,6 @@
-//! Bounded memory: sync requests and responses do not pile up. Each link has at most one of each
-//! for a table, and a peer without a link has none.
+//! Checks `BoundedMemory`: the state of a sync does not outlive its link.
+//!
+//! Otherwise each restart of a peer would leak a sync request or response.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;

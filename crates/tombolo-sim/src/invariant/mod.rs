@@ -1,7 +1,16 @@
-//! Invariants of the replication, one in each file.
+//! The invariants of replication, one file for each.
 //!
-//! [`check`] runs after every step, for the processes that the step changed. [`check_end`] runs
-//! once, after all faults were repaired and the cluster has settled.
+//! Each check compares a replica with the oracle's own record of all writes. For example, the
+//! oracle knows that the write B.1 replaced A.3. A node that has applied B.1 and still stores A.3
+//! violates `NoZombie`. Three invariants are central, and the docs name them by letters:
+//!
+//! - **A**, no zombie: what was replaced is gone (`zombie.rs`).
+//! - **B**, no loss: what was not replaced is still there (`loss.rs`).
+//! - **C**, convergence: in the end all nodes are equal (`convergence.rs`).
+//!
+//! [`check`] runs after every step, for the processes that the step changed. [`check_write`] runs
+//! when a write is made. [`check_end`] runs once, after all faults were repaired and the cluster
+//! has settled. Most checks read a [`View`] of one replica.
 
 mod acks;
 pub(crate) mod blocked_merge;
@@ -59,7 +68,7 @@ pub struct View<'a> {
     pub log: &'a WriteLog,
     /// All entries in the store.
     pub entries: Vec<(Box<[u8]>, Entry)>,
-    /// `seen` of the process.
+    /// The version vector of the replica.
     pub seen: VersionVector,
 }
 
@@ -82,13 +91,15 @@ impl<'a> View<'a> {
         self.entries.iter().any(|(_, entry)| entry.dot == dot)
     }
 
-    /// Tests if `seen` covers the dot, or the dot arrived beyond a gap.
+    /// Tests if the process has applied the write: `seen` covers the dot, or the dot arrived beyond
+    /// a gap.
     pub fn has(&self, dot: Dot) -> bool {
         let truth = || self.process.truth.get(&self.table);
         self.seen.covers(dot) || truth().is_some_and(|truth| truth.applied.contains(&dot))
     }
 
-    /// Tests if the process has taken in the dot, or holds it live.
+    /// Tests if the process has applied the write, or stores its entry. During a sync, an entry
+    /// arrives before `seen` covers it.
     pub fn knows(&self, dot: Dot) -> bool {
         self.is_live(dot) || self.has(dot)
     }
@@ -147,7 +158,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     world.filter.apply(loss::check(world, &view))?;
     world.filter.apply(transactions::check(world, &view))?;
     let exemptions = small_keys::check(world, &view)?;
-    // An older write of a forgotten member may win over a delete (rule 7).
+    // An older write of a forgotten node may win over a delete (rule "Last writer wins").
     if !world.config.forgetting {
         world.filter.apply(newest_wins::check(world, &view))?;
     }

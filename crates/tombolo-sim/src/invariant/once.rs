@@ -1,5 +1,8 @@
-//! Rule 8: siblings that are all outcomes are not resolved again. So an outcome replaces or keeps
-//! at least one value that is not an outcome, and two leaders that disagree cannot loop.
+//! Checks `ResolutionsAreFinal`: siblings that are all resolutions are not resolved again
+//! (rule "Siblings").
+//!
+//! Otherwise two leaders with different results could resolve each other's results for ever. So
+//! every resolution must replace or keep at least one ordinary value.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};

@@ -1,4 +1,8 @@
-//! Rule 9: a node deletes a renewal by itself only if a client has deleted its value.
+//! Checks `TtlUpdateDeleteHasCause` (rule "Expiry and clocks").
+//!
+//! Suppose that a client of node A deletes `x`, while a client of node B extends its TTL. The TTL
+//! update repeats the value, and would undo the delete, so a node deletes the update by itself. It
+//! may do so only if a client has really deleted that value.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op, WriteLog};
@@ -26,11 +30,12 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     }
 }
 
-/// Returns the stamp and the dot of the write that made the value of an event. A renewal is
-/// followed back to the newest visible value that it replaced.
+/// Returns the timestamp and the dot of the write that created the value of the version `dot`. A
+/// TTL update is followed back to the newest visible value that it replaced.
 fn written(log: &WriteLog, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
-    // A sum renews its last increment, and not a reset beside that.
+    // The TTL update of a counter shard repeats the shard's last increment, and not a reset that is
+    // its sibling.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
     let renewed = replaced.filter(|it| !counts(op) || counts(it));

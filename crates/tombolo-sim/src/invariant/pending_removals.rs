@@ -1,12 +1,14 @@
-//! Removed-ahead dots are complete: a dot that was replaced by an event of this node, and that
-//! `seen` does not cover, is in `removed_ahead`. Otherwise the node would accept the replaced dot
-//! when it arrives late, which would break invariant A.
+//! Checks `PendingRemovalsComplete`.
 //!
-//! A sync carries `removed_ahead` together with `seen` (rule 4d), so the same holds for events that
-//! came by a sync.
+//! Suppose that the write B.1 replaces A.3, and reaches node C first. C must remember A.3 as a
+//! *pending removal* until its `seen` covers that dot. Otherwise C would accept A.3 when it arrives
+//! late, which would break invariant A.
 //!
-//! A reclaimed dot is refused too, and is not live. Otherwise it could be restored beside itself,
-//! or after its delete (rule 18).
+//! A sync carries the pending removals together with `seen` (rule "Syncs"), so the same holds for
+//! versions that came by a sync.
+//!
+//! A reclaimed dot must be refused too, and must not be live. Otherwise it could be stored twice,
+//! or be restored after its delete (rule "Expired collections").
 
 use super::{Checked, View};
 use crate::violation::Invariant;
@@ -16,7 +18,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
     let mut ahead: Option<Dots> = None;
     for (dot, replacers) in view.log.replaced_beyond(&view.seen) {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };
-        // Read the removed-ahead set lazily: few processes have dots that were replaced beyond
+        // Read the pending removals lazily: few processes have dots that were replaced beyond
         // `seen`.
         let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
         if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {

@@ -1,10 +1,11 @@
-//! Rule 8: outcomes are written only for stable siblings, so an outcome never replaces two values
-//! where the writer of one had seen the other. Such values are not in conflict: the later one wins,
-//! and the older one is live only where the delete between the two has not arrived.
+//! Checks `CausalSiblings`: only concurrent values are resolved as a conflict (rule "Siblings").
+//!
+//! For example, node A writes `x=1`, node B deletes it, and node C then writes `x=2`. If the delete
+//! is late, A stores both values, and they look like siblings. But C had seen the first value, so
+//! there is no conflict. Waiting until the siblings are stable prevents a resolution.
 //!
 //! Three cases are exempt, because stability cannot cover them: a delete that was lost with all
-//! processes that had it, records that expired, and records of owners that a newer process has
-//! replaced.
+//! processes that had it, records that expired, and records whose owner was superseded.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
@@ -13,14 +14,15 @@ use crate::world::World;
 use tombolo_core::Dot;
 
 pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
-    // Skip schedules that forget members: a forgotten member may hold the write that orders the
+    // Skip schedules that forget nodes: a forgotten node may hold the write that orders the
     // siblings.
     if op.cause != Cause::Resolution || world.config.forgetting {
         return Ok(());
     }
     for older in &op.replaces {
         for newer in op.replaces.iter().filter_map(|dot| view.log.find(*dot)) {
-            // In a bag that hides, a write keeps the copies that other nodes own (rule 11).
+            // In a bag with `owner_down=hide`, a write keeps the equal values that other nodes own
+            // (rule "Bags").
             let is_copy = |older: &Op| older.value == newer.value && older.owner != newer.owner;
             let keeps_copies = view.log.is_bag() && view.log.ever_hid();
             let was_kept = keeps_copies && view.log.find(*older).is_some_and(is_copy);
@@ -36,7 +38,7 @@ pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
     Ok(())
 }
 
-/// Tests if a running process has the event that replaced `older`, so that the order of the
+/// Tests if a running process has the version that replaced `older`, so that the order of the
 /// siblings could be known.
 fn counts(world: &World, view: &View<'_>, older: Dot) -> bool {
     let Some(older) = view.log.find(older) else { return false };

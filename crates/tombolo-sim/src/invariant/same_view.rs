@@ -1,5 +1,7 @@
-//! Rule 8: readers see a pure function of the visible siblings. So after everything has settled, a
-//! key has the same visible value on every node.
+//! Checks `SameView`: in the end, readers see the same value of each key on every node.
+//!
+//! Equal stores are not enough, because a policy chooses the visible value among the siblings
+//! (rule "Siblings").
 
 use super::{Checked, Violation};
 use crate::policies::shown;

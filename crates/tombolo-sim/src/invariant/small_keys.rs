@@ -1,12 +1,12 @@
-//! A small key changes in one step, even while its table is catching up (rule 4, "sync").
+//! A small key changes in one step, even while its table is catching up (rule "Syncs").
 //!
 //! Suppose that one transaction deletes the field `old` of a hash, and adds `x` and `y`. The step
 //! that shows readers one of these three writes must show the others too. A step is what a reader
 //! without the table's lock can tell apart: one commit of the store, or one change outside of any.
 //!
-//! Only the step is judged, and not the state. For example, a late op may bring `old` after the
-//! transaction has arrived, and rule 16 allows that. For the same reason a write counts as missing
-//! only if no other write can explain its absence.
+//! Only the step is checked, and not the state. For example, a late op may bring `old` after the
+//! transaction has arrived, and rule "Catching up" allows that. For the same reason a write counts
+//! as missing only if no other write can explain its absence.
 //!
 //! Three cases are exempt:
 //!

@@ -1,8 +1,12 @@
-//! "A dot that `seen` covers and that is not live is dead, for ever", and rule 9: an expired value
-//! never returns. So a dot that was live on a process and was removed never becomes live there
-//! again, and a tombstone never becomes a value again. Only a reclaimed dot may return (rule 18).
-//! A node reclaims the entries of a timed-out lease without an op, and so the hidden records of a
-//! process under memory pressure. `leases/model.rs` notes those dots.
+//! Checks `RemovedStaysRemoved`: a dot that a process has removed never becomes live there again,
+//! and a tombstone never becomes a value again.
+//!
+//! For example, the value A.3 expires on node B. A later sync from a node with a slower clock must
+//! not bring it back (rule "Expiry and clocks").
+//!
+//! Only a reclaimed dot may return (rule "Expired collections"). Most reclaims are ops in the
+//! oracle's log. Two kinds leave no op: the entries of a lease that has timed out, and hidden
+//! records that are freed under memory pressure. `leases/model.rs` records those dots.
 
 use super::{View, Violation};
 use crate::coverage::Situation;
@@ -60,7 +64,7 @@ pub(super) fn remember(
     };
     let me = &world.procs[process];
     // Record the processes whose reports the node did not wait for. Their older writes may survive
-    // the delete (rule 7).
+    // the delete (rule "Last writer wins").
     let awaited = me.node.members().awaited();
     for dot in dropped {
         let unmet = world.by_incarnation.keys().copied();

@@ -1,4 +1,5 @@
-//! The shipping store holds exactly the entries of the reference store.
+//! Checks `StoresAgree`: the production store has exactly the entries of the simple reference
+//! store.
 
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;

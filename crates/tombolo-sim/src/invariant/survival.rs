@@ -1,9 +1,9 @@
-//! Survival: no acknowledged write is lost while one node that acknowledged it lives. The writer
-//! counts as one of these nodes.
+//! Checks `AckedWritesSurvive`: no write is lost while its writer, or a node that acknowledged it,
+//! is running.
 //!
-//! After the split has healed, every survivor has the value, or knows a replacement of it (see
-//! [`loss`](super::loss)), or the value expired, or a newer process has replaced its owner in a
-//! table that hides.
+//! For example, node A writes `x`, node B acknowledges it, and A crashes. In the end every running
+//! node must have the value, or a replacement of it (see [`loss`](super::loss)). The value may also
+//! have expired, or have been removed with its owner.
 
 use super::loss::is_accounted_for;
 use super::{Checked, View};
@@ -19,7 +19,7 @@ pub(super) fn check(world: &World) -> Checked {
             for op in log.iter().filter(|op| op.value.is_some()) {
                 // Only a running node can still have the write.
                 let held = lives(&op.dot.origin) || op.held_by.iter().any(lives);
-                // A running process gives its own records back to a node that has reclaimed them.
+                // A running owner gives its records back to a node that has reclaimed them.
                 let owner_has_it = op.owner == op.dot.origin || op.held_by.contains(&op.owner);
                 let is_own = owner_has_it && lives(&op.owner);
                 let may_have_ended =

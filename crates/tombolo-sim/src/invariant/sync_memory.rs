@@ -1,20 +1,22 @@
-//! Rule 19: a chunk of a sync takes no node more than a tenth beyond its memory limit.
+//! Checks `SyncWithinMemoryLimit`: no chunk of a sync takes a node more than a tenth beyond its
+//! memory limit (rule "Memory for a sync").
 //!
-//! The first filling of an empty table is exempt. So is a step in which earlier pieces or ops may
-//! end their wait: they had their memory already, which the simulator does not count.
+//! The check compares the memory before and after each frame. These cases are exempt:
 //!
-//! The eviction after a chunk may add bytes, which are not the chunk's: the sum of another writer
-//! is replaced by a reset, which is larger.
-//!
-//! A chunk may also take the room of the clear markers that its sender has dropped, if their
-//! members may still arrive. Those go only at the end of the sync.
+//! - The initial sync of an empty table.
+//! - A step that may apply pieces or ops that had been waiting. They occupied memory already, which
+//!   the simulator does not count.
+//! - Bytes that an eviction adds after the chunk. It replaces the counter shard of another writer
+//!   by a reset, which is larger.
+//! - The memory of range tombstones that the sender has dropped. If their elements may still
+//!   arrive, they are freed only at the end of the sync, but the chunk may use their memory.
 
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{JoinState, Replacement, Store, Tables};
 
-/// Bytes by which the estimate of a chunk may be too low: its page may have to name further
-/// processes. That matters only beside the tiny limits of a simulation.
+/// Bytes by which the estimate of a chunk may be too low, because its page may have to name further
+/// origins. That matters only with the tiny limits of a simulation.
 const ESTIMATE_SLACK: u64 = 32;
 
 /// The state of a process before a frame arrives.
@@ -24,10 +26,10 @@ pub(crate) struct MemoryBefore {
     added_by_evictions: u64,
 }
 
-/// Returns `None` if the frame is not to be judged.
+/// Reads the state before a frame arrives. Returns `None` if the frame is exempt.
 pub(crate) fn before(world: &World, process: usize) -> Option<MemoryBefore> {
     let me = &world.procs[process];
-    // Ops can advance `seen` during the first filling of a node that began empty.
+    // Ops can advance `seen` during the initial sync of a node that began empty.
     if !me.has_restored && me.node.join_state() != JoinState::Joined {
         return None;
     }
@@ -61,8 +63,8 @@ pub(crate) fn after(
     })
 }
 
-/// Returns the room of the clear markers that await members on `process`, and that `sender` has
-/// dropped, in the tables that it is sending.
+/// Returns the bytes of the range tombstones that `sender` has dropped, and that `process` keeps
+/// because their elements may still arrive. Only tables with an open sync from `sender` count.
 fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
     let sender = &world.procs[sender];
     let mut growth = 0_i64;

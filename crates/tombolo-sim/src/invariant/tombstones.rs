@@ -1,9 +1,11 @@
-//! Rule 7: deletes leave nothing behind.
+//! Checks `DeletesLeaveNothing`: tombstones and pending removals do not pile up
+//! (rule "Last writer wins").
 //!
-//! After every member is up and everything has settled, no tombstone is left, and `removed_ahead`
-//! has no dot of a live origin. Only dots that no survivor can ever cover stay: they were lost with
-//! their origin before any other node had all earlier ones. While a member is down, the tombstones
-//! fit their memory limit.
+//! Once every node is up and the cluster has settled, no tombstone is left, and no pending removal
+//! of a running origin. While a node is down, the tombstones must fit their budget.
+//!
+//! The exception is a dot that `seen` can never cover, because an earlier write of its origin was
+//! lost in a crash.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;
@@ -28,7 +30,7 @@ pub(super) fn check(world: &World) -> Checked {
             // `seen` never covers a dot whose origin ended before any node had all earlier dots.
             let lost = |dot: &Dot| !lives(dot) && me.seen_of(table, dot.origin) < dot.seq;
             let kept = tombstones(world, *process, table);
-            // While a member is down, its reports are missing and no new delete is stable.
+            // While a node is down, it reports no version vector, so no new delete becomes stable.
             let may_wait = if everybody { 0 } else { world.config.waiting_bytes / TOMBSTONE };
             if let Some(dot) = kept.into_iter().filter(|dot| !lost(dot)).nth(may_wait) {
                 return Err(left(me.slot, format!("the tombstone {dot:?} is left")));

@@ -1,9 +1,16 @@
-//! Rule 16: a table that is not catching up shows no part of a transaction.
+//! Checks `NoPartialTransactions`: a table shows no part of a transaction, unless it reports that
+//! it is catching up (rule "Catching up").
 //!
-//! Its records reflect exactly the writes that its `seen` covers. `seen` ends between two
-//! transactions, and covers all that a leader had of earlier leaders when it wrote.
+//! For example, node A writes `x` and `y` in one transaction, as A.7 and A.8. Node B must not show
+//! `x` without `y`. In detail, while a table is not catching up:
 //!
-//! The one exception is writes that some node went on without, because no running process had them.
+//! - Its records reflect exactly the writes that its `seen` covers.
+//! - `seen` ends between two transactions of each origin.
+//! - If `seen` covers a write of a leader, it also covers the writes of earlier leaders that this
+//!   leader had.
+//!
+//! The one exception is writes that some node has stopped waiting for, because no running process
+//! had them.
 
 use super::{Checked, View, loss};
 use crate::config::SYNC_INTERVAL;
@@ -15,7 +22,8 @@ use tombolo_core::{Dot, Incarnation, TableId, VersionVector};
 const NO_PARTIAL: Invariant = Invariant::NoPartialTransactions;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
-    // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
+    // This is stricter than the promise to users: it also checks a table that is consistent again,
+    // but still reports that it is catching up.
     let state = view.process.look(view.table, |t| (t.is_whole(), t.is_catching_up()));
     match state {
         Some((_, true)) if world.config.calm && !view.process.truth[&view.table].has_waited_out => {
@@ -49,8 +57,8 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     Ok(())
 }
 
-/// Measures how long ops and responses wait. Even without a fault, a table is catching up if the
-/// writes that they follow are delayed for too long.
+/// Measures how long ops and sync responses wait for earlier writes. If such a wait is too long, a
+/// table may be catching up even in a schedule without faults.
 pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let me = &mut world.procs[process];
     let waits: Option<Vec<_>> = me.look(table, |t| {
@@ -67,8 +75,8 @@ pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     truth.waits_since = waits.into_iter().flatten().map(since).collect();
 }
 
-/// Tests if the value of `op` is missing, although it was not cleared, and neither its time nor its
-/// owner has ended.
+/// Tests if the value of `op` is missing for no other reason than a replacement: it was not covered
+/// by a range tombstone, reclaimed, expired, or removed with its owner.
 pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
     op.value.is_some()
         && !view.is_live(op.dot)
@@ -78,10 +86,12 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
         && !loss::is_removed_with_owner(world, view, op)
 }
 
-/// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
+/// Returns the writes of earlier leaders that the writer of `op` had, and that `seen` does not
+/// cover.
 ///
-/// An op of a zonal table does not name the ops of other sites. They precede it only on the links
-/// of its own site. After a fault, a sync may bring it back from another site without them.
+/// An op of a zonal table does not name the ops of other sites that it follows. They arrive before
+/// it only over the links within its own site. After a fault, a sync may bring the op from another
+/// site without them, so they are left out here.
 fn followed<'a>(
     world: &'a World,
     view: &'a View<'_>,
@@ -103,7 +113,8 @@ fn followed<'a>(
     lacked.filter(|dot| view.log.find(*dot).is_some_and(|op| op.leader_had.is_some()))
 }
 
-/// Checks a process at the moment it goes on without the writes `missing`.
+/// Checks a process at the moment it stops waiting for the writes `missing`. It must not do so
+/// while it is linked with their origin.
 pub(crate) fn check_lost(
     world: &World,
     process: usize,
@@ -111,7 +122,8 @@ pub(crate) fn check_lost(
     missing: &VersionVector,
 ) -> Checked {
     let me = &world.procs[process];
-    // Nothing comes from a peer that is held apart for lack of memory (rule 19).
+    // Nothing comes from a peer whose merge is blocked for lack of memory
+    // (rule "Memory for a sync").
     let is_fed = |peer: &usize| !me.short.contains(&(table, *peer));
     let peers = world.network.peers(process).into_iter().filter(is_fed);
     let peers = peers.map(|peer| &world.procs[peer]);

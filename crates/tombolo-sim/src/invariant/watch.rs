@@ -1,10 +1,10 @@
-//! Change feed: a watcher that applies its stream to an empty map ends with the contents of the
-//! table.
+//! Checks `WatcherHasTable`: a watcher that applies the change feed to a map ends up with the
+//! visible content of the table.
 //!
 //! The check runs whenever a watcher has read all changes. Two kinds of keys are checked only at
-//! the end, because their changes are reported late: values that expire are hidden some time before
-//! their delete is reported, and a change of an owner's state is reported while the records are
-//! walked.
+//! the end, because their changes are reported late. An expired value is hidden some time before
+//! its delete is reported. And when an owner goes down or comes back, its records are reported
+//! gradually, by a scan.
 
 use super::{Checked, Violation};
 use crate::policies::shown;
@@ -43,8 +43,8 @@ pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked 
             }
         });
     });
-    // A node that knows members but none of their clocks removes no expired record, so no watcher
-    // is notified.
+    // A node that knows other nodes but none of their clocks removes no expired record, so no
+    // watcher is notified.
     let may_sweep = world.procs[process].node.may_sweep(world.steady());
     let removes_expired = at_end && may_sweep == Sweep::All;
     for key in keys.iter().filter(|key| watcher.wanted.has(key)) {

@@ -1,7 +1,10 @@
-//! Invariant A: no zombie.
+//! Checks invariant A, `NoZombie`: a node that has applied a write or delete stores none of the
+//! values that it replaced.
 //!
-//! A node whose `seen` covers a write or delete has none of the dots live that it replaced. The
-//! same holds for events that arrived beyond a gap, because they are acknowledged. Replaced
+//! For example, node A deletes `x`. A later sync from node B, which still has the old value, must
+//! not bring it back to A.
+//!
+//! Writes that arrived beyond a gap count as applied, because they are acknowledged. Replaced
 //! tombstones are not checked, because no reader sees them.
 
 use super::{Checked, View};
@@ -9,7 +12,7 @@ use crate::violation::Invariant;
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
-        // Only writes that saw the entry count here. Rule 7 has a separate check.
+        // Only writes that saw the entry count here. `newest_wins.rs` checks concurrent ones.
         let mut replacers = view.log.replacers(entry.dot).iter();
         if let Some(by) = replacers.find(|by| view.has(**by)) {
             let text = format!("{:?} of {key:?} is live, but {by:?} replaced it", entry.dot);

@@ -264,7 +264,7 @@ impl World {
             && log.replacers(record).iter().all(|by| op(*by).cause == Cause::GarbageCollection)
     }
 
-    /// Returns true if readers of `process` see a record, alone or as a sibling.
+    /// Returns true if readers on `process` see a record, alone or as a sibling.
     pub(super) fn shows(&self, process: usize, record: Dot) -> bool {
         let table = self.lease_table();
         let key = &self.oracle.logs[&table].find(record).expect("every entry was written").key;

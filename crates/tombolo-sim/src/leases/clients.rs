@@ -22,7 +22,8 @@ const MAX_CLIENTS: usize = 4;
 /// The lengths of terms, in milliseconds. A round of the simulator takes 10.
 const TERMS: [u64; 5] = [40, 90, 90, 200, 400];
 
-/// The clients that renew their leases, and the facts of the scenes that they take part in.
+/// The clients that renew their leases, and what the checks need to know about an idle node and
+/// about the end phase.
 #[derive(Default)]
 pub(crate) struct LeaseClients {
     clients: Vec<LeaseClient>,
@@ -32,7 +33,7 @@ pub(crate) struct LeaseClients {
     pub(super) shown_before_return: Vec<(usize, LeaseId, Dot)>,
     /// The first of the two leases that are granted and abandoned in the end phase.
     next_to_last_lease: Option<LeaseId>,
-    /// The second of those leases. No dead node can know it.
+    /// The second of those leases. No node that is down can know it.
     pub(super) last_lease: Option<LeaseId>,
     /// Number of consecutive rounds of the end phase in which all nodes have agreed on the leases.
     pub(super) agreed_rounds: usize,
@@ -121,8 +122,8 @@ impl World {
 
     /// Grants and abandons two leases, one after the other. Returns false until it has done so.
     ///
-    /// A process notes the absence of a member only from its first lease on, so it must assume that
-    /// a dead member knows that lease. No dead member can know the second lease.
+    /// A process notes the absence of a node only from its first lease on, so it must assume that a
+    /// dead node knows that lease. No dead node can know the second lease.
     pub(super) fn abandon_last_leases(&mut self) -> bool {
         if self.lease_clients.last_lease.is_some() {
             return true;

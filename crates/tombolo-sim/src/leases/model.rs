@@ -25,7 +25,7 @@ pub(crate) struct LeaseModel {
     down_under_pressure: BTreeSet<(usize, Incarnation)>,
     /// For each process, the values that it stored when they were last read, with their owners.
     values: BTreeMap<usize, BTreeMap<Dot, Incarnation>>,
-    /// For each process, the number of its store's changes when its entries were last read.
+    /// For each process, the change counter of its store when its entries were last read.
     read_at: BTreeMap<usize, u64>,
 }
 

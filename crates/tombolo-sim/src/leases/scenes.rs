@@ -1,4 +1,4 @@
-//! The course of a schedule with leases.
+//! The sequence of phases in a schedule with leases.
 //!
 //! The faults of random steps are mostly shorter than a term. So a schedule alternates between
 //! random steps and long partitions, in which one side frees the leases that the other side renews.

@@ -1,4 +1,7 @@
-//! The commands that simulated clients send, as one Redis executes them.
+//! The model's implementation of the Redis commands that simulated clients send.
+//!
+//! It is as simple as possible: each command edits a `Content` in place, and leaves a list of
+//! `Effect`s for the history.
 
 use super::content::{Content, Item, Member, Type};
 use super::reply::Reply;
@@ -21,7 +24,7 @@ impl Content {
         outcome.unwrap_or_else(|word| Reply::Error(word.to_string()))
     }
 
-    /// Returns the members of a key, none if the key does not exist.
+    /// Returns the elements of a key, none if the key does not exist.
     fn members(&self, key: &str, of: Type) -> Result<Vec<Member>, &'static str> {
         match self.keys.get(key) {
             Some(item) if item.of != of => Err("WRONGTYPE"),
@@ -29,7 +32,7 @@ impl Content {
         }
     }
 
-    /// Returns a member with its position.
+    /// Returns an element with its position.
     fn find(
         &self,
         key: &str,
@@ -52,13 +55,13 @@ impl Content {
         self.replace(key, Item { of: Type::String, members, expires });
     }
 
-    /// Writes members. Returns the number of new ones.
+    /// Writes elements. Returns the number of new ones.
     fn put_all(&mut self, key: &str, of: Type, members: impl Iterator<Item = Member>) -> Outcome {
         self.members(key, of)?;
         Ok(Reply::count(members.filter(|member| self.put(key, of, member.clone())).count()))
     }
 
-    /// Removes the first member with each name. Returns the number of removed ones.
+    /// Removes the first element with each name. Returns the number of removed ones.
     fn remove_all(&mut self, key: &str, of: Type, names: &[&str]) -> Outcome {
         let mut removed = 0usize;
         for name in names {

@@ -1,8 +1,13 @@
-//! The content of a database, and the few changes that all commands are made of.
+//! The content of a database in the model, and the few changes that all commands are made of.
+//!
+//! Every type is a list of elements here. For example, the hash `{a: 1}` is one element with the
+//! name `a` and the value `1`. Each change also records an `Effect`, from which `facts.rs` works
+//! out the allowed results of a merge.
 
 use std::collections::BTreeMap;
 
-/// The type of a key. If a merge gives a key several types, readers see the first.
+/// The type of a key. If a merge gives a key several types, readers see the one that comes first
+/// here.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Type {
     String,
@@ -12,8 +17,8 @@ pub(crate) enum Type {
     List,
 }
 
-/// A part of a key's value. A string is one member without a name. The members of a set or a list
-/// have no value. The value of a sorted set's member is its score.
+/// A part of a key's value. A string is one element without a name. The elements of a set or a list
+/// have no value. The value of a sorted set's element is its score.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
     pub(crate) name: String,
@@ -26,7 +31,7 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Item {
     pub(crate) of: Type,
-    /// The members, at least one, in the order of [`Item::sort`].
+    /// The elements, at least one, in the order of [`Item::sort`].
     pub(crate) members: Vec<Member>,
     pub(crate) expires: Option<u64>,
 }
@@ -34,17 +39,18 @@ pub(crate) struct Item {
 /// A change of a key, in the terms of the merge rules.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Effect {
-    /// A member is written, and takes the place of what the writer saw of it.
+    /// An element is written. It replaces the versions of that element which the writer had seen.
     Put(Type, Member),
-    /// An amount is added to the member with this name, while the key has this expiry.
+    /// An element is incremented. The fields are its type, its name, the amount, and the key's
+    /// expiry at that moment.
     Add(Type, String, i64, Option<u64>),
-    /// The member with this name is removed.
+    /// The element with this name is removed.
     Remove(Type, String),
-    /// A string or a field keeps its value, and gets the expiry of this member.
+    /// A string or a hash field keeps its value, and gets the expiry of the given element.
     Renew(Type, Member),
     /// The key gets an expiry, or none.
     Expire(Type, Option<u64>),
-    /// The key begins or ends, so that an earlier expiry does not count any more.
+    /// The key is created or removed, so that an earlier expiry does not count any more.
     Turn,
 }
 
@@ -117,7 +123,7 @@ impl Content {
         self.effects.push((key.to_string(), effect));
     }
 
-    /// Returns the value of a key, which begins without members if there is none.
+    /// Returns the value of a key, and creates an empty one if the key does not exist.
     fn open(&mut self, key: &str, of: Type) -> &mut Item {
         if !self.keys.contains_key(key) {
             self.note(key, Effect::Turn);
@@ -126,7 +132,7 @@ impl Content {
         self.keys.entry(key.to_string()).or_insert(empty)
     }
 
-    /// Stores a member in the place of the one with its name. Returns true if the member is new.
+    /// Stores an element in the place of the one with its name. Returns true if the element is new.
     fn store(&mut self, key: &str, of: Type, member: Member) -> bool {
         let item = self.open(key, of);
         let old = item.position(&member.name).map(|at| item.members.remove(at));
@@ -135,14 +141,14 @@ impl Content {
         old.is_none()
     }
 
-    /// Writes a member of a hash, a set or a sorted set. Returns true if the member is new.
+    /// Writes an element of a hash, a set or a sorted set. Returns true if the element is new.
     pub(super) fn put(&mut self, key: &str, of: Type, member: Member) -> bool {
         let is_new = self.store(key, of, member.clone());
         self.note(key, Effect::Put(of, member));
         is_new
     }
 
-    /// Adds to a member, whose new value is that of `sum`.
+    /// Increments an element by `amount`. `sum` is the element with its new value.
     pub(super) fn add(&mut self, key: &str, of: Type, sum: Member, amount: i64) {
         let name = sum.name.clone();
         self.store(key, of, sum);
@@ -158,7 +164,7 @@ impl Content {
         length
     }
 
-    /// Removes the member at a position. The key ends with its last member.
+    /// Removes the element at a position. The key ends with its last element.
     pub(super) fn remove(&mut self, key: &str, at: usize) -> Member {
         let item = self.keys.get_mut(key).expect("the key has a member");
         let member = item.members.remove(at);
@@ -181,7 +187,7 @@ impl Content {
         existed
     }
 
-    /// Replaces a key with a whole value.
+    /// Replaces the entire value of a key.
     pub(super) fn replace(&mut self, key: &str, item: Item) {
         self.delete(key);
         self.note(key, Effect::Turn);

@@ -1,16 +1,23 @@
-//! The writes of one key as facts, and what the merge rules say about each.
+//! Works out what the merge rules say about each write of one key.
 //!
-//! The rules leave some cases open, and a node may have a transaction in part. So a fact is not
-//! just alive or dead: a node must show it, must not show it, or may do either.
+//! A *fact* is one write of an element: a value or an increment. For example, node A runs
+//! `SADD k0 x`, and node B then runs `SREM k0 x`. This gives one fact, which the second transaction
+//! has removed. A node that has applied only the first transaction must show `x`, and a node that
+//! has applied both must not.
+//!
+//! The rules leave some cases open, and a node may have applied a transaction only in part. So the
+//! `Expectation` for a fact has three kinds: the node must show it, must not show it, or may do
+//! either. When in doubt the model allows both, because a false alarm would make a seed fail.
 
 use super::content::{Effect, Item, Member, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// Milliseconds by which a lifetime may rank later than its command (rule 18).
+/// Milliseconds by which the version of a TTL record may be ahead of the time of its command
+/// (rule "Expired collections").
 const MAX_LEAD: u64 = 16;
 
-/// The share of a transaction's writes that a process has taken in.
+/// How many of a transaction's writes a process has applied: none, some or all.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Applied {
     No,
@@ -21,24 +28,24 @@ pub(crate) enum Applied {
 /// A transaction that wrote something. Transactions are numbered in the order of the simulation.
 #[derive(Clone, Debug)]
 pub(crate) struct Commit {
-    /// The times from the transaction's own to that of its last stamp.
+    /// The range from the time at which the transaction ran to the time of its last HLC timestamp.
     pub(crate) times: RangeInclusive<u64>,
-    /// The latest time that any process had had.
+    /// The latest time that any process had used when the transaction committed.
     pub(crate) latest: u64,
-    /// The stamps of its writes, which order concurrent values.
+    /// The timestamps of its writes, which order concurrent values.
     pub(crate) stamps: RangeInclusive<u64>,
-    /// The writer's knowledge of each earlier transaction.
+    /// For each earlier transaction, how much of it the writer had applied.
     pub(crate) knew: Vec<Applied>,
     /// The transactions with a record that this one has replaced, directly or through others.
     pub(crate) replaced: BTreeSet<usize>,
-    /// The versions of the lifetimes that it wrote, by key.
+    /// The versions of the TTL records that it wrote, by key.
     pub(crate) versions: BTreeMap<String, u64>,
 }
 
-/// A member's value, or an increment of it.
+/// An element's value, or an increment of it.
 #[derive(Clone, Debug)]
 pub(super) struct Fact {
-    /// Number of the transaction.
+    /// Number of the transaction that wrote the fact.
     pub(super) by: usize,
     pub(super) of: Type,
     pub(super) name: String,
@@ -49,21 +56,22 @@ pub(super) struct Fact {
     key_expires: Option<u64>,
     /// The transactions that changed the fact's own expiry.
     renewed_by: Vec<usize>,
-    /// The later increments that may have stored the fact again, before it was removed.
+    /// The transactions with later increments of the same counter shard, up to the fact's removal.
+    /// Each may have stored the fact again, as a part of the shard's total.
     summed_by: Vec<usize>,
-    /// The time of the latest write that has stored the fact: its own, or a later increment, whose
-    /// record has the sum of both.
+    /// The time of the latest write that has stored the fact. That is its own write, or a later
+    /// increment whose counter shard includes it.
     stored_at: u64,
     /// The transaction that has surely seen and removed the fact.
     removed_by: Option<usize>,
     /// True if some transaction may have removed the fact.
     may_be_removed: bool,
-    /// True if the upkeep of some node may have freed the fact.
+    /// True if the garbage collection of some node may have freed the fact.
     pub(super) may_be_freed: bool,
-    /// True if a node may have deleted a renewal of the fact, because a client had deleted it.
+    /// True if a node may have deleted a TTL update of the fact, because a client had deleted it.
     pub(super) was_overtaken: bool,
-    /// True if a writer had the fact beside one of a type that comes first, because it lacked a
-    /// write between the two.
+    /// True if a writer stored the fact beside a fact of a type that wins, because the writer
+    /// lacked a write between the two, such as a delete of the key.
     is_hidden_by_gap: bool,
 }
 
@@ -73,7 +81,7 @@ pub(super) enum FactKind {
     Increment(i64),
 }
 
-/// A change of the expiry that covers a key's members and increments.
+/// A change of the expiry that covers a key's elements and increments.
 #[derive(Clone, Copy, Debug)]
 struct Expiry {
     by: usize,
@@ -83,7 +91,8 @@ struct Expiry {
     is_explicit: bool,
 }
 
-/// The verdict of the rules on a fact, for one process at one time.
+/// What the merge rules require of a fact, for one process at one time. `Stays` must be shown,
+/// `Removed` and `Expired` must not be shown, and `Open` allows both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Expectation {
     Stays,
@@ -92,7 +101,7 @@ pub(super) enum Expectation {
     Expired,
 }
 
-/// A process that reads.
+/// The process whose content is checked, with the transactions that it has applied.
 pub(super) struct Reader<'a> {
     pub(super) commits: &'a [Commit],
     pub(super) knows: &'a [Applied],
@@ -106,27 +115,30 @@ pub(super) struct Reader<'a> {
 pub(super) struct Facts {
     pub(super) all: Vec<Fact>,
     expiries: Vec<Expiry>,
-    /// The versions of the key's lifetimes, by transaction.
+    /// The versions of the key's TTL records, by transaction.
     pub(super) versions: BTreeMap<usize, u64>,
-    /// True once a writer of the key lacked an earlier write of it.
+    /// True once a writer of the key lacked an earlier write of it, so that the history is not
+    /// serial.
     pub(super) has_forked: bool,
-    /// The knowledge of each process that reclaimed a lifetime to make room.
+    /// For each process that reclaimed a TTL record early to free memory, the transactions that it
+    /// had applied.
     pub(super) early_reclaimers: Vec<Vec<Applied>>,
 }
 
-/// Returns the knowledge that the writer of transaction `by` had of transaction `of`.
+/// Returns how much of transaction `of` the writer of transaction `by` had applied.
 pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Applied {
     if by == of { Applied::Fully } else { commits[by].knew.get(of).copied().unwrap_or(Applied::No) }
 }
 
 impl Fact {
-    /// Tests if a removal has reached the fact on a process that `knows` these transactions.
+    /// Tests if the fact must be gone on a process that has applied the transactions `knows`.
     fn is_removed_for(&self, commits: &[Commit], knows: &[Applied]) -> bool {
         let Some(by) = self.removed_by else { return false };
-        // A concurrent renewal may bring the value back for a while, or for good.
+        // A TTL update that the remover had not seen may bring the value back, briefly or
+        // permanently.
         let saw = |write: &usize| knew(commits, by, *write) == Applied::Fully;
-        // A removal names the last version of a record (rule 3). An earlier version stays until
-        // the writes between them have arrived.
+        // A removal names the last version of a record (rule "Applying ops"). An earlier version
+        // stays until the writes between them have arrived.
         let between = self.renewed_by.iter().chain(&self.summed_by).filter(|it| saw(it));
         between.chain([&by]).all(|it| knows[*it] == Applied::Fully)
             && self.renewed_by.iter().all(saw)
@@ -180,7 +192,8 @@ impl Facts {
                     }
                 }
                 self.all.push(fact(of, name, FactKind::Increment(amount), expires));
-                // The increments of a number take over the expiry of its base value.
+                // The increments of a counter take over the expiry of the string that it started
+                // from.
                 if of == Type::String {
                     // A later command of the transaction may have given the key another expiry.
                     if taken.is_some() && taken != key_expires {
@@ -196,7 +209,8 @@ impl Facts {
             }
             Effect::Turn => {
                 self.expiries.push(Expiry { by, deadline: None, is_explicit: false });
-                // A key that is deleted or replaced takes the members of hidden types along.
+                // Deleting or replacing a key also removes the hidden elements of types that have
+                // lost a conflict.
                 for at in 0..self.all.len() {
                     let fact = &self.all[at];
                     let is_known = knew(commits, by, fact.by) > Applied::No;
@@ -207,7 +221,7 @@ impl Facts {
         }
     }
 
-    /// Returns the positions of a member's facts that the last transaction may have seen.
+    /// Returns the positions of an element's facts that the last transaction may have seen.
     fn seen(&self, commits: &[Commit], of: Type, name: &str) -> Vec<usize> {
         let is_seen = |at: &usize| {
             let fact = &self.all[*at];
@@ -224,7 +238,7 @@ impl Facts {
         let is_meant = of != Type::List || seen.len() == 1;
         for at in seen {
             let fact = &self.all[at];
-            // Only a fact that was still there is named by the removal.
+            // The removal names the fact only if nothing else can have removed the fact before.
             let was_there = knew(commits, by, fact.by) == Applied::Fully
                 && !(fact.may_be_removed || fact.may_be_freed)
                 && !self.may_expire(commits, fact, commits[by].latest);
@@ -241,13 +255,13 @@ impl Facts {
             let fact = &mut self.all[at];
             fact.renewed_by.push(commits.len() - 1);
             fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
-            // A renewal replaces the concurrent values that readers did not see.
+            // A TTL update replaces the concurrent values that readers did not see.
             fact.may_be_removed |=
                 matches!(&fact.what, FactKind::Value(own) if *own != renewed.value);
         }
     }
 
-    /// Tests if any deadline of the key or of a member lies in `times`.
+    /// Tests if any deadline of the key or of an element lies in `times`.
     pub(super) fn has_deadline(&self, times: RangeInclusive<u64>) -> bool {
         let of_key = self.expiries.iter().filter_map(|expiry| expiry.deadline);
         let of_members = self.all.iter().filter_map(|fact| fact.expires);
@@ -267,14 +281,15 @@ impl Facts {
         !fact.may_be_removed && !self.may_expire(commits, fact, latest)
     }
 
-    /// Returns the time of the transaction `by`, plus the lead of its lifetime (rule 18).
+    /// Returns the time of the transaction `by`, plus the lead of its TTL record
+    /// (rule "Expired collections").
     fn ranks_at(&self, commits: &[Commit], by: usize) -> u64 {
         let time = commits[by].time();
         let version = self.versions.get(&by).copied().unwrap_or(time);
         version.clamp(time, time.saturating_add(MAX_LEAD))
     }
 
-    /// Tests if the change of expiry at position `at` counts rather than the one at `other`.
+    /// Tests if the expiry change at index `at` wins over the one at index `other`.
     fn overrules(&self, commits: &[Commit], at: usize, other: usize) -> bool {
         let mine = self.expiries[at].by;
         let theirs = self.expiries[other].by;
@@ -288,7 +303,7 @@ impl Facts {
         other == at || is_concurrent && is_later
     }
 
-    /// Returns the expiry that a collection must have, if the rules say.
+    /// Returns the expiry that a collection must have, or `None` if the rules leave it open.
     pub(super) fn expiry(&self, reader: &Reader<'_>) -> Option<Option<u64>> {
         let all = 0..self.expiries.len();
         let is_latest =
@@ -299,7 +314,7 @@ impl Facts {
         (latest.is_explicit && has_all && is_ahead).then_some(latest.deadline)
     }
 
-    /// Tests if the change of expiry at position `at` has surely ended a fact.
+    /// Tests if the fact has certainly expired because of the expiry change at index `at`.
     fn has_ended(&self, reader: &Reader<'_>, at: usize, fact: &Fact) -> bool {
         let Expiry { by, deadline: Some(deadline), is_explicit } = self.expiries[at] else {
             return false;
@@ -323,8 +338,9 @@ impl Facts {
             && (0..self.expiries.len()).all(leaves_it)
     }
 
-    /// Records that a writer which `knows` these transactions lacks the transaction `gap`. That may
-    /// have deleted the key before it got another type.
+    /// Records that a writer with the transactions `knows` lacks the transaction `gap`. The missing
+    /// transaction may have deleted the key before it got another type, so the writer may store
+    /// both types.
     pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Applied], gap: usize) {
         for at in 0..self.all.len() {
             let fact = &self.all[at];
@@ -339,13 +355,14 @@ impl Facts {
         }
     }
 
-    /// Tests if concurrent writes have put the fact beside one of a type that comes first.
+    /// Tests if concurrent writes have given the key another type, which wins over that of the
+    /// fact.
     fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
         self.is_hidden_by(commits, fact, |_| true)
     }
 
-    /// Tests if the fact may have lost against such a type. A renewal that is overtaken hides it
-    /// only for a moment, and must not cost it.
+    /// Tests if the fact may have been deleted because another type won. A TTL update of a deleted
+    /// value hides the fact only for a moment, and must not cause that.
     fn may_have_lost(&self, commits: &[Commit], fact: &Fact) -> bool {
         let latest = commits[fact.by].latest;
         self.is_hidden_by(commits, fact, |it| {
@@ -353,7 +370,8 @@ impl Facts {
         })
     }
 
-    /// Does the same as [`Facts::is_hidden`]. Of earlier facts, only a renewal that `lasts` counts.
+    /// Does the same as [`Facts::is_hidden`], but an earlier fact that a TTL update has kept alive
+    /// counts only if `lasts` is true for it.
     fn is_hidden_by(&self, commits: &[Commit], fact: &Fact, lasts: impl Fn(&Fact) -> bool) -> bool {
         let meets = |other: &Fact| {
             are_concurrent(commits, fact.by, other.by)
@@ -363,7 +381,8 @@ impl Facts {
         self.all.iter().any(|other| other.of < fact.of && meets(other))
     }
 
-    /// Tests if one node may have renewed the fact `old`, while another wrote `new` after its end.
+    /// Tests if one node may have extended the TTL of the fact `old`, while another node wrote
+    /// `new` after `old` had expired or was deleted there.
     fn is_renewed_beside(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
         let is_beside = |by: &usize| old.by < *by && are_concurrent(commits, *by, new.by);
         let extends = |it: &Expiry| {
@@ -376,7 +395,7 @@ impl Facts {
         old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
     }
 
-    /// Tests if a concurrent value of the fact's member may be the later one.
+    /// Tests if a concurrent value of the same element may have a later timestamp than the fact.
     fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
         let is_value =
             |fact: &Fact| fact.of != Type::List && matches!(fact.what, FactKind::Value(_));
@@ -393,8 +412,9 @@ impl Facts {
         self.all.iter().any(|fact| fact.is_hidden_by_gap || self.is_hidden(commits, fact))
     }
 
-    /// Tests if the fact is one of several concurrent writes of a field, one of which has expired.
-    /// Until that one is removed, its expiry hides the others, or theirs keeps it.
+    /// Tests if the fact is one of several concurrent writes of a hash field, one of which has
+    /// expired. Until the expired write is removed, either its expiry or that of the others may
+    /// apply to the field.
     fn is_field_in_doubt(&self, fact: &Fact, latest: u64) -> bool {
         let writes = || self.all.iter().filter(|it| it.of == Type::Hash && it.name == fact.name);
         self.has_forked
@@ -403,7 +423,8 @@ impl Facts {
             && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
     }
 
-    /// Tests if a process lacked a write that stored the fact, when it reclaimed a lifetime early.
+    /// Tests if some process reclaimed a TTL record early while it lacked a write that stored the
+    /// fact.
     fn was_missed(&self, fact: &Fact) -> bool {
         self.early_reclaimers.iter().any(|knows| {
             let lacks = |by: &usize| knows.get(*by) != Some(&Applied::Fully);
@@ -411,7 +432,8 @@ impl Facts {
         })
     }
 
-    /// Judges a fact. Unless the key `is_whole`, the reader may lack a reclaimed lifetime.
+    /// Returns what the rules require of a fact on `reader`. `is_whole` is false if the reader may
+    /// lack reclaimed records of the key, such as its TTL record.
     pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Expectation {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
@@ -426,7 +448,8 @@ impl Facts {
             return Expectation::Expired;
         }
         if fact.is_part() && (0..self.expiries.len()).any(ends) {
-            // A late member shows until a sync restores the lifetime that its writer has kept.
+            // An element that arrives late is visible until a sync restores the TTL record, which
+            // the element's writer has kept.
             let may_show = !is_whole && self.was_missed(fact);
             return if may_show { Expectation::Open } else { Expectation::Expired };
         }

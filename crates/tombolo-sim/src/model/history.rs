@@ -1,14 +1,19 @@
-//! The history of a database, and the checks of what a node shows against it.
+//! The history of a database, and the check of a node's content against it.
 //!
-//! A key whose writers each had all its earlier writes has a *serial* history. It must be exactly
-//! what one Redis would hold. For every key, serial or not, the merge rules must hold.
+//! A key has a *serial* history if each of its writers had applied all earlier writes of the key.
+//! Such a key must be exactly what a single Redis would contain. Otherwise the history has
+//! *forked*, and only the merge rules apply. For example, two sides of a partition increment a
+//! counter by 1 and by 2. A node that has applied both must show 3.
+//!
+//! `facts.rs` decides for each write whether a node must show it. This module checks that the
+//! content is made of such writes: nothing is missing, nothing removed is back, and numbers add up.
 
 use super::content::{Content, Effect, Item, Member, Type};
 use super::facts::{Applied, Commit, Expectation, Fact, FactKind, Facts, Reader};
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name of a broken rule, and the details.
+/// The violated invariant, and the details.
 pub(crate) type Broken = (Invariant, String);
 
 /// All transactions of a database that wrote something.
@@ -23,23 +28,24 @@ struct Key {
     facts: Facts,
     /// The value after each transaction that wrote the key, with the transaction's number.
     states: Vec<(usize, Option<Item>)>,
-    /// True once the rules say nothing about the key any more.
+    /// True once the rules promise nothing about the key any more. The key is then not checked.
     is_open: bool,
-    /// True once a lifetime or a reset may have gone before every member had it. The rules say
-    /// nothing about writes that are concurrent to such a delete.
+    /// True once a TTL record or a counter reset may have been freed before every node had it. The
+    /// rules promise nothing about writes that are concurrent with that.
     lost_marker: bool,
 }
 
 /// A process whose content is checked.
 pub(crate) struct Observer {
-    /// Its knowledge of each transaction.
+    /// For each transaction, how much of it the process has applied.
     pub(crate) knows: Vec<Applied>,
-    /// Number of transactions that existed at its last step of a sync. A sync under way may have
-    /// brought the effects of any of them.
+    /// Number of transactions that existed when the process last received a sync message. A sync in
+    /// progress may have brought the effects of any of them.
     pub(crate) synced_at: usize,
-    /// The keys of which it may lack members that another node has kept alive (rule 18).
+    /// The keys of which the process may lack elements that another node has kept alive
+    /// (rule "Expired collections").
     pub(crate) unrestored: BTreeSet<String>,
-    /// The keys of which it may show a part of a fold (rule 16).
+    /// The keys of which the process may show a partial compaction of counter shards.
     pub(crate) half_compacted: BTreeSet<String>,
     /// The time of the process.
     pub(crate) time: u64,
@@ -73,32 +79,34 @@ impl History {
         }
     }
 
-    /// Records that upkeep or a resolution has replaced records that the given transactions wrote.
+    /// Records that garbage collection or a resolution has replaced records that the given
+    /// transactions wrote.
     pub(crate) fn freed(&mut self, commits: &BTreeSet<usize>) {
         let facts = self.keys.values_mut().flat_map(|key| &mut key.facts.all);
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.may_be_freed = true);
     }
 
-    /// Records that a delete has overtaken the renewals of what these transactions wrote to a key.
+    /// Records that TTL updates were deleted, because a client had deleted the values that the
+    /// transactions `commits` wrote to `key`.
     pub(crate) fn overtaken(&mut self, key: &str, commits: &BTreeSet<usize>) {
         let facts = self.keys.get_mut(key).into_iter().flat_map(|key| &mut key.facts.all);
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.was_overtaken = true);
     }
 
-    /// Records that a lifetime or a reset of a key was deleted, perhaps before it was stable.
+    /// Records that a TTL record or a reset of a key was deleted, perhaps before it was stable.
     pub(crate) fn lost_marker(&mut self, key: &str) {
         let key = self.keys.entry(key.to_string()).or_default();
         key.lost_marker = true;
         key.is_open |= key.facts.has_forked;
     }
 
-    /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key
-    /// to make room.
+    /// Records that a process with the transactions `knows` has reclaimed the TTL record of a key
+    /// early, to free memory.
     pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Applied]) {
         self.keys.entry(key.to_string()).or_default().facts.early_reclaimers.push(knows.to_vec());
     }
 
-    /// Tests if a process which `knows` these transactions lacks a write of a key.
+    /// Tests if a process with the transactions `knows` lacks a write of a key.
     pub(crate) fn lacks_write(&self, key: &str, knows: &[Applied]) -> bool {
         let mut states = self.keys.get(key).into_iter().flat_map(|key| &key.states);
         states.any(|(by, _)| knows[*by] != Applied::Fully)
@@ -109,7 +117,8 @@ impl History {
         self.keys.entry(key.to_string()).or_default().facts.has_forked = true;
     }
 
-    /// Records that a process which `knows` these transactions executes commands on a key.
+    /// Records the writes of `key` that a process lacks, when the process executes commands on the
+    /// key. `knows` has the transactions that it has applied.
     pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Applied]) {
         let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
         let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Applied::Fully);
@@ -121,8 +130,9 @@ impl History {
         self.keys.entry(key.to_string()).or_default().is_open = true;
     }
 
-    /// Tests if a key was written by transactions beyond `knew`, and if these have changed it.
-    /// A removal from a collection that has expired at `time` is no change.
+    /// For `WATCH`: returns whether transactions beyond `knew` have written the key, and whether
+    /// they have changed its value. A removal from a collection that has expired at `time` is no
+    /// change.
     pub(crate) fn written_since(&self, key: &str, knew: &[Applied], time: u64) -> (bool, bool) {
         let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
         let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Applied::Fully));
@@ -155,7 +165,7 @@ impl History {
         self.keys.get(key).is_none_or(|key| !key.facts.has_forked && !key.is_open)
     }
 
-    /// Tests if a key may hold members that readers do not see, and that a write may uncover.
+    /// Tests if a key may contain elements that readers do not see, and that a write may uncover.
     pub(crate) fn may_hide(&self, key: &str) -> bool {
         self.keys
             .get(key)
@@ -268,7 +278,8 @@ impl Key {
     }
 }
 
-/// Checks that a member's value is that of a write which may count, plus increments that may count.
+/// Checks that an element's value is that of a write which may count, plus increments that may
+/// count.
 fn check_member(
     commits: &[Commit],
     member: &Member,
@@ -291,7 +302,7 @@ fn check_member(
     let explains = |fact: &Fact| {
         let FactKind::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
         let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
-        // Increments do not change a text.
+        // A value that is not a number must be shown as it is, whatever increments there are.
         let fits = value.parse().map_or(*value == member.value, adds_up);
         fits && (is_latest || fact.of == Type::List)
     };

@@ -1,5 +1,7 @@
-//! The oracle of the simulated database. It shares no code with the data types, the commands or the
-//! store: it knows commands as words, and replies as bytes.
+//! An independent model of Redis, against which the simulated database is checked.
+//!
+//! The model shares no code with the data types, the commands or the store, so a bug there is not
+//! repeated here. It sees only commands and replies, as a client does.
 //!
 //! [`Content`] is a small sequential Redis. [`History`] applies the merge rules of
 //! `docs/reference/data-types.md` to the transactions of all nodes. [`Streams`] and
@@ -16,5 +18,5 @@ pub(crate) use content::{Content, Effect, Item, Member, Type};
 pub(crate) use facts::{Applied, Commit};
 pub(crate) use history::{History, Observer};
 pub(crate) use reply::{Command, Reply, encode};
-pub(crate) use streams::{Deviations, Event, Id, Stream, StreamHistory, Streams};
+pub(crate) use streams::{Event, Id, Leeway, Stream, StreamHistory, Streams};
 pub(crate) use streams::{StreamCommit, StreamObserver, ids_read};

@@ -1,6 +1,6 @@
 //! Commands and replies in the Redis protocol, version 2.
 
-/// The words of a command.
+/// A command: its name and its arguments.
 pub(crate) type Command = Vec<String>;
 
 /// A reply to a command.
@@ -22,7 +22,7 @@ pub(crate) fn encode(command: &[String]) -> Vec<u8> {
 }
 
 impl Reply {
-    /// Parses one whole reply. Panics if the bytes are anything else.
+    /// Parses exactly one complete reply. Panics if the bytes are anything else.
     pub(crate) fn parse(bytes: &[u8]) -> Reply {
         let mut rest = str::from_utf8(bytes).expect("the clients write only text");
         let reply = Reply::take(&mut rest);

@@ -1,4 +1,5 @@
-//! The commands of scripts that test a state.
+//! The script commands that assert a state. Each computes a word, and compares it with the word
+//! that the script expects.
 
 use super::{SCRIPT, require, running};
 use crate::policies::shown;
@@ -131,7 +132,7 @@ fn values(world: &mut World, process: usize, words: &[&str]) -> String {
     }
     let values = visible.iter().filter_map(|entry| entry.value.as_deref());
     let mut values: Vec<String> = values.map(text).collect();
-    // Sort the values, because siblings come in stamp order, which a script cannot know.
+    // Sort the values, because siblings come in timestamp order, which a script cannot know.
     values.sort();
     values.join(" ")
 }

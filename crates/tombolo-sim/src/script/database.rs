@@ -1,4 +1,4 @@
-//! The commands of scripts that act as clients of a database.
+//! The script commands for a database. They send Redis commands, or set the memory pressure.
 
 use super::{declaration, require, running};
 use crate::clients::{ClientBatch, SendMode};

@@ -1,4 +1,20 @@
-//! Scenarios as text: a sequence of events, and the states that must follow.
+//! A small language for hand-written scenarios: events, and the states that must follow.
+//!
+//! A random seed finds a bug, but plays different events after the next change of the code. A
+//! scenario fixes the events. For example, this one checks that a delete survives a partition:
+//!
+//! ```text
+//! start all
+//! link all
+//! wait 60
+//! put 0 a old
+//! wait 60
+//! cut 0 1
+//! unlink 0 1
+//! del 0 a
+//! settle
+//! expect 1 a -
+//! ```
 //!
 //! Each line has one command. `#` begins a comment. Nodes are numbers. All nodes have the same
 //! single table. The invariants are checked after every command, and after every step of a command
@@ -6,13 +22,13 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `config TEXT` | sets the table's declaration for nodes that start later |
+//! | `config TEXT` | sets the table's config for nodes that start later |
 //! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
 //! | `expected COUNT` | sets `expect` for nodes that start later |
 //! | `proxied` | lets a proxy accept the dials of starting nodes to sites that are cut off |
 //! | `separate-pieces` | moves the pieces of syncs from the lane `messages` to the lane `pieces` |
-//! | `garbage-budget BYTES` | sets the memory of waiting leftovers for nodes that start later |
-//! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
+//! | `garbage-budget BYTES` | sets the garbage budget of nodes that start later |
+//! | `one-step BYTES` | sets the largest sync that later nodes apply atomically; default 0 |
 //! | `small-keys ENTRIES` | sets the size of the keys that later nodes sync in one step |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
@@ -23,14 +39,14 @@
 //! | `drop N`, `create N` | drops the table through N; creates it again through N |
 //! | `pause N`, `unpause N` | pauses the table on N; resumes it |
 //! | `watch N` | starts a watcher of the table on N |
-//! | `approve N`, `choose N` | approves a merge that is held on N; chooses the side of N |
+//! | `approve N`, `choose N` | approves a blocked merge on N; chooses the side of N |
 //! | `forget A B` | an operator has A forget B |
 //! | `down A B` | lets time pass until A reports B as down |
 //! | `link A B`, `link all` | opens links |
 //! | `dial A B` | discovery on A names B, and A tries to link with it, which may refuse |
 //! | `unlink A B` | closes a link, first at the end of A, then at that of B |
 //! | `close-end A B` | closes a link at the end of A only |
-//! | `cut A B`, `cut-one-way A B`, `heal A B` | cuts the network, or one direction of it; repairs it |
+//! | `cut A B`, `cut-one-way A B`, `heal A B` | cuts the network, or one direction; repairs it |
 //! | `reject A B` | cuts the network with a firewall that resets connections |
 //! | `delay A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
 //! | `stall A B MS` | blocks all lanes between A and B; each finds the other unresponsive |
@@ -39,23 +55,23 @@
 //! | `wrong-clock N MS` | sets the clock of N further ahead, beyond what clocks may differ |
 //! | `put N KEY VALUE [MS]`, `del N KEY` | a client of N writes (expiring after MS) or deletes |
 //! | `set-ttl N KEY MS` | a client of N changes only the expiry of a value |
-//! | `retract N KEY` | N deletes a key as a clean-up after another node does |
+//! | `retract N KEY` | N deletes a key as its own clean-up would, not as a client |
 //! | `claim N KEY VALUE` | sends an atomic insert of a new key as a client of N |
 //! | `database TEXT` | makes the table a database with the keys `k0` to `k3` |
 //! | `streams TEXT` | the same, if the keys are to be streams |
 //! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
-//! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a program's transaction |
+//! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a Rust transaction |
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
 //! | `no-faults` | says that no fault follows, so that an ordered database must be one Redis |
 //! | `watch-key N KEY` | sends `WATCH` for the next `exec` of N |
 //! | `limit N BYTES` | sets the memory that the syncs of N must keep to |
 //! | `low-memory N`, `over-limit N` | puts N near its memory limit, or far beyond |
-//! | `await-frozen N` | lets time pass until all sums on N are sealed, and every node knows that |
-//! | `tick N` | passes the time to N |
+//! | `await-frozen N` | lets time pass until every node knows that the shards on N are frozen |
+//! | `tick N` | sends N a tick, and runs its garbage collection |
 //! | `deliver A B LANE COUNT` | delivers the next frames |
 //! | `respond A B COUNT`, `finish N` | steps of a sync response; the last step of a sync |
 //! | `resume A B` | sends ops again after an overflow, although older messages are on their way |
-//! | `sync-until N M STEP` | plays events until the sync of N with M is at a `Checkpoint` |
+//! | `sync-until N M STAGE` | plays events until N's sync from M is at a stage; see `sync_stage` |
 //! | `drain` | delivers everything that is on its way, without letting time pass |
 //! | `pass MS` | lets time pass, while nothing else happens |
 //! | `wait MS` | lets time pass, with all ticks, dials and deliveries |
@@ -63,22 +79,22 @@
 //! | `siblings N KEY VALUE…` | tests the visible values of a key on N, in byte order |
 //! | `tombstones N COUNT` | tests the number of tombstones on N |
 //! | `records N COUNT` | tests the number of records with a value on N |
-//! | `alarms N COUNT`, `conflicts N COUNT` | tests the number of unresolved keys, or ledger entries |
+//! | `alarms N COUNT`, `conflicts N COUNT` | counts unresolved keys; counts logged conflicts |
 //! | `exceeded N BUDGET` | tests the first budget that N has exceeded; `-` means none |
 //! | `hidden N COUNT` | tests the number of hidden records on N |
-//! | `resolutions KEY COUNT` | tests the number of outcomes that were ever written to a key |
-//! | `merge-blocked A B`, `merge-allowed A B` | tests that A holds its table apart from that of B, or does not |
-//! | `finds-clock-wrong A B` | A finds the clock of B wrong |
+//! | `resolutions KEY COUNT` | tests the number of resolutions that were ever written to a key |
+//! | `merge-blocked A B`, `merge-allowed A B` | tests that A blocks its merge with B, or does not |
+//! | `finds-clock-wrong A B` | tests that A finds the clock of B wrong |
 //! | `open N`, `closed N` | tests that the table takes writes on N, or does not |
 //! | `catching-up N`, `caught-up N` | tests that the table is catching up on N, or is not |
-//! | `has-config N TEXT` | tests how the table is declared on N |
+//! | `has-config N TEXT` | tests the table's config on N |
 //! | `gone N` | tests that N does not have the table |
 //! | `leads N` | tests that N may execute atomic operations |
 //! | `one-leader` | tests that every group of connected nodes has one leader |
 //! | `done N`, `uncertain N` | tests the reply to the last request of N |
-//! | `watchers-agree N` | tests that the watchers on N have read all changes, and have the visible table |
+//! | `watchers-agree N` | tests that the watchers on N, once up to date, have the visible table |
 //! | `stopped N`, `runs N` | tests that the latest process of N has ended, or runs |
-//! | `links N COUNT`, `known-peers N COUNT` | tests the number of linked nodes, or other members |
+//! | `links N COUNT`, `known-peers N COUNT` | tests the number of linked peers; of known ones |
 //! | `other-side N COUNT` | tests the number of linked nodes that N puts on another side |
 //! | `missing N COUNT` | tests the number of linked nodes with which the table is not synced yet |
 //! | `acked N`, `waiting N` | tests that all links have acknowledged the last write of N, or not |
@@ -179,7 +195,8 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
     Ok(())
 }
 
-/// Dials an address that discovery names, so that the process does not begin a cluster of its own.
+/// Lets discovery return the address of a node, and dials it. This keeps the process from
+/// bootstrapping a cluster of its own.
 fn dial(world: &mut World, process: usize, slot: usize) {
     let addresses = vec![format!("n{slot}:1")];
     world.event(process, Event::Discovered { addresses, complete: true });
@@ -271,7 +288,7 @@ fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
     require(world, process, done, || "nothing was done".to_string())
 }
 
-/// Delivers the next messages of a channel, or holds them for a time.
+/// Delivers the next frames of a channel, or delays them for a time.
 fn on_channel(world: &mut World, channel: Channel, words: &[&str]) {
     if words[0] == "deliver" {
         (0..count(words[4])).for_each(|_| world.deliver(channel, 1));
@@ -334,7 +351,7 @@ fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
     require(world, process, written, || "nothing was written".to_string())
 }
 
-/// Renews or retracts the value of a key.
+/// Runs `set-ttl` or `retract`.
 fn change(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let table = TableId::of("t0");
     let key = words[2].as_bytes();
@@ -369,7 +386,7 @@ fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
     require(world, process, is_down(world), || format!("n{slot} is still up"))
 }
 
-/// Parses a declaration from words like `policy=newest`. The rest has its default.
+/// Parses a config from words like `policy=newest`. The rest has its default.
 fn declaration(words: &[&str]) -> TableConfig {
     let mut declaration = TableConfig::last_writer_wins();
     for word in words {
@@ -396,7 +413,7 @@ fn require(world: &World, process: usize, holds: bool, text: impl FnOnce() -> St
     Err(Violation { invariant: SCRIPT, slots, text: text() })
 }
 
-/// Plays events until a sync has reached a checkpoint.
+/// Plays events until a sync has reached the stage that the command names.
 fn sync_until(world: &mut World, words: &[&str]) -> Checked {
     let node = |at: usize| words[at].parse().expect("a node");
     let process = running(world, node(1));
@@ -408,7 +425,7 @@ fn sync_until(world: &mut World, words: &[&str]) -> Checked {
         if world.procs[process].look(table, |t| t.checkpoint(peer)) == Some(sync_stage(words[3])) {
             return Ok(());
         }
-        // Time passes only when nothing else is left to happen, so that no checkpoint is skipped.
+        // Time passes only when nothing else is left to happen, so that no stage is skipped.
         if !world.drain_one() {
             world.round()?;
         }
@@ -430,8 +447,8 @@ fn reload(world: &mut World, process: usize) {
 /// Lets a new process create the table, and look for its cluster.
 fn begin(world: &mut World, process: usize) {
     world.create(process, 0);
-    // The script opens the links itself. Until then, an address where nothing ever
-    // answers keeps the node from beginning a cluster.
+    // The script opens the links itself. Until then, an address where nothing ever responds keeps
+    // the node from bootstrapping a cluster.
     world.procs[process].discovered = true;
     let nowhere = vec![format!("n{}:1", world.config.nodes)];
     world.event(process, Event::Discovered { addresses: nowhere, complete: true });

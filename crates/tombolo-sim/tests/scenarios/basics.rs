@@ -215,8 +215,8 @@ fn a_write_does_not_wait_for_a_peer_that_is_gone() {
     );
 }
 
-/// The end of a sync covers deletes whose tombstones the responder has dropped. Their stamps come
-/// with no entry, so the response carries the responder's clock.
+/// The end of a sync covers deletes whose tombstones the responder has dropped. Their timestamps
+/// come with no entry, so the response carries the responder's clock.
 #[test]
 fn a_write_is_newer_than_a_delete_that_its_writer_knows_only_from_a_sync() {
     scenario(
@@ -289,7 +289,7 @@ fn while_the_end_of_a_sync_is_applied_a_deleted_value_that_comes_late_is_not_sho
     );
 }
 
-/// Node 1 reports that it has the delete, while its response with the older write is held up.
+/// Node 1 reports that it has the delete, while its sync response with the older write is delayed.
 #[test]
 fn a_report_that_overtakes_a_response_makes_no_delete_stable() {
     scenario(

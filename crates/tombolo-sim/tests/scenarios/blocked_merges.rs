@@ -1,9 +1,10 @@
-//! Tables that are held apart after a network split.
+//! Tables whose merge is blocked after a network partition.
 
 use crate::scenario;
 use tombolo_sim::Rng;
 
-/// Plays the split of three nodes, in which the last is alone. Both sides write the keys a and b.
+/// Plays the partition of three nodes, in which the last is alone. Both sides write the keys a and
+/// b.
 fn split(policy: &str, expected: &str) {
     let story = format!(
         "config {policy}
@@ -132,8 +133,8 @@ fn a_choice_made_twice_acknowledges_nothing_that_did_not_pass() {
     );
 }
 
-/// A link that is lost for a moment is no split, because the third node has connected both all the
-/// time.
+/// The brief loss of one link is no partition, because the third node has connected both ends all
+/// the time.
 #[test]
 fn a_lost_link_within_a_side_is_no_partition() {
     scenario(
@@ -159,7 +160,7 @@ fn a_lost_link_within_a_side_is_no_partition() {
     );
 }
 
-/// A node without data joins one island, and does not connect it to the other.
+/// A node without data joins one side, and does not connect it to the other.
 #[test]
 fn a_fresh_node_does_not_connect_two_sides() {
     scenario(
@@ -237,8 +238,8 @@ fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
     );
 }
 
-/// Regression: the value of the winning island replaced a write that was later than the island's
-/// clock, and got a lower stamp than it.
+/// Regression: the value of the winning side replaced a write that was later than the side's clock,
+/// and got a lower timestamp than it.
 #[test]
 fn an_override_is_newer_than_the_value_that_it_replaces() {
     scenario(
@@ -282,7 +283,8 @@ fn new_nodes_that_met_under_another_config_sync_from_a_cluster_that_blocks_merge
     );
 }
 
-/// All begin at once. Each gets the report of the next node first, and asks it to fill its copy.
+/// All nodes start at once. Each gets the version vector of the next node first, and requests its
+/// initial sync from that node.
 #[test]
 fn restored_copies_that_ask_each_other_in_a_ring_open() {
     for policy in ["policy=newest merge=manual", "policy=ignore", "policy=larger_side_wins"] {
@@ -306,7 +308,7 @@ fn restored_copies_that_ask_each_other_in_a_ring_open() {
 }
 
 /// Returns a story in which nodes 0 and 1 make `writes` while they are cut off. The others write
-/// nothing, and are in random islands. Then the links come back in a random order, on slow lanes.
+/// nothing, and are in random sides. Then the links come back in a random order, on slow lanes.
 fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str) -> String {
     let islands: Vec<_> = (0..nodes).map(|it| if it < 2 { it } else { rng.below(5) }).collect();
     let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
@@ -357,7 +359,7 @@ fn nodes_without_writes_connect_no_sides() {
     }
 }
 
-/// One island wins as a whole, whichever it is.
+/// One side wins entirely, whichever it is.
 #[test]
 fn nodes_without_writes_do_not_mix_sides_that_are_to_yield() {
     for seed in 0..30 {
@@ -372,7 +374,8 @@ fn nodes_without_writes_do_not_mix_sides_that_are_to_yield() {
     }
 }
 
-/// Nodes 2, 3 and 4 form one island without writes. Node 4 hears of both sides at second hand.
+/// Nodes 2, 3 and 4 form one side without writes. Node 4 hears of both other sides only through
+/// gossip.
 #[test]
 fn nodes_without_writes_that_join_different_sides_part_until_an_approval() {
     let writes: String =
@@ -417,7 +420,7 @@ fn a_new_node_with_a_part_of_one_side_neither_opens_nor_joins_another() {
     }
 }
 
-/// Node 2 does not save which side it has taken. It meets the other island first when it is back.
+/// Node 2 does not save which side it has taken. It meets the other side first when it is back.
 #[test]
 fn a_node_that_restarts_while_it_takes_a_side_connects_no_sides() {
     for moment in ["", "sync-until 2 0 receiving", "wait 100"] {
@@ -438,7 +441,7 @@ fn a_node_that_restarts_while_it_takes_a_side_connects_no_sides() {
     }
 }
 
-/// Node 2 wins for its island, and joins node 0 before node 3 does, whose client keeps writing.
+/// Node 2 wins for its side, and joins node 0 before node 3 does, whose client keeps writing.
 #[test]
 fn a_losing_side_does_not_count_the_winner_and_reverse_the_decision() {
     let writes: String = (0..30).map(|it| format!("put 3 k{it} right \n wait 10 \n")).collect();
@@ -460,7 +463,8 @@ fn a_losing_side_does_not_count_the_winner_and_reverse_the_decision() {
     }
 }
 
-/// The middle node gets the writes of both ends at second hand, and each neighbour lags.
+/// The middle node gets the writes of both ends only through its neighbours, and each neighbour
+/// lags.
 #[test]
 fn a_chain_of_nodes_whose_ends_keep_writing_is_one_side() {
     let writes: String =

@@ -1,5 +1,6 @@
-//! Rule 16: a small difference is applied in one step, and a table says so if it applies a large
-//! one. The invariant checks every step, beside the reads here.
+//! A small difference is applied in one step, and a table reports that it is catching up while it
+//! applies a large one (rule "Catching up"). Besides the reads here, the invariants check every
+//! step.
 
 use crate::scenario;
 

@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong: at start, while all runs, and mended.
+//! Wall clocks that are wrong at the start, jump while the nodes run, or are corrected.
 
 use crate::scenario;
 

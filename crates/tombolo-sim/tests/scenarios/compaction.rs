@@ -1,4 +1,4 @@
-//! The sums of processes that have ended.
+//! The compaction of the counter shards of ended processes.
 
 use crate::scenario;
 
@@ -12,8 +12,8 @@ fn on_two_nodes(story: &str) {
     scenario(2, &format!("{beginning} \n {story} \n settle"));
 }
 
-/// Plays `story` when the counter `k0` is 3, and node 0 is about to fold its two sums. Node 1 knows
-/// that both have the seals.
+/// Plays `story` when the counter `k0` is 3, and node 0 is about to compact its two shards. Node 1
+/// knows that both nodes have the frozen shards.
 fn just_before_a_compaction(story: &str) {
     on_two_nodes(&format!(
         "send 0 INCRBY k0 1 \n {RESTART_0}
@@ -97,7 +97,8 @@ fn a_counter_shard_that_a_forgotten_node_may_have_is_not_compacted() {
     );
 }
 
-/// Nodes 1 and 2 have a reset and a later increment of the sum, which node 0 has deleted since.
+/// Nodes 1 and 2 have a reset and a later increment of the counter shard, which node 0 has deleted
+/// since.
 #[test]
 fn a_merged_counter_shard_does_not_undo_the_delete_of_a_forgotten_node() {
     let cut = |a, b| format!("cut {a} {b} \n unlink {a} {b}");

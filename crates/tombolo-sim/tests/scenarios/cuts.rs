@@ -1,4 +1,4 @@
-//! Requests while some links are cut (rule 12).
+//! Requests while some links are cut (rule "Requests to the leader").
 
 use crate::scenario;
 use std::fmt::Write;
@@ -34,7 +34,7 @@ fn every_node_writes_whatever_the_shape_of_the_network() {
     let star = [(0, 4), (1, 4), (2, 4), (3, 4)];
     let leader_at_the_edge = [(0, 1), (1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)];
     let two_islands = [(0, 3), (1, 4), (2, 4)];
-    // One after the other, so that links come back too, and are doubted.
+    // One shape follows the other, so that links also come back, and count as flapping.
     let shapes: [&[_]; 6] = [&line, &ring, &star, &leader_at_the_edge, &two_islands, &line];
     let shapes = shapes.iter().enumerate().map(|(round, links)| shape(5, links, round));
     scenario(5, &format!("{ORDERED}{}settle", shapes.collect::<String>()));
@@ -55,7 +55,7 @@ fn one_cut_link_gives_no_second_holder_of_a_lock() {
     scenario(3, &format!("{ORDERED}{script}"));
 }
 
-/// No time passes, so no report can call for a sync.
+/// No time passes, so no gossip can trigger a sync.
 #[test]
 fn a_relayed_node_gets_the_leaders_ops_without_a_sync() {
     let script = "claim 0 a 1
@@ -215,7 +215,7 @@ fn a_relay_that_lacks_what_its_ops_follow_is_not_asked_without_end() {
     scenario(3, &format!("one-step 10000 \n {ORDERED}{}{script}", shape(3, &[(0, 1), (1, 2)], 0)));
 }
 
-/// Node 2 follows node 0 through node 1, whose lease is older than that route.
+/// Node 2 follows node 0 through node 1. The leader lease of node 1 is older than that route.
 #[test]
 fn a_leader_has_the_writes_of_a_peer_that_comes_through_its_child() {
     for frames in 1..6 {

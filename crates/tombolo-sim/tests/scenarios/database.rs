@@ -259,7 +259,8 @@ fn an_increment_with_a_new_ttl_ends_with_its_hash_although_a_later_reset_lies_be
     scenario(3, story);
 }
 
-/// A renewal spares only the latest reset, and must not become as new as the other one.
+/// A TTL update keeps only the latest reset. It replaces the other reset, but must not take over
+/// that reset's time.
 #[test]
 fn an_increment_with_a_new_ttl_ends_with_its_hash_although_it_replaces_a_later_reset() {
     let story = "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60

@@ -1,4 +1,4 @@
-//! Tables that are dropped (rule 14).
+//! Tables that are dropped (rule "Dropped tables").
 
 use crate::scenario;
 

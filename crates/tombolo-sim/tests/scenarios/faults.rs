@@ -1,4 +1,4 @@
-//! Faults of clocks and names, records with owners, and first fillings.
+//! Duplicate node names, records with owners, and initial syncs.
 
 use crate::scenario;
 
@@ -87,7 +87,7 @@ fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     );
 }
 
-/// The leader carries out an atomic operation for the node that asked, which owns the record.
+/// The leader executes an atomic operation for the requesting node, which owns the record.
 #[test]
 fn a_record_that_a_leader_wrote_for_a_node_belongs_to_that_node() {
     scenario(
@@ -149,8 +149,8 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
     );
 }
 
-/// A node that starts has an old declaration of the table. It must drop the decisions about owners
-/// that it made by that declaration when it learns of the alteration.
+/// A node that starts has an old config of the table. It must drop the decisions about owners that
+/// it made by that config when it learns of the alteration.
 #[test]
 fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes() {
     scenario(
@@ -216,7 +216,7 @@ fn a_write_does_not_replace_what_is_hidden() {
 }
 
 /// Regression: a local write kept a hidden record. Every other node removed the record, because it
-/// was older and from an epoch in which the last writer won.
+/// was older and from a config version in which the last writer won.
 #[test]
 fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_config_version() {
     scenario(

@@ -1,8 +1,9 @@
-//! Expired and deleted keys while a member is away. `leftovers 0` stands for a full budget.
+//! The garbage of expired and deleted keys while a node is away. With `garbage-budget 0`, the
+//! budget is always exhausted.
 
 use crate::scenario;
 
-/// Plays `before` on two nodes with an ordered database, then `during` a split, then `after`.
+/// Plays `before` on two nodes with an ordered database, then `during` a partition, then `after`.
 fn across_a_partition(bytes: usize, before: &str, during: &str, after: &str) {
     let script = format!(
         "database consistency=ordered \n garbage-budget {bytes}
@@ -259,7 +260,7 @@ fn a_reset_waits_for_the_increments_of_the_other_side() {
     );
 }
 
-/// Node 1 has a reset beside a later increment of node 0, which hears of the reset only after
+/// Node 1 has a reset beside a later increment of node 0. Node 0 hears of the reset only after
 /// `story`, and goes on counting.
 fn with_a_reset_on_its_way(story: &str) {
     for verb in ["send", "propose"] {
@@ -353,7 +354,7 @@ fn a_range_tombstone_beyond_the_budget_raises_an_alarm_only_if_a_node_does_not_c
     }
 }
 
-/// Node 1 is paused, and so keeps the expired members that node 0 frees.
+/// Node 1 is paused, and so keeps the expired elements that node 0 frees.
 #[test]
 fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
     for key in ["k0", "k1", "k2", "k3"] {
@@ -367,7 +368,8 @@ fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
     }
 }
 
-/// Node 0 learns from node 1 that the marker is gone, between the capture and the walk for node 2.
+/// Node 0 learns from node 1 that the range tombstone is gone, between the start of its response to
+/// node 2 and the scan.
 #[test]
 fn a_sync_brings_a_range_tombstone_that_its_responder_has_dropped_meanwhile() {
     let large = "b".repeat(3_000);
@@ -392,7 +394,7 @@ fn a_sync_brings_a_range_tombstone_that_its_responder_has_dropped_meanwhile() {
     scenario(3, &story);
 }
 
-/// Node 1 misses the delete of the expired member, and gets the ops that follow it.
+/// Node 1 misses the delete of the expired element, and gets the ops that follow it.
 #[test]
 fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_elements() {
     scenario(
@@ -407,7 +409,7 @@ fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_elements() {
     );
 }
 
-/// Node 1 adds a member after the deadline, of which it has not heard, and then reports no more.
+/// Node 1 adds an element after the deadline, of which it has not heard, and then reports no more.
 #[test]
 fn an_expired_ttl_record_beside_a_new_element_stays_until_no_node_has_the_old_ones() {
     scenario(
@@ -421,7 +423,7 @@ fn an_expired_ttl_record_beside_a_new_element_stays_until_no_node_has_the_old_on
     );
 }
 
-/// Node 0 has not noticed the cut when it adds the member, and so does not repeat the lifetime.
+/// Node 0 has not noticed the cut when it adds the element, and so does not repeat the TTL record.
 #[test]
 fn a_stable_ttl_record_stays_with_the_elements_that_wait_for_an_absent_node() {
     scenario(
@@ -436,7 +438,7 @@ fn a_stable_ttl_record_stays_with_the_elements_that_wait_for_an_absent_node() {
     );
 }
 
-/// Node 0 deletes the count of another site, whose next increment is delayed for `delay` ms.
+/// Node 0 deletes a counter of another site, whose next increment is delayed for `delay` ms.
 fn with_an_increment_on_its_way(before: &str, delay: u64, meanwhile: &str) {
     let script = format!(
         "database consistency=zonal \n sites 3 \n garbage-budget 0
@@ -477,7 +479,7 @@ fn among_three_sites(budget: usize, story: &str) {
     scenario(3, &script);
 }
 
-/// Site 1 deletes the count of site 2. Site 0 gets the delete first, and cannot ask for a sync.
+/// Site 1 deletes a counter of site 2. Site 0 gets the delete first, and cannot request a sync.
 fn with_late_increments(budget: usize, meanwhile: &str) {
     let story = format!(
         "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900
@@ -532,7 +534,7 @@ fn a_reset_goes_although_the_latest_write_is_never_stable() {
     scenario(2, &script);
 }
 
-/// Site 1 never finds the member of site 2, which has come and gone between two of its rounds.
+/// Site 1 never finds the element of site 2, which has come and gone between two of its rounds.
 fn with_a_late_element(budget: usize, meanwhile: &str) {
     let story = format!(
         "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900

@@ -1,8 +1,9 @@
-//! Heals at the memory limit (rule 19). A value takes 1,000 bytes, and a node has room for two.
+//! Heals at the memory limit (rule "Memory for a sync"). A value takes 1,000 bytes, and a node has
+//! memory for two.
 
 use crate::scenario;
 
-/// Plays `before` on two nodes, then `during` a split, then `after`. `$` stands for a value.
+/// Plays `before` on two nodes, then `during` a partition, then `after`. `$` stands for a value.
 fn across_a_partition(declared: &str, before: &str, during: &str, after: &str) {
     let script = format!(
         "database consistency=ordered {declared}
@@ -84,7 +85,8 @@ fn amid_the_merge_of_a_cache(during: &str, frames: usize, then: &str) {
          respond 0 1 {frames} \n respond 1 0 {frames}
          deliver 0 1 messages 99 \n deliver 1 0 messages 99 \n tick 0 \n tick 1
          {then}
-         wait 400 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n merge-allowed 0 1 \n one-leader \n settle"
+         wait 400 \n limit 0 9000 \n limit 1 9000 \n wait 200
+         merge-allowed 0 1 \n one-leader \n settle"
     );
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
@@ -123,7 +125,7 @@ fn the_ttl_records_of_deleted_collections_free_memory_too() {
     );
 }
 
-/// Node 1 adds members before it notices the split, and so does not repeat the lifetimes.
+/// Node 1 adds elements before it notices the partition, and so does not repeat the TTL records.
 #[test]
 fn the_ttl_records_of_collections_that_stay_free_no_memory() {
     let each = |command: &str| ["k0", "k1", "k2"].map(|key| command.replace('K', key)).join(" ; ");
@@ -165,8 +167,8 @@ fn nodes_do_not_sync_from_each_other_while_the_only_open_copy_does_not_fit() {
     scenario(3, &script.replace('$', &"v".repeat(1_000)));
 }
 
-/// Plays `then` on a cache that is nearly full. It has three hashes with 16 counts each of an ended
-/// process. The resets of so many make a tree of a hash, which is larger than the hash was.
+/// Plays `then` on a cache that is nearly full. It has three hashes, each with 16 counters of an
+/// ended process. So many resets turn a hash into a tree, which is larger than the hash was.
 fn with_counts_of_an_ended_process(leftovers: usize, then: &str) {
     let add = |at| format!("send 0 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
     let counts: String = (0..48).map(add).collect();
@@ -290,7 +292,7 @@ fn evicted_sessions_that_the_peer_still_has_do_not_block_the_merge() {
     );
 }
 
-/// Node 1 has room for the new key only after it has removed the deleted one.
+/// Node 1 has memory for the new key only after it has removed the deleted one.
 #[test]
 fn a_merge_whose_result_fits_evicts_nothing() {
     let script = "database consistency=ordered evict=allkeys-lru
@@ -303,7 +305,8 @@ fn a_merge_whose_result_fits_evicts_nothing() {
     scenario(2, &script.replace('$', &"v".repeat(1_000)));
 }
 
-/// Node 1 has only one small key of its own. It used to spare every collection of the response.
+/// Regression: node 1 has only one small key of its own, and refused to evict any collection of the
+/// response.
 #[test]
 fn a_merge_evicts_collections_that_it_has_brought() {
     let value = "v".repeat(500);

@@ -2,7 +2,7 @@
 
 use crate::scenario;
 
-/// A path that swallows large messages lets every new link come up, and break.
+/// On a path that drops large messages, every new link comes up and then breaks.
 #[test]
 fn nobody_waits_for_a_peer_whose_links_keep_breaking_until_it_has_caught_up() {
     scenario(

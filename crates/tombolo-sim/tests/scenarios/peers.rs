@@ -225,7 +225,7 @@ fn the_leader_may_die_in_the_middle_of_a_join() {
     );
 }
 
-/// A node that was still being filled answered reads with nothing, without any sign of it.
+/// A node in its initial sync replied to reads as if the table were empty, without any warning.
 #[test]
 fn a_node_in_its_initial_sync_says_so_and_takes_no_writes() {
     scenario(
@@ -273,7 +273,7 @@ fn a_rolling_restart_loses_nothing() {
     scenario(3, &(story + "settle"));
 }
 
-/// A cluster of four hundred nodes counted six thousand members, and kept its tombstones for ever.
+/// A cluster of four hundred nodes counted six thousand nodes, and kept its tombstones for ever.
 #[test]
 fn neither_dead_nodes_nor_tombstones_pile_up() {
     let mut story = "start 0 1\nlink 0 1\nwait 60\n".to_string();
@@ -285,7 +285,7 @@ fn neither_dead_nodes_nor_tombstones_pile_up() {
     scenario(2, &story);
 }
 
-/// No sign showed that a cluster was split, or that it was whole again.
+/// Nothing showed that a cluster was partitioned, or that it was healthy again.
 #[test]
 fn a_partition_is_seen_on_both_sides_and_so_is_its_end() {
     scenario(
@@ -382,7 +382,7 @@ fn a_resolver_that_throws_harms_nobody() {
     );
 }
 
-/// The merge after a split discarded the writes of one side.
+/// The merge after a partition discarded the writes of one side.
 #[test]
 fn a_merge_keeps_what_both_sides_wrote() {
     for policy in ["last_writer_wins", "newest", "larger_side_wins", "resolve(merges)"] {

@@ -2,7 +2,7 @@
 
 use crate::scenario;
 
-/// Plays a conflict: two nodes write a key during a split, and then merge.
+/// Plays a conflict: two nodes write a key during a partition, and then merge.
 fn conflict(policy: &str, expected: &str) {
     let story = format!(
         "config policy={policy}
@@ -113,7 +113,7 @@ fn a_write_that_a_delete_had_not_seen_survives_it() {
 }
 
 /// A value that was deleted and written anew is no conflict, although a node that lacks the delete
-/// holds both (rule 8).
+/// holds both (rule "Siblings").
 #[test]
 fn a_value_written_after_a_delete_is_no_sibling_of_what_was_deleted() {
     scenario(
@@ -241,8 +241,8 @@ fn two_sides_alter_a_table_differently_and_agree_when_they_meet() {
     );
 }
 
-/// Regression: a merge discarded two values, and a client had seen one of them. The ledger then
-/// listed neither.
+/// Regression: a merge discarded two values, and a client had seen one of them. The conflict log
+/// then listed neither.
 #[test]
 fn the_conflict_log_keeps_what_nobody_had_seen_although_somebody_had_seen_another() {
     scenario(
@@ -271,7 +271,8 @@ fn the_conflict_log_keeps_what_nobody_had_seen_although_somebody_had_seen_anothe
     );
 }
 
-/// Two programs declare a table at one moment: one declaration holds on all nodes.
+/// Two applications create a table at the same moment. All nodes end up with the same
+/// configuration.
 #[test]
 fn of_two_configs_at_one_moment_one_holds_everywhere() {
     scenario(
@@ -293,7 +294,7 @@ fn of_two_configs_at_one_moment_one_holds_everywhere() {
     );
 }
 
-/// A table that is in use keeps its declaration when a node of another version starts.
+/// A table that is in use keeps its configuration when a node with another configuration starts.
 #[test]
 fn a_table_in_use_is_not_altered_by_a_node_that_configures_it_otherwise() {
     for policy in ["newest", "merge_only", "last_writer_wins"] {
@@ -319,7 +320,7 @@ fn a_table_in_use_is_not_altered_by_a_node_that_configures_it_otherwise() {
     }
 }
 
-/// Two islands declared one table in two ways, and both use it.
+/// Two sides have created one table with different configurations, and both use it.
 #[test]
 fn sides_that_configured_a_table_differently_agree_when_they_meet() {
     scenario(
@@ -342,8 +343,8 @@ fn sides_that_configured_a_table_differently_agree_when_they_meet() {
     );
 }
 
-/// An alteration that one side makes is told to the other and back, so that neither waits for a
-/// peer that does not listen.
+/// An alteration on one side is sent to the other side and back, so that neither waits for a peer
+/// that ignores its ops.
 #[test]
 fn after_an_alteration_on_either_side_all_nodes_have_one_table() {
     for side in [0, 1] {

@@ -1,4 +1,4 @@
-//! Zonal tables (rule 21). The nodes 0 and 2 are one site, and 1 and 3 the other.
+//! Zonal tables (rule "Sites"). The nodes 0 and 2 are one site, and 1 and 3 the other.
 
 use crate::scenario;
 
@@ -29,7 +29,7 @@ fn a_write_is_done_while_nothing_reaches_the_other_site() {
     in_two_sites("zonal", &format!("{hold}{story}"));
 }
 
-/// No time passes, so no report can call for a sync.
+/// No time passes, so no gossip can trigger a sync.
 #[test]
 fn a_write_crosses_only_to_the_leader_which_passes_it_on() {
     in_two_sites(
@@ -152,7 +152,8 @@ const ADDITIONS: [[&str; 2]; 4] = [
     ["RPUSH k0 a", "RPUSH k0 b"],
 ];
 
-/// Otherwise a limiter goes on counting there after its deadline, and then never expires.
+/// Otherwise a rate limiter goes on counting in the other site after its deadline, and then never
+/// expires.
 #[test]
 fn a_new_element_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
     let gaps = [["overflow 0 1", "resume 0 1"], ["unlink 0 1", "link 0 1"]];
@@ -229,7 +230,7 @@ fn a_new_element_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
     }
 }
 
-/// The leader gets a difference while the request of a follower is on its way.
+/// The leader receives a sync while the request of a follower is on its way.
 #[test]
 fn exec_fails_only_for_its_own_key_also_after_a_sync() {
     for (far_write, expected) in [("SET k1 other", 1), ("SET k0 own", 0)] {
@@ -385,7 +386,7 @@ fn a_claim_keeps_the_delivery_of_a_given_id_that_lies_between_those_of_its_site(
     );
 }
 
-/// The settings that keep a node from beginning a cluster while the other site is cut off.
+/// The settings that keep a node from bootstrapping a cluster while the other site is cut off.
 const BOOTSTRAP_OBSTACLES: [&str; 3] = ["expected 4", "proxied", "expected 4 \n proxied"];
 
 #[test]

@@ -1,4 +1,4 @@
-//! Heals that change small keys. The invariant `SmallKeysInOneStep` judges every step.
+//! Heals that change small keys. The invariant `SmallKeysInOneStep` checks every step.
 
 use crate::scenario;
 

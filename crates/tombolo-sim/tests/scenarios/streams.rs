@@ -1,4 +1,5 @@
-//! Streams across splits. At the end the oracle reads each group to its end, and misses no entry.
+//! Streams across partitions. At the end the oracle reads each group to its end, and misses no
+//! entry.
 
 use crate::scenario;
 
@@ -139,7 +140,8 @@ fn two_leaders_do_not_extend_one_run_for_a_program() {
 fn a_proposal_for_a_lost_leader_is_refused_by_the_next() {
     on_two_nodes(&format!(
         "send 0 XADD k0 1-1 v a \n drain
-         delay 0 1 ops 1000 \n delay 1 0 messages 1000 \n delay 1 0 control 1000 \n delay 1 0 ops 1000
+         delay 0 1 ops 1000 \n delay 1 0 messages 1000
+         delay 1 0 control 1000 \n delay 1 0 ops 1000
          send 0 XADD k0 2-1 v b
          send 1 XDEL k1 1-1 \n wait 60     # no reply comes, so later requests wait for a probe
          propose 1 XADD k0 3-1 v c ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >

@@ -1,4 +1,4 @@
-//! A change of the expiry that meets a write or a delete of its value (rule 9).
+//! A change of the expiry that meets a write or a delete of its value (rule "Expiry and clocks").
 
 use crate::scenario;
 
@@ -11,7 +11,7 @@ fn with_a_value(story: &str) {
     }
 }
 
-/// Plays `story` while node 1 is cut off, and expects `value` everywhere after the split.
+/// Plays `story` while node 1 is cut off, and expects `value` everywhere after the partition.
 fn in_a_partition(story: &str, value: &str) {
     with_a_value(&format!(
         "cut 0 1 \n cut 2 1 \n unlink 0 1 \n unlink 2 1
@@ -79,7 +79,7 @@ fn a_delete_overtakes_the_ttl_update_of_the_newer_sibling_whatever_their_config_
     scenario(3, &story);
 }
 
-/// The renewals are siblings, by the policy of their epoch.
+/// The TTL updates are siblings, by the policy of their config version.
 #[test]
 fn the_resolution_of_two_ttl_updates_in_an_altered_table_undoes_no_write() {
     for (write, value) in [("put 1 a new", "new"), ("del 1 a", "-")] {

@@ -1,4 +1,4 @@
-//! Elections while a peer is unresponsive, but still linked (rule 12).
+//! Elections while a peer is unresponsive, but still linked (rule "Requests to the leader").
 //!
 //! The unresponsive node keeps running, and finds its peers unresponsive in turn. So each scenario
 //! also checks that this node does not become a second leader.

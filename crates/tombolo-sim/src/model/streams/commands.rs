@@ -1,4 +1,6 @@
-//! The commands on streams that simulated clients send, as one Redis executes them.
+//! The model's implementation of the stream commands that simulated clients send.
+//!
+//! It behaves as a single Redis does, except where `Leeway` allows a node a choice.
 
 use super::content::{Event, Group, Id, Stream, Streams, ids_read};
 use crate::model::reply::Reply;
@@ -9,12 +11,14 @@ type Outcome = Result<Reply, &'static str>;
 
 /// The ways in which a node may differ from one Redis.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Deviations {
-    /// A generated id may have a higher second half: there may be another leader.
+pub(crate) struct Leeway {
+    /// A generated id may have a higher sequence number than in Redis, to avoid the ids of another
+    /// leader.
     pub(crate) in_ids: bool,
-    /// The second half of a generated id ends in the tag of its writer, as in every proposal.
+    /// The sequence number of a generated id ends in a tag of its writer, as in every proposal.
     pub(crate) is_tagged: bool,
-    /// A group may deliver any entries in their order. The history judges if it skips one.
+    /// A group may deliver any entries, in ascending order. The history checks that it skips none
+    /// in the end.
     pub(crate) in_deliveries: bool,
     /// A claim may keep pending entries that the stream lacks: another site may have them.
     pub(crate) in_claims: bool,
@@ -30,7 +34,7 @@ struct Step<'a> {
     orphans: BTreeMap<String, Group>,
     events: Vec<Event>,
     now: u64,
-    liberty: Deviations,
+    liberty: Leeway,
     /// The node's reply, from which the model takes the choices that the node was free to make.
     found: &'a Reply,
 }
@@ -41,7 +45,7 @@ impl Streams {
         &mut self,
         now: u64,
         command: &[String],
-        liberty: Deviations,
+        liberty: Leeway,
         found: &Reply,
     ) -> Reply {
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
@@ -239,7 +243,8 @@ impl Step<'_> {
         self.stream.last = id;
         self.stream.added += 1;
         self.events.push(Event::Add(id, value.to_string(), ms.is_some()));
-        // After a lower last id, Redis does not deliver the ids that a group has passed.
+        // After `XSETID` has lowered the last id, a new entry may lie behind a group's position.
+        // Redis does not deliver such an entry.
         for (name, group) in self.stream.groups.iter().filter(|_| !self.liberty.has_holes) {
             self.events
                 .extend((id <= group.last).then(|| Event::Waive(name.clone(), id..=group.last)));
@@ -275,7 +280,8 @@ impl Step<'_> {
         let after = if after == "$" { self.stream.last } else { id(after) };
         self.stream.groups.entry(name.to_string()).or_default().last = after;
         self.events.push(Event::Define(name.to_string()));
-        // The client has no say about the entries of another island, unless it names a later id.
+        // Moving a group skips only the entries that the client could see. Entries of another side
+        // are skipped too only if the client names an id beyond the stream's last id.
         if after > self.stream.last {
             self.events.push(Event::Waive(name.to_string(), Id::MIN..=after));
         }

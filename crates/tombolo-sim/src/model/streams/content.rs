@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// The id of an entry.
+/// The id of an entry: milliseconds and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Id(pub(crate) u64, pub(crate) u64);
 
@@ -29,7 +29,7 @@ pub(crate) struct Group {
     pub(crate) pending: BTreeMap<Id, (String, usize)>,
 }
 
-/// A change of a stream, in the terms of the promises.
+/// A change of a stream, in the terms that the history checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
     /// An entry is added with this value. True if its id was generated.
@@ -42,15 +42,16 @@ pub(crate) enum Event {
     Delete,
     /// The key gets this deadline.
     Expire(u64),
-    /// A group is created under a name that had none. Its definition follows.
+    /// A group is created under a new name. A `Define` follows.
     Create(String),
-    /// A group is created or moved.
+    /// A group gets its position, by `XGROUP CREATE` or `XGROUP SETID`.
     Define(String),
     /// A group is destroyed.
     Destroy(String),
     /// A group delivers an entry, which becomes pending.
     Deliver(String, Id),
-    /// A client tells a group that it does not need these entries, or not again.
+    /// The group need not deliver these entries, or not again. For example, a client has
+    /// acknowledged them, or has moved the group past them.
     Waive(String, RangeInclusive<Id>),
     /// The number of added entries is set.
     Recount,

@@ -1,4 +1,14 @@
 //! The history of the streams, and the checks of what a node shows and delivers against it.
+//!
+//! Streams promise more than convergence. For example, during a partition side A adds the entry
+//! 5-0, while a group on side B reads up to 7-0. After the heal, the group must still deliver 5-0.
+//! The checks are:
+//!
+//! - No entry or group is lost, and no removed entry returns.
+//! - Two leaders never generate the same id.
+//! - `XREAD` skips no entry that the writer of a later entry had.
+//! - Each group delivers each entry, unless a client has *waived* it (see `Event::Waive`).
+//! - The number of added entries counts each entry once.
 
 use super::content::{Event, Id, Stream, Streams};
 use crate::model::facts::Applied;
@@ -15,28 +25,30 @@ pub(crate) struct StreamCommit {
     /// The site of that process, if each has its own leader.
     pub(crate) site: Option<usize>,
     pub(crate) time: u64,
-    /// The writer's knowledge of each earlier transaction.
+    /// For each earlier transaction, how much of it the writer had applied.
     pub(crate) knew: Vec<Applied>,
-    /// The other processes that the writer counted as members, or had forgotten.
+    /// The other processes that the writer knew of, including those that it had forgotten.
     pub(crate) peers: BTreeSet<usize>,
     /// True if the writer was catching up.
     pub(crate) has_holes: bool,
-    /// True if it folded runs, while the writer had a link to every member.
+    /// True if the transaction compacted the stream's runs, while the writer had a link to every
+    /// node.
     pub(crate) folds: bool,
 }
 
 /// A process whose streams are checked.
 pub(crate) struct StreamObserver {
-    /// Its knowledge of each transaction.
+    /// For each transaction, how much of it the process has applied.
     pub(crate) knows: Vec<Applied>,
     pub(crate) has_holes: bool,
     /// The latest time that any process has had.
     pub(crate) latest: u64,
-    /// True if some node has ended its catching up without all writes (rule 16).
+    /// True if some node has stopped catching up because writes were lost (rule "Catching up").
     pub(crate) has_lost: bool,
 }
 
-/// The place of an event: the number of its transaction, and its own among all events.
+/// The position of an event in the history: the number of its transaction, and its own number among
+/// all events.
 #[derive(Clone, Copy, Debug)]
 struct At {
     by: usize,
@@ -130,11 +142,13 @@ impl StreamHistory {
             Entry { at, id, value, is_generated: false, is_copy: true, is_doubtful }
         });
         let copied: Vec<Entry> = copied.collect();
-        // The groups of the copy are defined by later events, which must not void these.
+        // The groups of the copy are defined by later events of this transaction. Place the copied
+        // waivers and deliveries after those events, so that they still count.
         let end = At { event: usize::MAX, ..at };
         let mut waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
-        // A delivery whose record was deleted before its group had arrived is done in the copy too.
+        // If the record of a delivery was deleted before its group had arrived, the copy need not
+        // deliver that entry either.
         let is_known = |deletion: At| self.knew(at, deletion) > Applied::No;
         let early = source
             .delivered
@@ -152,7 +166,7 @@ impl StreamHistory {
         key.has_forked |= has_forked;
     }
 
-    /// Checks that the last entry of a key has no generated id that another island has generated.
+    /// Checks that the last entry of a key has no generated id that another side has generated.
     fn check_collision(&self, name: &str) -> Result<(), Broken> {
         let (new, earlier) = self.keys[name].entries.split_last().expect("an entry was added");
         let peers = &self.writings[new.at.by].peers;
@@ -165,7 +179,8 @@ impl StreamHistory {
         earlier.iter().find(collides).map_or(Ok(()), |old| Err((Invariant::UniqueIds, text(old))))
     }
 
-    /// Returns the knowledge that the writer of the event `at` had of the event `of`.
+    /// Returns how much of the transaction of the event `of` the writer of the event `at` had
+    /// applied.
     fn knew(&self, at: At, of: At) -> Applied {
         if at.by == of.by && of.event < at.event {
             return Applied::Fully;
@@ -173,8 +188,9 @@ impl StreamHistory {
         self.writings[at.by].knew.get(of.by).copied().unwrap_or(Applied::No)
     }
 
-    /// Tests if a key has had one writer after the other, of which a process `knows` all, and if no
-    /// node may have seen it expire by the time `latest`.
+    /// Tests if a key must be as in a single Redis: each writer had all earlier writes, the process
+    /// with the transactions `knows` has them all, and no node may have seen the key expire by the
+    /// time `latest`.
     pub(crate) fn is_serial(&self, name: &str, knows: &[Applied], latest: u64) -> bool {
         self.keys.get(name).is_none_or(|key| {
             let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Applied::Fully);
@@ -182,8 +198,8 @@ impl StreamHistory {
         })
     }
 
-    /// Tests if a client or an expiry may have removed what was written `at` some place. `removal`
-    /// is the event that removes just that.
+    /// Tests if a client or an expiry may have removed what the event `at` has written. `removal`
+    /// is the event that would remove exactly that entry or group.
     fn may_be_removed(&self, key: &Key, at: At, removal: &Event, latest: u64) -> bool {
         let removes = |(by, event): &(At, Event)| {
             (event == removal || *event == Event::Delete) && self.knew(*by, at) > Applied::No
@@ -256,8 +272,9 @@ impl StreamHistory {
         Ok(())
     }
 
-    /// Checks the ids that `XREAD` has returned after the id `from`. None may follow a gap in which
-    /// its writer had an entry that stays, except for one that another site has added.
+    /// Checks the ids that `XREAD` has returned after the id `from`. The reply must not skip an
+    /// entry that the writer of a returned entry had, unless that entry was removed or comes from
+    /// another site.
     pub(crate) fn check_read(
         &self,
         witness: &StreamObserver,
@@ -307,9 +324,10 @@ impl StreamHistory {
         let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Applied::No);
         let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Applied::Fully);
         let last: Vec<At> = known().filter(is_last).collect();
-        // A group that is created or moved delivers again what was waived before.
+        // A group that is created again or moved must deliver even the entries that were waived
+        // before.
         let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Applied::Fully);
-        // The record of a delivery may be lost with the leader that made it (rule 16).
+        // The record of a delivery may be lost with the leader that made it (rule "Catching up").
         let was_delivered = |id: &Id| {
             let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
             all.any(|(at, .., made)| {
@@ -335,9 +353,9 @@ impl StreamHistory {
         Err((Invariant::GroupDeliversAll, text))
     }
 
-    /// Tests if a node that had the record of a `delivery`, and did not have its group yet, has
-    /// deleted the stream, or has created a group of that name which a client then removed. The
-    /// deletion or the removal must be one that `counts`.
+    /// Tests if the pending entry of a `delivery` may have been deleted by a node that did not have
+    /// its group yet. That node has deleted the stream, or has created a group of that name which a
+    /// client then removed. Only deletions and removals for which `counts` is true are considered.
     fn was_deleted_early(
         &self,
         key: &Key,
@@ -368,7 +386,7 @@ impl StreamHistory {
         let key = &self.keys[name];
         let resets =
             |event: &Event| matches!(event, Event::Delete | Event::Recount | Event::Expire(_));
-        // A run that was folded counts twice if its writer has extended it meanwhile.
+        // A compacted run is counted twice if its writer has concurrently added entries to it.
         let misses_fold = |later: &usize| {
             let StreamCommit { knew, folds, .. } = &self.writings[*later];
             let mut missed =

@@ -1,10 +1,10 @@
-//! The oracle of streams: [`Streams`] is one Redis, and [`StreamHistory`] has the promises that
-//! hold across splits.
+//! The model of streams: [`Streams`] behaves like a single Redis, and [`StreamHistory`] checks the
+//! promises that hold across partitions.
 
 mod commands;
 mod content;
 mod history;
 
-pub(crate) use commands::Deviations;
+pub(crate) use commands::Leeway;
 pub(crate) use content::{Event, Id, Stream, Streams, ids_read};
 pub(crate) use history::{StreamCommit, StreamHistory, StreamObserver};
